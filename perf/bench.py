@@ -12,10 +12,10 @@ import tempfile
 import time
 import urllib.request
 
-from report import commit
+from report import commit, cpu_model
 
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../tests"))
-from harness import ROOT, Cluster, b64, call, until
+from harness import ROOT, Cluster, b64, call, create_certificates, free_ports, until, url
 
 CPUS = len(os.sched_getaffinity(0))
 
@@ -49,8 +49,8 @@ class Servers(Cluster):
         self.loadgen, self.started = loadgen, []
         try:
             super().__init__(name, binary, members, **flags)
-            for port in self.clients:
-                until("a linearizable read", lambda: call(port, "/v3/kv/range", {"key": b64("x")}))
+            for member in range(members):
+                self.wait_for_read(member)
         except BaseException:
             self.__exit__()
             raise
@@ -58,6 +58,9 @@ class Servers(Cluster):
     def start(self, index):
         self.started.append(super().start(index))
         return self.started[-1]
+
+    def wait_for_read(self, member):
+        until("a linearizable read", lambda: call(self.clients[member], "/v3/kv/range", {"key": b64("x")}), interval_s=0.005)
 
     def __enter__(self):
         return self
@@ -100,6 +103,33 @@ class Servers(Cluster):
         return result
 
 
+class TlsServers(Servers):
+    """Members with mutual TLS for peers and on `tls_urls`, as kubeadm configures them. The usual ports stay without TLS.
+
+    The certificates are in the directory `certificates`: ca.crt, and client.crt and client.key for clients.
+    """
+
+    def __init__(self, name, binary, members, loadgen):
+        self.certificates = "certificates"
+        if not os.path.exists(self.certificates):
+            os.mkdir(self.certificates)
+            create_certificates(self.certificates, ["member", "client"])
+        self.tls_urls = [url(port, "https") for port in free_ports(members)]
+        files = {"cert_file": "member.crt", "key_file": "member.key", "trusted_ca_file": "ca.crt"}
+        flags = {flag: f"{self.certificates}/{file}" for flag, file in files.items()} | {"client_cert_auth": "true"}
+        super().__init__(name, binary, members, loadgen, **flags, **{f"peer_{flag}": it for flag, it in flags.items()})
+
+    def arguments(self, index):
+        flags = []
+        for flag in super().arguments(index):
+            if flag.startswith("--listen-client-urls="):
+                flag += f",{self.tls_urls[index]}"
+            elif "-peer-urls=" in flag or flag.startswith("--initial-cluster="):
+                flag = flag.replace("http://", "https://")
+            flags.append(flag)
+        return flags
+
+
 def table(heading, rows):
     """A Markdown table that is also aligned in a terminal."""
     rows = [[str(cell) for cell in row] for row in [heading, *rows]]
@@ -129,11 +159,13 @@ def report_path(options):
 
 def write_report(options, title, body, problems):
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    facts = [f"{CPUS} CPUs and {memory_gib:.0f} GiB for the servers and the load generator, Linux {os.uname().release}",
+    facts = [f"{CPUS} CPUs ({cpu_model()}) and {memory_gib:.0f} GiB for the servers and the load generator, Linux {os.uname().release}",
              f"cored: commit {commit()}"]
     if getattr(options, "etcd_dir", None):
         facts.append(subprocess.check_output([f"{options.etcd_dir}/etcd", "--version"], text=True).splitlines()[0])
-    facts.append(f"`perf/{os.path.basename(sys.argv[0])}{' --quick' if options.quick else ''}`")
+    command = " ".join([f"perf/{os.path.basename(sys.argv[0])}", *sys.argv[1:]])
+    # Paths mean nothing on another machine.
+    facts.append("`" + re.sub(r" --(cored|loadgen|etcd-dir|report)[= ]\S+", "", command) + "`")
     text = f"# {title}, {time.strftime('%Y-%m-%d')}\n\n" + "".join(f"- {fact}\n" for fact in facts) + f"\n{body}"
     if problems:
         text += "\n## Problems\n\n" + "".join(f"- {problem}\n" for problem in problems)

@@ -2,8 +2,9 @@
 """Compares etcd and cored under the loads that most users have: a few hundred writes per second through Kubernetes.
 
 Kubernetes' update is a transaction that compares a key's revision and puts 500 bytes. Three API servers watch its prefix
-with prev_kv. The rows that compare.sh also has use the same loads. The row about the device counts all processes, so it
-needs a quiet machine.
+with prev_kv. At 500 per second, the load comes from etcd's Go client (tests/clients/apiserver), which needs Go: an API
+server's 60 connections, with mutual TLS also between the members. All other rows use cored-loadgen without TLS. The row about
+the device counts all processes, so it needs a quiet machine.
 """
 
 import base64
@@ -11,24 +12,32 @@ import contextlib
 import itertools
 import os
 import statistics
+import subprocess
 import sys
 import threading
 import time
 
 import bench
-from bench import Servers, b64, goal, number, ratio, table
+from bench import ROOT, Servers, TlsServers, b64, goal, number, ratio, table
 from measure import disk_counts, status_mib
 
 SERVERS = ["etcd", "cored"]
 WATCHERS = "watch --watchers 1000 --streams 10 --conns 10 --key-prefix w/"
 SATURATED = "--clients 1000 --conns 100"
+TWO_ADDRESSES = "--sources 127.0.0.1,127.0.0.2"
+API_SERVER = f"{ROOT}/target/perf/apiserver"
 
 # Each row's label, and its goal for cored / etcd.
-ROWS = {
+MAIN_ROWS = {
+    "put": ("Put, saturated, from two addresses: CPU (µs)", 0.11),
+    "range": ("Range, saturated, from two addresses: CPU (µs)", 0.11),
+    "put-1": ("Put, one client: CPU (µs)", 0.22),
+    "go-1": ("Kubernetes' update at 500 per second, Go client with TLS: CPU (µs)", 0.33),
+    "go-3": ("The same with three members: CPU of all (µs)", 0.33),
+}
+ROWS = MAIN_ROWS | {
     "update": ("Kubernetes' update, saturated: CPU (µs)", 0.12),
-    "update-500": ("The same at 500 per second: CPU (µs)", 0.25),
-    "device": ("The same with three members and fresh logs: KiB written to the device", 1),
-    "put-1": ("Put, one client: CPU (µs)", 0.25),
+    "device": ("The same at 500 per second, three members with fresh logs: KiB written to the device", 1),
     "idle": ("Idle control plane (5 updates per second), three members: percent of a CPU each", 0.4),
     "event-rate": ("Watch event, 1,000 watchers, 300 puts per second: CPU (µs)", 0.25),
     "event": ("Watch event, 1,000 watchers, saturated: CPU (µs)", 0.25),
@@ -37,8 +46,6 @@ ROWS = {
     "page-busy": ("The same after 5,000 writes of other keys: CPU (ms)", None),
     "memory-before": ("Resident memory after {puts:,} puts of 256 bytes to {keys:,} keys (MiB)", None),
     "memory": ("The same after a compaction and {idle_s} s without requests (MiB)", 1),
-    "put": ("Put, saturated: CPU (µs)", 0.12),
-    "range": ("Range, saturated: CPU (µs)", 0.1),
 }
 
 
@@ -46,11 +53,12 @@ class Comparison:
     def __init__(self, options):
         self.options, self.figures, self.problems = options, {}, []
         self.binaries = {"etcd": f"{options.etcd_dir}/etcd", "cored": options.cored}
+        self.rows = MAIN_ROWS if options.main_rows else ROWS
         self.numbers = itertools.count()
         self.pods, self.puts, self.keys, self.idle_s = (6000, 5000, 500, 1) if options.quick else (200_000, 10**6, 10**5, 60)
 
-    def start(self, server, members=1):
-        servers = Servers(f"{server}-{next(self.numbers)}", self.binaries[server], members, self.options.loadgen)
+    def start(self, server, members=1, kind=Servers):
+        servers = kind(f"{server}-{next(self.numbers)}", self.binaries[server], members, self.options.loadgen)
         servers.server = server
         return servers
 
@@ -61,10 +69,10 @@ class Comparison:
     def alternate(self, pair, rows):
         """Measures each row on both servers, in the opposite order in every second round."""
         for done in range(self.options.rounds):
-            for row, measure in rows.items():
+            for row in filter(self.rows.get, rows):
                 for servers in pair[:: -1 if done % 2 else 1]:
                     with bench.noting(self.problems, row):
-                        self.note(row, servers, measure(servers))
+                        self.note(row, servers, rows[row](servers))
 
     def updates(self, clients):
         """Each run has new keys, so that no comparison fails."""
@@ -79,37 +87,49 @@ class Comparison:
 
     def saturated_us(self, servers, kind, flags):
         """CPU time per operation after a warm-up."""
-        result = servers.load(0, f"{flags} --duration {self.options.seconds}s --warmup {self.options.seconds / 4}s")
+        result = servers.load(0, f"{flags} --duration {self.options.seconds}s --warmup {self.options.seconds / 10}s")
         assert result["kinds"][kind]["ok"] > 0, f"{servers.name}: no {kind} succeeded"
         return 1e6 * result["cpu"]["server_s"] / result["kinds"][kind]["ok"]
 
+    def go_client_us(self, servers):
+        """CPU time per update, without that for opening and closing the connections."""
+        command = [API_SERVER, f"-endpoints={','.join(servers.tls_urls)}", f"-certificates={servers.certificates}",
+                   f"-prefix=/registry-{next(self.numbers)}", f"-duration={self.options.seconds}s"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+            client.stdout.readline()
+            before_s = servers.cpu_s()
+            updates = client.stdout.readline()
+            spent_s = servers.cpu_s() - before_s
+        assert client.returncode == 0, f"{servers.name}: the Go client exited with code {client.returncode}"
+        return 1e6 * spent_s / int(updates)
+
+    def go_client(self, members):
+        with self.start("etcd", members, TlsServers) as etcd, self.start("cored", members, TlsServers) as cored:
+            self.alternate([etcd, cored], {f"go-{members}": self.go_client_us})
+
     def one_member(self):
-        seconds = self.options.seconds
-        at_500 = f"--rate 500 --arrivals poisson --duration {seconds}s"
+        seconds, keys = self.options.seconds, f"--keys {self.keys}"
         with self.start("etcd") as etcd, self.start("cored") as cored:
             for servers in etcd, cored:
                 servers.load(0, f"fill --keys {self.keys} --clients 16")
             # The low rates come first, so that they do not pay for background work after a saturated load.
-            time.sleep(seconds)
-            self.alternate([etcd, cored], {
-                "update-500": lambda it: self.cpu_us(it, "txn-cas", f"{self.updates(50)} {at_500}"),
-                "put-1": lambda it: self.cpu_us(it, "put", f"put --keys {self.keys} --duration {seconds}s"),
-            })  # fmt: skip
+            time.sleep(seconds / 2)
+            self.alternate([etcd, cored], {"put-1": lambda it: self.cpu_us(it, "put", f"put {keys} --duration {seconds}s")})
             self.alternate([etcd, cored], {
                 "event-rate": lambda it: self.saturated_us(it, "event", f"{WATCHERS} --rate 300 --clients 50"),
                 "event": lambda it: self.cpu_us(it, "event", f"{WATCHERS} --requests {round(400 * seconds)} --clients 10"),
                 "keepalive": lambda it: self.saturated_us(it, "lease-keepalive", f"lease-keepalive --lease-ttl 3600 {SATURATED}"),
-                "range": lambda it: self.saturated_us(it, "range", f"range --keys {self.keys} {SATURATED}"),
+                "range": lambda it: self.saturated_us(it, "range", f"range {keys} {SATURATED} {TWO_ADDRESSES}"),
             })  # fmt: skip
             self.alternate([etcd, cored], {
                 "update": lambda it: self.saturated_us(it, "txn-cas", self.updates(1000)),
-                "put": lambda it: self.saturated_us(it, "put", f"put --keys {self.keys} {SATURATED}"),
+                "put": lambda it: self.saturated_us(it, "put", f"put {keys} {SATURATED} {TWO_ADDRESSES}"),
             })  # fmt: skip
 
     def three_members(self, server):
-        seconds = 3 * self.options.seconds
+        seconds = self.options.seconds
         with self.start(server, members=3) as servers:
-            time.sleep(self.options.seconds)
+            time.sleep(seconds / 2)
             flags = f"{self.updates(3)} --rate 5 --requests {max(2, round(5 * seconds))}"
             started, before_s = time.monotonic(), servers.cpu_s()
             servers.load(None, flags)
@@ -153,13 +173,17 @@ class Comparison:
         return timer
 
     def measure(self):
-        for server in SERVERS:
+        for members in 1, 3:
+            with bench.noting(self.problems, f"the Go client with {members} members"):
+                self.go_client(members)
+        other_rows = [] if self.options.main_rows else SERVERS
+        for server in other_rows:
             for rows in self.three_members, self.pages:
                 with bench.noting(self.problems, f"{rows.__name__} of {server}"):
                     rows(server)
         with contextlib.ExitStack() as running:
             timers = []
-            for server in SERVERS:
+            for server in other_rows:
                 with bench.noting(self.problems, f"memory of {server}"):
                     timers.append(self.memory(running.enter_context(self.start(server))))
             with bench.noting(self.problems, "one member"):
@@ -173,7 +197,7 @@ class Comparison:
             return statistics.median(values) if values else None
 
         rows = []
-        for row, (label, bound) in ROWS.items():
+        for row, (label, bound) in self.rows.items():
             etcd, cored = (self.figures.get((row, server), []) for server in SERVERS)
             relative = median(map(ratio, cored, etcd))
             verdict = goal(label, relative, "≤", bound)[1:] if bound else [number(relative), "", ""]
@@ -181,8 +205,9 @@ class Comparison:
             if row == "page-busy":
                 busy = [ratio(*(median(self.figures.get((it, server), [])) for it in (row, "page-quiet"))) for server in SERVERS]
                 rows.append(["The same / the page without them", *map(number, busy), "", *goal("", busy[1], "≤", 2)[2:]])
-        return (f"CPU is the server's time per operation. The rows about one member's CPU are medians of {self.options.rounds} "
-                f"rounds of {self.options.seconds} s, and their ratio is the median of cored / etcd within each round.\n\n"
+        return (f"CPU is the server's time per operation. Every unary gRPC call has a deadline. The rows in µs are "
+                f"medians of {self.options.rounds} rounds of {self.options.seconds:g} s, and their ratio is the median of cored / etcd "
+                f"within each round.\n\n"
                 + table(["load", "etcd", "cored", "ratio", "goal", "met"], rows))
 
 
@@ -190,10 +215,12 @@ def main():
     parser = bench.parser(__doc__, "control-plane")
     parser.add_argument("--etcd-dir", type=os.path.abspath, required=True)
     parser.add_argument("--rounds", type=int, help="default: 3")
-    parser.add_argument("--seconds", type=float, help="the length of a measurement; default: 2.5")
+    parser.add_argument("--seconds", type=float, help="the length of a measurement; default: 10")
+    parser.add_argument("--main-rows", action="store_true", help="only puts, ranges and the Go client")
     options = parser.parse_args()
     options.rounds = options.rounds or (1 if options.quick else 3)
-    options.seconds = options.seconds or (0.3 if options.quick else 2.5)
+    options.seconds = options.seconds or (0.3 if options.quick else 10)
+    subprocess.run(["go", "-C", f"{ROOT}/tests/clients", "build", "-o", API_SERVER, "./apiserver"], check=True)
     comparison = Comparison(options)
     with bench.scratch_directory():
         comparison.measure()

@@ -211,13 +211,17 @@ def commit():
     return output_of(*git, "rev-parse", "--short", "HEAD") + (" with changes" if changed else "")
 
 
-def facts(options):
+def cpu_model():
     with open("/proc/cpuinfo") as file:
         model = re.search(r"model name\s*: (.*)", file.read())
+    return model[1] if model else platform.machine()
+
+
+def facts(options):
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     disk = output_of("findmnt", "-n", "-o", "FSTYPE,SOURCE,OPTIONS", "-T", options.dir)
     version = lambda binary: (output_of(binary, "--version").splitlines() or ["?"])
-    yield f"- {os.cpu_count()} × {model[1] if model else platform.machine()}, {memory_gib:.0f} GiB, Linux {platform.release()}"
+    yield f"- {os.cpu_count()} × {cpu_model()}, {memory_gib:.0f} GiB, Linux {platform.release()}"
     yield f"- data on {' '.join(disk.split()) or '?'}"
     if options.etcd:
         yield f"- etcd: {version(options.etcd)[0]}"

@@ -127,12 +127,15 @@ class Cluster:
         """The command line of a member, without flags. Subclasses can wrap the binary."""
         return [self.binary]
 
-    def start(self, index):
-        flags = member_flags(
+    def arguments(self, index):
+        """The flags of a member."""
+        return member_flags(
             f"m{index}", url(self.clients[index]), url(self.peers[index]),
             data_dir=f"{self.name}-{index}.data", initial_cluster=self.initial_cluster, **self.flags,
         )  # fmt: skip
-        return Process(self.command(index) + flags, f"{self.name}-{index}.log")
+
+    def start(self, index):
+        return Process(self.command(index) + self.arguments(index), f"{self.name}-{index}.log")
 
     def urls(self):
         return [url(port) for port in self.clients]
