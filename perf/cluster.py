@@ -1,204 +1,245 @@
 #!/usr/bin/env python3
-"""Compares three-member clusters of etcd and cored on one machine and disk, alternating between them under the same loads.
+"""Compares etcd and cored with one member and with three, on one machine and disk. This is the source of the README's table.
 
-Usage: perf/cluster.py --etcd-dir DIR [--cored PATH] [--loadgen PATH] [--rounds N] [--seconds N] [--kills N] [--report FILE]
-
-- puts from 1,000 clients and from one, and linearizable ranges across all members: total CPU per operation, throughput
-  and latency;
-- the longest gap between acknowledged puts of four writers with a one-second deadline, when the leader is killed, shut down
-  or frozen. A frozen leader (SIGSTOP) closes no connections, so to its peers it looks like a lost machine;
-- the CPU usage of an idle cluster.
+- memory after the same number of puts, and that of an idle store;
+- puts from one client and from 1,000, and linearizable ranges: throughput, latency, and the CPU time of all members;
+- with one member: etcd's own load tool, and the restart after kill -9;
+- with three: the longest gap between acknowledged puts of four writers with a one-second timeout, when the leader is killed,
+  shut down or frozen. A frozen leader (SIGSTOP) closes no connections, so to its peers it looks like a lost machine.
 
 Ratios are computed within a round, whose rows follow each other within seconds. The report shows their medians.
 """
 
-import argparse
 import http.client
 import json
 import os
-import shutil
 import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 
-from measure import process_seconds, status_mib
-from report import commit
+import bench
+from bench import Servers, b64, goal, number, table, until
+from measure import from_benchmark, status_mib
 
-sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../tests"))
-from harness import MEMBERS, ROOT, Cluster, b64
-
+SERVERS = ["etcd", "cored"]
+SIZES = {1: "One member", 3: "Three members"}
+SATURATED = "--clients 1000 --conns 99"
 WRITERS = 4
-IDLE_S = 5
+
+# The label of each figure. table.py finds the figures by their labels.
+FIGURES = {
+    "put rate": "put, 1,000 clients: per second",
+    "put cpu": "put, 1,000 clients: CPU (µs)",
+    "put p99": "put, 1,000 clients: p99 (ms)",
+    "benchmark rate": "put, 1,000 clients of etcd's benchmark: per second",
+    "put-1 p50": "put, one client: p50 (µs)",
+    "put-1 p99": "put, one client: p99 (µs)",
+    "range rate": "range, 1,000 clients: per second",
+    "range cpu": "range, 1,000 clients: CPU (µs)",
+    "memory rss": "RSS of the largest member after {puts:,} puts (MiB)",
+    "idle rss": "RSS of the largest member, idle with {keys:,} keys (MiB)",
+    "idle percent": "idle: percent of a CPU, each member",
+    "restart ms": "restart of the idle store after kill -9 (ms)",
+    "kill ms": "leader killed: ms without a put",
+    "stop ms": "leader shut down: ms without a put",
+    "freeze ms": "leader frozen: ms without a put",
+}
 
 
-class MeasuredCluster(Cluster):
-    def cpu_s(self):
-        return sum(process_seconds(process.pid) for process in self.processes)
+class Writers:
+    """Clients that put continuously. Each uses one member until a request fails, and then the next."""
 
-    def load(self, loadgen, kind, ports, *flags):
-        urls = ",".join(f"127.0.0.1:{port}" for port in ports)
-        pids = [word for process in self.processes for word in ("--server-pid", str(process.pid))]
-        command = [loadgen, kind, "--endpoints", urls, "--quiet", "--json", "-", *pids, *flags]
-        done = subprocess.run(command, stdout=subprocess.PIPE)
-        result = json.loads(done.stdout) if done.returncode in (0, 3) else {"kinds": {kind: {"ok": 0}}}
-        row = result["kinds"][kind]
-        assert row["ok"] > 0 == row["failed"], f"{self.name}: {done}"
-        return {"cpu": result["cpu"]["server_us_per_op"], "rate": row["per_s"], "p50": row["response_ms"]["p50"],
-                "p99": row["response_ms"]["p99"]}
+    def __init__(self, ports):
+        self.ports, self.is_running = ports, True
+        # When each acknowledged put was sent, and when it was acknowledged.
+        self.puts = []
+        self.threads = [threading.Thread(target=self.write, args=(index,)) for index in range(WRITERS)]
 
-    def failover_ms(self, signal_number):
-        """Signals the leader under write load, restarts it, and returns the longest gap between acknowledged puts."""
-        leader, stopped, acknowledged = self.leader(), threading.Event(), []
+    def __enter__(self):
+        for thread in self.threads:
+            thread.start()
+        return self
 
-        def write(number):
-            port, body = number, {"key": b64(f"w{number}"), "value": "eA=="}
-            connection = None
-            while not stopped.is_set():
-                try:
-                    if connection is None:
-                        address = ("127.0.0.1", self.clients[port % MEMBERS])
-                        connection = http.client.HTTPConnection(*address, timeout=1)
-                    connection.request("POST", "/v3/kv/put", json.dumps(body))
-                    response = connection.getresponse()
-                    response.read()
-                    if response.status != 200:
-                        raise OSError(response.status)
-                    acknowledged.append(time.monotonic())
-                except (OSError, http.client.HTTPException):
-                    connection, port = None, port + 1
+    def __exit__(self, *_):
+        self.is_running = False
+        for thread in self.threads:
+            thread.join()
 
-        writers = [threading.Thread(target=write, args=(number,)) for number in range(WRITERS)]
-        for writer in writers:
-            writer.start()
-        time.sleep(1)
-        started = time.monotonic()
-        self.processes[leader].send_signal(signal_number)
-        time.sleep(5 if signal_number == signal.SIGSTOP else 3)
-        stopped.set()
-        ended = time.monotonic()
-        for writer in writers:
-            writer.join()
-        if signal_number == signal.SIGSTOP:
-            self.processes[leader].kill()
-        self.processes[leader].wait()
-        self.processes[leader] = self.start(leader)
-        self.leader()
-        # With the end of the window, so that an outage that outlasts it is not overlooked.
-        times = sorted(at for at in [*acknowledged, ended] if at > started - 0.1)
-        return 1000 * max(after - before for before, after in zip(times, times[1:]))
+    def write(self, index):
+        body, connection = json.dumps({"key": b64(f"w{index}"), "value": "eA=="}), None
+        while self.is_running:
+            try:
+                connection = connection or http.client.HTTPConnection("127.0.0.1", self.ports[index % len(self.ports)], timeout=1)
+                sent_at = time.monotonic()
+                connection.request("POST", "/v3/kv/put", body)
+                response = connection.getresponse()
+                response.read()
+                if response.status != 200:
+                    raise OSError(response.status)
+                self.puts.append((sent_at, time.monotonic()))
+            except (OSError, http.client.HTTPException):
+                connection, index = None, index + 1
+
+    def wait_for_writes(self):
+        """Waits until a put that is sent at least 0.3 s from now has been acknowledged."""
+        since = time.monotonic() + 0.3
+        until("writes resume", lambda: self.puts and self.puts[-1][0] > since)
+
+
+def failover_ms(servers, signal_number):
+    """Signals the leader under write load, restarts it, and returns the longest gap between acknowledged puts."""
+    leader = servers.leader()
+    with Writers(servers.clients) as writers:
+        writers.wait_for_writes()
+        before = len(writers.puts)
+        servers.processes[leader].send_signal(signal_number)
+        if signal_number != signal.SIGSTOP:
+            servers.processes[leader].wait()
+        writers.wait_for_writes()
+    restart_ms(servers, leader)
+    times = sorted(acknowledged_at for _, acknowledged_at in writers.puts[before - 1 :])
+    return 1000 * max(after - before for before, after in zip(times, times[1:]))
+
+
+def restart_ms(servers, member):
+    """Kills a member, and returns the time from its start to its first linearizable read."""
+    servers.processes[member].kill_and_wait()
+    started = time.monotonic()
+    servers.processes[member] = servers.start(member)
+    servers.wait_for_read(member)
+    return 1000 * (time.monotonic() - started)
+
+
+def rss_mib(servers):
+    return max(status_mib(process.pid)["rss_mib"] for process in servers.processes)
+
+
+class Comparison:
+    def __init__(self, options):
+        self.options, self.figures = options, {}
+        self.binaries = {"etcd": f"{options.etcd_dir}/etcd", "cored": options.cored}
+        self.puts, self.keys = (5000, 1000) if options.quick else (300_000, 100_000)
+
+    def start(self, server, members):
+        return Servers(server, self.binaries[server], members, self.options.loadgen)
+
+    def note(self, row, servers, **figures):
+        shown = "  ".join(f"{name} {number(value)}" for name, value in figures.items())
+        print(f"{len(servers.processes)} × {servers.name:<6}{row:<10}{shown}", flush=True)
+        for name, value in figures.items():
+            self.figures.setdefault((len(servers.processes), f"{row} {name}", servers.name), []).append(value)
+
+    def load(self, row, servers, member, kind, flags, latency_unit_ms=1):
+        seconds = self.options.seconds
+        result = servers.load(member, f"{kind} {flags} --keys {self.keys} --duration {seconds}s --warmup {seconds / 20}s")
+        found = result["kinds"][kind]
+        latencies = {name: found["response_ms"][name] / latency_unit_ms for name in ("p50", "p99")}
+        self.note(row, servers, rate=found["per_s"], cpu=result["cpu"]["server_us_per_op"], **latencies)
+
+    def benchmark(self, servers):
+        """The tool takes a number of puts instead of a time, so a run that was too short is repeated with more."""
+        total = round(self.options.seconds * self.median(1, "put rate", servers.name))
+        while True:
+            flags = (f"--endpoints 127.0.0.1:{servers.clients[0]} --conns 99 --clients 1000 put --total {total} "
+                     f"--key-size 8 --val-size 256 --key-space-size {self.keys}")
+            done = subprocess.run([f"{self.options.etcd_dir}/benchmark", *flags.split()], capture_output=True, text=True, check=True)
+            result = from_benchmark(done.stdout, None, None)
+            assert not result["failed"], done.stdout
+            if total >= self.options.seconds * result["ops_per_s"]:
+                break
+            total = round(1.2 * self.options.seconds * result["ops_per_s"])
+        self.note("benchmark", servers, rate=result["ops_per_s"])
+
+    def idle(self, pair):
+        for servers in pair:
+            servers.load(0, f"fill --keys {self.keys} --clients 16")
+        # Background work settles in the first half.
+        time.sleep(self.options.seconds / 2)
+        before_s = [servers.cpu_s() for servers in pair]
+        time.sleep(self.options.seconds / 2)
+        for servers, before in zip(pair, before_s):
+            percent = 100 * (servers.cpu_s() - before) / (self.options.seconds / 2) / len(servers.processes)
+            self.note("idle", servers, rss=rss_mib(servers), percent=percent)
+
+    def measure(self, members):
+        for server in SERVERS:
+            with self.start(server, members) as servers:
+                servers.load(None, f"put {SATURATED} --keys {self.keys} --requests {self.puts}")
+                self.note("memory", servers, rss=rss_mib(servers))
+        with self.start("etcd", members) as etcd, self.start("cored", members) as cored:
+            def turns(rounds):
+                return [servers for done in range(rounds) for servers in [etcd, cored][:: -1 if done % 2 else 1]]
+
+            # The light loads come first, so that they do not pay for background work after a saturated one.
+            self.idle([etcd, cored])
+            for servers in turns(self.options.kills):
+                if members == 1:
+                    self.note("restart", servers, ms=restart_ms(servers, 0))
+                    continue
+                for row, signal_number in ("kill", signal.SIGKILL), ("stop", signal.SIGTERM), ("freeze", signal.SIGSTOP):
+                    self.note(row, servers, ms=failover_ms(servers, signal_number))
+            for servers in turns(self.options.rounds):
+                self.load("put-1", servers, servers.leader(), "put", "--clients 1", latency_unit_ms=0.001)
+            for kind in ["put"] if members == 1 else ["range", "put"]:
+                for servers in turns(self.options.rounds):
+                    self.load(kind, servers, None, kind, SATURATED)
+            if members == 1:
+                for servers in turns(1):
+                    self.benchmark(servers)
+
+    def median(self, members, figure, server):
+        values = self.figures.get((members, figure, server))
+        return values and statistics.median(values)
+
+    def ratio(self, members, figure):
+        etcd, cored = (self.figures.get((members, figure, server), []) for server in SERVERS)
+        ratios = [ours / theirs for theirs, ours in zip(etcd, cored)]
+        return statistics.median(ratios) if ratios else None
+
+    def text(self):
+        options = self.options
+        body = (
+            f"Keys have 8 bytes and values 256. CPU is the time per operation, summed over the members. Loads are medians of "
+            f"{options.rounds} rounds of {options.seconds:g} s, restarts and outages of {options.kills} attempts, and a ratio is the "
+            f"median of cored / etcd within each round. Memory and etcd's benchmark are measured once, without compaction.\n\n"
+        )
+        for members, title in SIZES.items():
+            body += table([title, *SERVERS, "ratio"], [
+                [label.format(**vars(self)), *(number(self.median(members, figure, it)) for it in SERVERS),
+                 number(self.ratio(members, figure))]
+                for figure, label in FIGURES.items() if (members, figure, "cored") in self.figures
+            ]) + "\n"  # fmt: skip
+        return body + table(["cored with three members", "measured", "goal", "met"], [
+            goal("put, 1,000 clients: CPU / etcd's", self.ratio(3, "put cpu"), "≤", 0.3),
+            goal("the same: puts per second / etcd's", self.ratio(3, "put rate"), "≥", 3),
+            goal("put, one client: p50 / etcd's", self.ratio(3, "put-1 p50"), "≤", 0.5),
+            goal("range, 1,000 clients: CPU / etcd's", self.ratio(3, "range cpu"), "≤", 0.4),
+            goal(FIGURES["kill ms"], self.median(3, "kill ms", "cored"), "≤", 300),
+            goal(FIGURES["stop ms"], self.median(3, "stop ms", "cored"), "≤", 50),
+            goal(FIGURES["idle percent"], self.median(3, "idle percent", "cored"), "≤", 1),
+        ])  # fmt: skip
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--etcd-dir", required=True)
-    parser.add_argument("--cored", default=f"{ROOT}/target/release/cored")
-    parser.add_argument("--loadgen", default=f"{ROOT}/target/release/cored-loadgen")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5)
-    parser.add_argument("--kills", type=int, default=5)
-    parser.add_argument("--report", default=f"{ROOT}/perf/reports/{time.strftime('%Y-%m-%d-%H%M')}-cluster.md")
+    parser = bench.parser(__doc__, "cluster")
+    parser.add_argument("--etcd-dir", type=os.path.abspath, required=True)
+    parser.add_argument("--rounds", type=int, help="default: 3")
+    parser.add_argument("--seconds", type=float, help="the length of a measurement; default: 10")
+    parser.add_argument("--kills", type=int, help="how often each restart and outage is measured; default: 5")
     options = parser.parse_args()
-    loadgen, report = os.path.abspath(options.loadgen), os.path.abspath(options.report)
-    binaries = {"etcd": os.path.abspath(f"{options.etcd_dir}/etcd"), "cored": os.path.abspath(options.cored)}
-    os.makedirs(f"{ROOT}/target/perf", exist_ok=True)
-    directory = tempfile.mkdtemp(prefix="cluster.", dir=f"{ROOT}/target/perf")
-    os.chdir(directory)
-    clusters = []
-    try:
-        for name, binary in binaries.items():
-            clusters.append(MeasuredCluster(name, binary))
-        measured = measure(clusters, loadgen, options)
-    finally:
-        for cluster in clusters:
-            cluster.kill()
-        shutil.rmtree(directory)
-    with open(report, "w") as file:
-        file.write(text(measured, options))
-    print(f"written: {report}")
-
-
-def measure(clusters, loadgen, options):
-    """The results of each row, one value per round."""
-    window = ["--duration", f"{options.seconds}s", "--warmup", "1s"]
-    many = ["--clients", "1000", "--conns", "99", *window]
-    measured = {}
-
-    def note(cluster, row, figures):
-        print(f"{row:<8} {cluster.name:<6} " + "  ".join(f"{name} {it:,.4g}" for name, it in figures.items()), flush=True)
-        for name, figure in figures.items():
-            measured.setdefault((cluster.name, row, name), []).append(figure)
-
-    for number in range(options.rounds):
-        print(f"-- round {number + 1} of {options.rounds}", flush=True)
-        order = clusters if number % 2 else clusters[::-1]
-        for cluster in order:
-            note(cluster, "put", cluster.load(loadgen, "put", cluster.clients, *many))
-            note(cluster, "put", {"rss": max(status_mib(process.pid)["rss_mib"] for process in cluster.processes)})
-        for cluster in order:
-            leader = [cluster.clients[cluster.leader()]]
-            note(cluster, "put-1", cluster.load(loadgen, "put", leader, "--clients", "1", *window))
-        for cluster in order:
-            note(cluster, "range", cluster.load(loadgen, "range", cluster.clients, *many))
-        for cluster in order:
-            time.sleep(2)
-            before = cluster.cpu_s()
-            time.sleep(IDLE_S)
-            note(cluster, "idle", {"percent": 100 * (cluster.cpu_s() - before) / IDLE_S / MEMBERS})
-    for number in range(options.kills):
-        for cluster in clusters if number % 2 else clusters[::-1]:
-            note(cluster, "kill", {"ms": cluster.failover_ms(signal.SIGKILL)})
-            note(cluster, "stop", {"ms": cluster.failover_ms(signal.SIGTERM)})
-            note(cluster, "freeze", {"ms": cluster.failover_ms(signal.SIGSTOP)})
-    return measured
-
-
-def text(measured, options):
-    median = statistics.median
-
-    def ratio(row, name):
-        return median(a / b for a, b in zip(measured["cored", row, name], measured["etcd", row, name]))
-
-    def line(label, row, name, digits):
-        values = " | ".join(f"{median(measured[server, row, name]):,.{digits}f}" for server in ("etcd", "cored"))
-        return f"| {label} | {values} | {ratio(row, name):.2f} |\n"
-
-    def goal(label, value, sign, bound):
-        met = value <= bound if sign == "≤" else value >= bound
-        return f"| {label} | {value:.2f} | {sign} {bound} | {'yes' if met else '**no**'} |\n"
-
-    return (
-        f"# Three members: etcd and cored, {time.strftime('%Y-%m-%d')}\n\n"
-        f"- {os.cpu_count()} CPUs shared by both clusters and the load generator, Linux {os.uname().release}\n"
-        f"- cored: commit {commit()}\n"
-        f"- `perf/cluster.py --rounds {options.rounds} --seconds {options.seconds} --kills {options.kills}`\n"
-        "- keys of 8 bytes, values of 256 bytes; CPU is per operation, summed over all three members\n\n"
-        "Medians over the rounds; a ratio is the median of cored / etcd within each round.\n\n"
-        "| | measured | goal | met |\n|---|---:|---:|---:|\n"
-        + goal("put, 1,000 in flight: CPU, ratio", ratio("put", "cpu"), "≤", 0.3)
-        + goal("the same: puts per second, ratio", ratio("put", "rate"), "≥", 3)
-        + goal("put, 1 client: p50, ratio", ratio("put-1", "p50"), "≤", 0.5)
-        + goal("linearizable range through all members: CPU, ratio", ratio("range", "cpu"), "≤", 0.4)
-        + goal("kill -9 of the leader: ms without a put", median(measured["cored", "kill", "ms"]), "≤", 300)
-        + goal("orderly stop of the leader: ms without a put", median(measured["cored", "stop", "ms"]), "≤", 50)
-        + goal("idle: percent of a core, each member", median(measured["cored", "idle", "percent"]), "≤", 1)
-        + "\n| load | etcd | cored | ratio |\n|---|---:|---:|---:|\n"
-        + line("put, 1,000 in flight: CPU (µs)", "put", "cpu", 1)
-        + line("put, 1,000 in flight: a second", "put", "rate", 0)
-        + line("put, 1,000 in flight: p99 (ms)", "put", "p99", 1)
-        + line("put, 1,000 in flight: RSS of the largest member (MiB)", "put", "rss", 0)
-        + line("put, 1 client: p50 (ms)", "put-1", "p50", 3)
-        + line("put, 1 client: p99 (ms)", "put-1", "p99", 3)
-        + line("range, 1,000 in flight: CPU (µs)", "range", "cpu", 1)
-        + line("range, 1,000 in flight: a second", "range", "rate", 0)
-        + line("kill -9 of the leader: ms without a put", "kill", "ms", 0)
-        + line("orderly stop of the leader: ms without a put", "stop", "ms", 0)
-        + line("frozen leader: ms without a put", "freeze", "ms", 0)
-        + line("idle: percent of a core, each member", "idle", "percent", 2)
-    )
+    options.rounds = options.rounds or (1 if options.quick else 3)
+    options.seconds = options.seconds or (0.3 if options.quick else 10)
+    options.kills = options.kills or (1 if options.quick else 5)
+    comparison, problems = Comparison(options), []
+    with bench.scratch_directory():
+        for members, title in SIZES.items():
+            with bench.noting(problems, title):
+                comparison.measure(members)
+    bench.write_report(options, "One member and three: etcd and cored", comparison.text(), problems)
+    sys.exit(bool(problems))
 
 
 if __name__ == "__main__":
