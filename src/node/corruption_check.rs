@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use cored_api::request_queue::RequestQueue;
 use cored_api::services::alarm::{self, AlarmAction};
-use cored_engine::request::{Error, Reply, ReplyBody, Request, StatusReply};
+use cored_engine::request::{self, Error, HashReply, Reply, StatusReply};
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::auth::Permit;
@@ -141,7 +141,7 @@ async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
     let own = digest(queue, 0).await?;
     let others = peer_digests(queue, member, own.revision, CHECK_TIMEOUT).await;
     // Confirm that this member is still the leader, so no other member can be ahead of it.
-    queue.call(Permit::MEMBER, Request::ReadIndex).await?;
+    queue.call(Permit::MEMBER, request::ReadIndex).await?;
     let now = compacted(queue).await?;
     if !leads(shared) {
         // A new leader served the read, and this member may not know the latest compaction yet.
@@ -278,7 +278,7 @@ fn judge(digests: &[(u64, u32)], count: usize) -> Verdict {
 
 /// Hashes this member's store at `revision`, or at the current revision if it is 0.
 async fn digest(queue: &RequestQueue, revision: i64) -> Result<Digest, Error> {
-    queue.call(Permit::MEMBER, Request::HashKv { revision }).await.map(read)
+    queue.call(Permit::MEMBER, request::HashKv { revision }).await.map(read)
 }
 
 /// Returns the current and compaction revisions. Hashing at revision -1 reads no data.
@@ -296,7 +296,7 @@ async fn peer_digests(
     let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
     let mut responses = Vec::new();
     for member in others(queue, local).await {
-        let request = Request::PeerHash { member, revision, within_ms };
+        let request = request::PeerHash { member, revision, within_ms };
         let reply = queue.call(Permit::MEMBER, request).await;
         if let Err(error) = &reply {
             tracing::warn!(
@@ -318,16 +318,11 @@ async fn others(queue: &RequestQueue, local: u64) -> Vec<u64> {
 }
 
 async fn status(queue: &RequestQueue) -> Result<StatusReply, Error> {
-    match queue.call(Permit::MEMBER, Request::Status).await?.body {
-        ReplyBody::Status(status) => Ok(status),
-        _ => unreachable!("expected a status reply"),
-    }
+    Ok(queue.call(Permit::MEMBER, request::Status).await?.body)
 }
 
-fn read(reply: Reply) -> Digest {
-    let ReplyBody::Hash { hash, compact_revision, hash_revision } = reply.body else {
-        unreachable!("expected a hash reply")
-    };
+fn read(reply: Reply<HashReply>) -> Digest {
+    let HashReply { hash, compact_revision, hash_revision } = reply.body;
     Digest { hash, revision: hash_revision, compact_revision, current: reply.revision.0 }
 }
 

@@ -120,9 +120,10 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a follower serves a linearizable read without a read index",
         rule: "R4",
-        file: "crates/engine/src/request/mod.rs",
-        replace: "Request::Range(_) | Request::ReadIndex => Responder::ThisConfirmed,",
-        with: "Request::Range(_) | Request::ReadIndex => Responder::This,",
+        file: "crates/engine/src/engine/forwarding/mod.rs",
+        replace: "_ => waiting.request.responder(),",
+        with: "Request::Range(_) | Request::ReadIndex => Responder::This,
+            _ => waiting.request.responder(),",
     },
     Mutant {
         name: "a follower reads before it has reached the confirmed position",

@@ -47,7 +47,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cored_engine::order::{Leader, Pins, Usage};
-use cored_engine::request::{Reply, ReplyBody, Request};
+use cored_engine::request::Request;
 use cored_engine::timeouts::Timeouts;
 use cored_metrics::slow_requests::SlowRequest;
 use cored_proto::etcdserverpb::ResponseHeader;
@@ -183,11 +183,7 @@ impl Api {
         permit: Permit,
         request: Request,
     ) -> Result<ResponseHeader, Status> {
-        let Reply { revision, body: ReplyBody::Done } = self.queue.call(permit, request).await?
-        else {
-            unreachable!("expected Reply::Done")
-        };
-        Ok(self.queue.header(revision.0))
+        Ok(self.queue.header(self.queue.call(permit, request).await?.revision.0))
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use cored_engine::request::{Import, ReplyBody, Request};
+use cored_engine::request::{Import, ReplyBody, Request, TimeToLiveReply};
 use cored_proto::coredpb::LimitListRequest;
 use cored_proto::{call, etcdserverpb as pb, history};
 use cored_store::redo::Chunks;
@@ -88,16 +88,15 @@ impl<E: Environment> Replicator<'_, E> {
 
     /// This cluster's leases, in the order of their expiry.
     pub(super) async fn own_leases(&mut self) -> Result<Vec<LeaseId>, Error> {
-        let reply = self.request_engine(Request::LeaseLeases).await?;
-        let ReplyBody::Leases(leases) = reply.body else { unreachable!("a list of leases") };
-        Ok(leases)
+        Ok(self.request_engine(Request::LeaseLeases).await?.typed().body)
     }
 
     /// Revokes a lease that is gone at the source, if it has no keys left here. Its keys are
     /// deleted by imported revisions, so the revocation must not consume a revision itself.
     async fn revoke(&mut self, id: LeaseId) -> Result<(), Error> {
         let found = self.request_engine(Request::LeaseTimeToLive { id, keys: true }).await?.body;
-        if matches!(&found, ReplyBody::TimeToLive { keys, .. } if keys.is_empty()) {
+        if matches!(&found, ReplyBody::TimeToLive(TimeToLiveReply { keys, .. }) if keys.is_empty())
+        {
             self.request_engine(Request::LeaseRevoke { id, forbidden: Default::default() }).await?;
             self.leases.remove(&id);
         }
@@ -156,7 +155,8 @@ impl<E: Environment> Replicator<'_, E> {
                 *alive_at = now;
                 let own = self.request_engine(Request::LeaseTimeToLive { id, keys: false }).await?;
                 // Both times are rounded down, so equal ones do not show that it ends later here.
-                if matches!(own.body, ReplyBody::TimeToLive { ttl_s, .. } if ttl_s <= left_s) {
+                if matches!(own.body, ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }) if ttl_s <= left_s)
+                {
                     self.request_engine(Request::LeaseKeepAlive { ids: vec![id] }).await?;
                 }
             }

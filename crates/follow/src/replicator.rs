@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_engine::request::{self, Import, ReplyBody, Request, Slice, SliceOutput};
+use cored_engine::request::{self, HashReply, Import, Request, Slice, SliceOutput};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::history::{self, Changes, Step};
 use cored_proto::mvccpb::event::EventType;
@@ -405,9 +405,7 @@ impl<E: Environment> Replica for Replicator<'_, E> {
 
     async fn hash(&mut self) -> Result<(u32, i64), Error> {
         let reply = self.request_engine(Request::HashKv { revision: 0 }).await?;
-        let ReplyBody::Hash { hash, compact_revision, hash_revision } = reply.body else {
-            unreachable!("a hash")
-        };
+        let HashReply { hash, compact_revision, hash_revision } = reply.typed().body;
         // Another leader may have imported more in the meantime.
         let is_current = hash_revision == self.revision.0;
         is_current.then_some((hash, compact_revision)).ok_or(request::Error::NoLeader.into())
@@ -423,7 +421,7 @@ impl<E: Environment> Replica for Replicator<'_, E> {
             allows_large_rows: true,
         };
         let reply = self.request_engine(Request::Slice(slice.into())).await?;
-        let ReplyBody::Slice(slice) = reply.body else { unreachable!("a slice") };
+        let slice: request::SliceReply = reply.typed().body;
         let rows = pb::RangeResponse::decode(slice.kvs).expect("the engine has encoded them");
         Ok((rows.kvs, slice.next.map(Bytes::from)))
     }

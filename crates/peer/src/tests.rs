@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_engine::codec;
 use cored_engine::lane::{CommittedEntry, Cut};
-use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId};
+use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId, TimeToLiveReply};
 use cored_engine::{Frontier, Input, PeerMessage, RemoteOrigin};
 use cored_handshake::{HELLO_BYTES, Hello, Rejection};
 use cored_net::runtime::{self, Timer};
@@ -169,7 +169,11 @@ fn formatted(from: u64, messages: impl IntoIterator<Item = PeerMessage>) -> Vec<
 /// A response with a payload of `bytes` bytes.
 fn responded(id: u64, bytes: usize) -> PeerMessage {
     let PeerMessage::Forward { requester, .. } = forward(id) else { unreachable!() };
-    let body = ReplyBody::TimeToLive { ttl_s: 1, granted_s: 1, keys: vec![vec![7; bytes].into()] };
+    let body = ReplyBody::TimeToLive(TimeToLiveReply {
+        ttl_s: 1,
+        granted_s: 1,
+        keys: vec![vec![7; bytes].into()],
+    });
     PeerMessage::Reply { requester, reply: Ok(Reply { revision: Revision(2), body }), others: 0 }
 }
 

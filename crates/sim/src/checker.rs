@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-use cored_engine::request::{Error, Reply, ReplyBody, Request};
+use cored_engine::request::{Error, HashReply, Reply, ReplyBody, Request, TimeToLiveReply};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use cored_store::limits::Limits;
@@ -358,9 +358,10 @@ impl Checker {
                     }
                     None
                 }
-                (Request::LeaseTimeToLive { .. }, Ok(ReplyBody::TimeToLive { ttl_s, .. })) => {
-                    (*ttl_s >= 0).then_some(*ttl_s)
-                }
+                (
+                    Request::LeaseTimeToLive { .. },
+                    Ok(ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. })),
+                ) => (*ttl_s >= 0).then_some(*ttl_s),
                 (Request::Put(_), Err(Error::Rejected(txn::TxnError::LeaseNotFound))) => None,
                 _ => continue,
             };
@@ -495,13 +496,19 @@ fn check(
         (Request::LeaseRevoke { id, .. }, _) => {
             expect_equal("keys of a revoked lease", &keys_of_lease(states.at(at)?, *id).count(), &0)
         }
-        (Request::LeaseTimeToLive { id, .. }, ReplyBody::TimeToLive { ttl_s, keys, .. }) => {
+        (
+            Request::LeaseTimeToLive { id, .. },
+            ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, keys, .. }),
+        ) => {
             let held: Vec<Bytes> = keys_of_lease(states.at(at)?, *id).cloned().collect();
             // A nonexistent lease reports no keys, and none may be attached to it.
             let what = if *ttl_s < 0 { "keys of a lease that is gone" } else { "keys of a lease" };
             expect_equal(what, keys, &held)
         }
-        (Request::HashKv { .. }, ReplyBody::Hash { hash, compact_revision, hash_revision }) => {
+        (
+            Request::HashKv { .. },
+            ReplyBody::Hash(HashReply { hash, compact_revision, hash_revision }),
+        ) => {
             let (at, compacted) = (Revision(*hash_revision), Revision(*compact_revision));
             expect_equal("digest", hash, &digest(states, at, compacted))
         }

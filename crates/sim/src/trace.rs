@@ -4,7 +4,9 @@
 use std::fmt::{self, Write as _};
 
 use cored_engine::lane::{LogRecord, describe};
-use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request};
+use cored_engine::request::{
+    Error, HashReply, MemberChange, Reply, ReplyBody, Request, TimeToLiveReply,
+};
 use cored_engine::{CoreMessage, PeerMessage};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::{DisplayKey, KeyRange, LaneId};
@@ -243,9 +245,11 @@ impl fmt::Display for Brief<'_, Result<Reply, Error>> {
             ReplyBody::Txn(response) if response.succeeded => write!(out, "succeeded"),
             ReplyBody::Txn(_) => write!(out, "failed"),
             ReplyBody::Put(_) | ReplyBody::Done => write!(out, "done"),
-            ReplyBody::Ttl(ttl_s) | ReplyBody::TimeToLive { ttl_s, .. } => write!(out, "{ttl_s} s"),
+            ReplyBody::Ttl(ttl_s) | ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }) => {
+                write!(out, "{ttl_s} s")
+            }
             ReplyBody::Ttls(ttls_s) => write!(out, "{ttls_s:?} s"),
-            ReplyBody::Hash { hash, .. } => write!(out, "hash {hash:08x}"),
+            ReplyBody::Hash(HashReply { hash, .. }) => write!(out, "hash {hash:08x}"),
             other => out.write_str(first_word(&debug_prefix(other))),
         }
     }

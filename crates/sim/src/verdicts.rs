@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use cored_engine::request::{Error, MemberChange, MemberError, Reply, ReplyBody, Request};
+use cored_engine::request::{
+    Error, MemberChange, MemberError, Reply, ReplyBody, Request, TimeToLiveReply,
+};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::redo::Configuration;
@@ -58,9 +60,10 @@ impl Window<'_> {
             }
             (Request::Compact { revision, .. }, _) => self
                 .any_change(|old, new| old.compacted.0 < *revision && new.compacted.0 == *revision),
-            (Request::LeaseTimeToLive { id, .. }, ReplyBody::TimeToLive { ttl_s, .. }) => {
-                self.points.iter().any(|point| has(&point.control, id) == (*ttl_s >= 0))
-            }
+            (
+                Request::LeaseTimeToLive { id, .. },
+                ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }),
+            ) => self.points.iter().any(|point| has(&point.control, id) == (*ttl_s >= 0)),
             // An expired lease cannot be renewed, even before its revocation is logged.
             (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(ttls_s)) => {
                 let mut renewed = ids.iter().zip(ttls_s).filter(|(_, ttl_s)| **ttl_s > 0);

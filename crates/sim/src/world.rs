@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cored_engine::lane::Contradiction;
-use cored_engine::request::{Error, MemberChange, Reply, ReplyBody, Request};
+use cored_engine::request::{Error, HashReply, MemberChange, Reply, ReplyBody, Request};
 use cored_engine::{Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
@@ -549,7 +549,10 @@ impl World {
             (None, None) => unreachable!("there is no such client"),
         }
         self.statistics.responses += 1;
-        if let Ok(Reply { body: ReplyBody::Hash { hash, compact_revision, .. }, .. }) = &reply {
+        if let Ok(Reply {
+            body: ReplyBody::Hash(HashReply { hash, compact_revision, .. }), ..
+        }) = &reply
+        {
             self.digests.push((*compact_revision, *hash));
         }
         self.written.on_reply(id, reply.as_ref().ok().map(|reply| reply.revision));

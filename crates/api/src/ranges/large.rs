@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use cored_engine::request::{
-    Error, LargeRange, RangeReply, ReadLimits, ReplyBody, Request, Slice, SliceOutput, SliceReply,
+    Error, LargeRange, RangeReply, ReadLimits, Slice, SliceOutput, SliceReply,
 };
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
@@ -244,16 +244,13 @@ impl Reader {
         let (end, allows_large_rows) = (keys.end.clone(), self.allows_large_rows);
         let slice = Slice { rows_max, output, allows_large_rows, ..self.range.slice(keys) };
         // The revision was confirmed when it was pinned, so it can be read under any leader.
-        let slice = Request::Slice(Box::new(slice));
-        let ticket = self.held.enter(|| slice.work()).await;
-        let reply = match self.queue.call_any_leader(Permit::MEMBER, slice).await {
+        let slice = Box::new(slice);
+        let ticket = self.held.enter(|| txn::cost::SCAN_WORK).await;
+        let mut sliced = match self.queue.call_any_leader(Permit::MEMBER, slice).await {
             Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
-            reply => reply?,
+            reply => reply?.body,
         };
         drop(ticket);
-        let ReplyBody::Slice(mut sliced) = reply.body else {
-            unreachable!("expected Reply::Slice")
-        };
         if sliced.has_large_row {
             self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
             self.allows_large_rows = true;

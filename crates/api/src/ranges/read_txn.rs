@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use cored_engine::order::Pin;
-use cored_engine::request::{Error, LargeRange, RangeReply, ReplyBody, Request};
+use cored_engine::request::{Error, LargeRange, RangeReply, RangeResult, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::txn::{self, TxnError, Verdict, Verdicts, cost};
@@ -114,11 +114,11 @@ impl Api {
         &self,
         at: &PinnedRevision,
         range: &pb::RangeRequest,
-    ) -> Result<Option<ReplyBody>, Status> {
+    ) -> Result<Option<RangeResult>, Status> {
         let revision = if range.revision == 0 { at.revision.0 } else { range.revision };
         // A local read suffices: `read_txn` already did any read-index check for this revision.
         let request = pb::RangeRequest { revision, serializable: true, ..range.clone() };
-        match self.queue.call(Permit::MEMBER, Request::Range(request)).await {
+        match self.queue.call(Permit::MEMBER, request).await {
             Err(Error::Rejected(TxnError::Compacted)) if range.revision == 0 => Ok(None),
             reply => Ok(Some(reply?.body)),
         }
@@ -140,13 +140,12 @@ impl Api {
         };
         match self.range_at(at, &range).await? {
             None => return Ok(None),
-            Some(ReplyBody::Range(reply)) => _ = add(&reply.kvs),
-            Some(ReplyBody::LargeRange(range)) => {
+            Some(RangeResult::Whole(reply)) => _ = add(&reply.kvs),
+            Some(RangeResult::Large(range)) => {
                 let mut rows = Rows::with(&self.queue, range, std::mem::take(held));
                 while rows.next().await?.is_some_and(|kvs| add(&kvs)) {}
                 *held = rows.into_held();
             }
-            Some(other) => unreachable!("unexpected reply to a range: {other:?}"),
         }
         Ok(Some(verdict))
     }
@@ -156,22 +155,21 @@ impl Api {
         at: &PinnedRevision,
         range: &pb::RangeRequest,
         pin: Pin,
-        body: ReplyBody,
+        body: RangeResult,
         parts: &mut Parts,
         held: &mut Reservation,
     ) -> Result<(), Status> {
         // As in etcd, an operation's header contains only the revision.
         let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
         let response = match body {
-            ReplyBody::Range(body) if parts.can_keep(body.kvs.len()) => {
+            RangeResult::Whole(body) if parts.can_keep(body.kvs.len()) => {
                 Parts::of(range_response(header, body))
             }
-            ReplyBody::Range(RangeReply { count, .. }) => {
+            RangeResult::Whole(RangeReply { count, .. }) => {
                 let rows = LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
                 Parts::range(&self.queue, header, rows, held).await?
             }
-            ReplyBody::LargeRange(rows) => Parts::range(&self.queue, header, rows, held).await?,
-            other => unreachable!("unexpected reply to a range: {other:?}"),
+            RangeResult::Large(rows) => Parts::range(&self.queue, header, rows, held).await?,
         };
         parts.add_operation(RESPONSE_RANGE, response);
         Ok(())

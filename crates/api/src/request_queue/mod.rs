@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-use cored_engine::request::{Error, Reply, Request, RequestId};
+use cored_engine::request::{Error, Reply, Request, RequestId, TypedRequest};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::format_version::ClusterVersion;
@@ -252,7 +252,11 @@ impl RequestQueue {
     /// request, but it may still be executed.
     ///
     /// Fails with [`Error::TooManyRequests`] if [`IN_FLIGHT_MAX`] requests are already in flight.
-    pub async fn call(&self, permit: Permit, request: Request) -> Result<Reply, Error> {
+    pub async fn call<R: TypedRequest>(
+        &self,
+        permit: Permit,
+        request: R,
+    ) -> Result<Reply<R::Reply>, Error> {
         self.call_with_reservation(permit, request, Reservation::default())
             .await
             .map(|(reply, _)| reply)
@@ -260,7 +264,11 @@ impl RequestQueue {
 
     /// Like [`RequestQueue::call`], but retries after a leader change. Only for requests that have
     /// no side effects and need no leader.
-    pub async fn call_any_leader(&self, permit: Permit, request: Request) -> Result<Reply, Error> {
+    pub async fn call_any_leader<R: TypedRequest + Clone>(
+        &self,
+        permit: Permit,
+        request: R,
+    ) -> Result<Reply<R::Reply>, Error> {
         loop {
             match self.call(permit, request.clone()).await {
                 Err(Error::LeaderChanged) => {}
@@ -271,12 +279,13 @@ impl RequestQueue {
 
     /// Like [`RequestQueue::call`], but waits for room in the window of `held`'s owner. Keeps `held`
     /// until the engine replies, then returns it.
-    pub async fn call_with_reservation(
+    pub async fn call_with_reservation<R: TypedRequest>(
         &self,
         permit: Permit,
-        request: Request,
+        request: R,
         held: Reservation,
-    ) -> Result<(Reply, Reservation), Error> {
+    ) -> Result<(Reply<R::Reply>, Reservation), Error> {
+        let request = request.into_request();
         let _ticket = held.enter(|| request.work()).await;
         self.check_capacity()?;
         let id = RequestId { number: self.number(), permit };
@@ -302,7 +311,7 @@ impl RequestQueue {
                 let revision = reply.as_ref().ok().map(|reply| reply.revision);
                 self.trace.set(Some(RequestTrace { number: id.number, revision }));
             }
-            Poll::Ready(reply.map(|reply| (reply, held)))
+            Poll::Ready(reply.map(|reply| (reply.typed(), held)))
         })
         .await
     }

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 
-use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId};
+use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_store::auth::Permit;
 use cored_store::types::{LeaseId, Revision};
 
@@ -19,7 +19,7 @@ pub(crate) const KEEP_ALIVE_BATCH_MAX: usize = 500;
 #[derive(Debug)]
 pub(super) struct Batch {
     id: RequestId,
-    reply: OnceCell<Result<Reply, Error>>,
+    reply: OnceCell<Result<Reply<Vec<i64>>, Error>>,
     /// One for each call.
     wakers: RefCell<Vec<Waker>>,
 }
@@ -29,7 +29,7 @@ pub(super) type OpenBatch = (Weak<Batch>, usize);
 
 impl Batch {
     pub(super) fn complete(&self, reply: Result<Reply, Error>) {
-        self.reply.set(reply).expect("the first reply removes the slot");
+        self.reply.set(reply.map(Reply::typed)).expect("the first reply removes the slot");
         self.wakers.take().into_iter().for_each(Waker::wake);
     }
 }
@@ -76,8 +76,7 @@ impl RequestQueue {
             }
             Poll::Pending
         });
-        let Reply { revision, body } = reply.await.as_ref().map_err(|error| *error)?;
-        let ReplyBody::Ttls(ttls_s) = body else { unreachable!("expected Reply::Ttls") };
+        let Reply { revision, body: ttls_s } = reply.await.as_ref().map_err(|error| *error)?;
         for (lease, ttl_s) in leases.iter().zip(&ttls_s[first..]) {
             renewed(*revision, *lease, *ttl_s);
         }

@@ -3,9 +3,7 @@
 use std::time::SystemTime;
 
 use cored_config::Url;
-use cored_engine::request::{
-    Error, MemberChange, MemberError, Reply, ReplyBody, Request, StatusReply,
-};
+use cored_engine::request::{Error, MemberChange, MemberError, StatusReply};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster;
 
@@ -73,19 +71,15 @@ impl Api {
         let permit = call.permit();
         let own_id = self.queue.identity().member_id;
         let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
-        let request = Request::Members(change);
-        let reply = match self.queue.call(permit, request.clone()).await {
+        let reply = match self.queue.call(permit, change.clone()).await {
             // This member is the leader and is transferring leadership before its removal.
             Err(Error::NoLeader) if removes_this => {
                 self.wait_for_leader(|leader| leader != own_id).await?;
-                self.queue.call(permit, request).await?
+                self.queue.call(permit, change).await?
             }
             reply => reply?,
         };
-        let Reply { body: ReplyBody::Members(members), .. } = reply else {
-            unreachable!("expected Reply::Members")
-        };
-        Ok((Some(self.queue.header(0)), members))
+        Ok((Some(self.queue.header(0)), reply.body))
     }
 
     pub(crate) async fn member_list(

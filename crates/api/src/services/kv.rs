@@ -3,7 +3,7 @@
 //! rows already encoded.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use cored_engine::request::{RangeReply, ReadLimits, Reply, ReplyBody, Request};
+use cored_engine::request::{RangeReply, RangeResult, ReadLimits, Reply, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::tenants::Kind;
@@ -58,9 +58,7 @@ impl Api {
         let put = Request::Put(put);
         let permit = self.permit_write(who, &put).await?;
         let (reply, held) = self.call_write(who, permit, put, held).await?;
-        let Reply { revision, body: ReplyBody::Put(mut response) } = reply else {
-            unreachable!("expected Reply::Put")
-        };
+        let Reply { revision, body: mut response } = reply.typed::<pb::PutResponse>();
         response.header = Some(self.queue.header(revision.0));
         Ok(Response::whole(encode(&response), held))
     }
@@ -71,18 +69,16 @@ impl Api {
         validate::range(&range)?;
         let held = memory.reserve(ReadLimits::of(&range).bytes).await;
         let permit = self.permit_latest(who, |auth, by| auth.check_range(by, &range)).await?;
-        let (reply, held) =
-            self.queue.call_with_reservation(permit, Request::Range(range), held).await?;
+        let (reply, held) = self.queue.call_with_reservation(permit, range, held).await?;
         let header = Some(self.queue.header(reply.revision.0));
         match reply.body {
-            ReplyBody::Range(reply) => Ok(Response::whole(range_response(header, reply), held)),
-            ReplyBody::LargeRange(range) => {
+            RangeResult::Whole(reply) => Ok(Response::whole(range_response(header, reply), held)),
+            RangeResult::Large(range) => {
                 drop(held);
                 let head = move |reply| range_response(header, reply);
                 Box::pin(async { Rows::new(&self.queue, range, memory).await?.respond(head).await })
                     .await
             }
-            other => unreachable!("unexpected reply to a range: {other:?}"),
         }
     }
 
@@ -170,15 +166,14 @@ impl Api {
         let held = memory.reserve(ReadLimits::of(&range).bytes).await;
         let who = self.identify(caller);
         let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
-        let (reply, held) =
-            self.queue.call_with_reservation(permit, Request::Range(range), held).await?;
+        let (reply, held) = self.queue.call_with_reservation(permit, range, held).await?;
         let header = Some(self.queue.header(reply.revision.0));
         let (last, held) = match reply.body {
-            ReplyBody::Range(reply) => {
+            RangeResult::Whole(reply) => {
                 let held = held.start_sending(reply.kvs.len());
                 (reply, held)
             }
-            ReplyBody::LargeRange(range) => {
+            RangeResult::Large(range) => {
                 drop(held);
                 let mut rows = Rows::new(&self.queue, range, memory).await?;
                 let RangeSummary { count, more, .. } = rows.measure(false).await?;
@@ -190,7 +185,6 @@ impl Api {
                 }
                 (RangeReply { kvs: BytesMut::new(), more, count }, rows.into_held())
             }
-            other => unreachable!("unexpected reply to a range: {other:?}"),
         };
         responses.push(stream_response(range_response(header, last)));
         // Keep the memory reserved until the client has received most of the response.
@@ -205,10 +199,10 @@ impl Api {
         permit: Permit,
         range: pb::RangeRequest,
     ) -> Result<(Revision, RangeReply), Status> {
-        let response = self.queue.call(permit, Request::Range(range)).await?;
+        let response = self.queue.call(permit, range).await?;
         let reply = match response.body {
-            ReplyBody::Range(reply) => reply,
-            ReplyBody::LargeRange(range) => {
+            RangeResult::Whole(reply) => reply,
+            RangeResult::Large(range) => {
                 let mut rows = Rows::with(&self.queue, range, Reservation::default());
                 let RangeSummary { count, more, .. } = rows.measure(false).await?;
                 let mut kvs = BytesMut::new();
@@ -217,7 +211,6 @@ impl Api {
                 }
                 RangeReply { kvs, more, count }
             }
-            other => unreachable!("unexpected reply to a range: {other:?}"),
         };
         Ok((response.revision, reply))
     }
@@ -241,9 +234,7 @@ impl Api {
         held: Reservation,
     ) -> Result<(pb::DeleteRangeResponse, Reservation), Status> {
         let (reply, held) = self.queue.call_with_reservation(permit, delete, held).await?;
-        let Reply { revision, body: ReplyBody::DeleteRange(mut response) } = reply else {
-            unreachable!("expected Reply::DeleteRange")
-        };
+        let Reply { revision, body: mut response } = reply.typed::<pb::DeleteRangeResponse>();
         response.header = Some(self.queue.header(revision.0));
         Ok((response, held))
     }
@@ -285,9 +276,7 @@ impl Api {
         held: Reservation,
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
         let (reply, held) = self.call_write(who, permit, txn, held).await?;
-        let Reply { revision, body: ReplyBody::Txn(mut response) } = reply else {
-            unreachable!("expected Reply::Txn")
-        };
+        let Reply { revision, body: mut response } = reply.typed::<pb::TxnResponse>();
         response.header = Some(self.queue.header(revision.0));
         Ok((response, held))
     }

@@ -3,7 +3,7 @@
 use std::iter;
 
 use bytes::Bytes;
-use cored_engine::request::{Error, Reply, ReplyBody, Request};
+use cored_engine::request::{self, Error, Reply, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Store};
 use cored_store::tenants::Kind;
@@ -57,23 +57,19 @@ impl Api {
         let held = call.memory.reserve(if request.keys { LEASE_KEYS_BYTES } else { 0 }).await;
         let _ticket = held.enter(|| if request.keys { cost::SCAN_WORK } else { 1 }).await;
         let (permit, forbidden) = self.forbidden(&call.who, Access::Read)?;
-        let query = Request::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys };
-        let Reply { revision, body: ReplyBody::TimeToLive { ttl_s, granted_s, keys } } =
-            self.queue.call(permit, query).await?
-        else {
-            unreachable!("expected Reply::TimeToLive")
-        };
-        if !keys.is_empty() {
-            forbidden.check(&keys)?;
+        let query = request::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys };
+        let Reply { revision, body: lease } = self.queue.call(permit, query).await?;
+        if !lease.keys.is_empty() {
+            forbidden.check(&lease.keys)?;
             self.queue.auth().admit(permit)?;
         }
         let header = Some(self.queue.header(revision.0));
         let response = pb::LeaseTimeToLiveResponse {
             header,
             id: request.id,
-            ttl: ttl_s,
-            granted_ttl: granted_s,
-            keys,
+            ttl: lease.ttl_s,
+            granted_ttl: lease.granted_s,
+            keys: lease.keys,
         };
         Ok(Response::whole(encode(&response), held))
     }
@@ -84,11 +80,7 @@ impl Api {
         _: pb::LeaseLeasesRequest,
     ) -> Result<pb::LeaseLeasesResponse, Status> {
         let (permit, _) = self.check_lease_keys(&call.who, Access::Read, None).await?;
-        let Reply { revision, body: ReplyBody::Leases(ids) } =
-            self.queue.call(permit, Request::LeaseLeases).await?
-        else {
-            unreachable!("expected Reply::Leases")
-        };
+        let Reply { revision, body: ids } = self.queue.call(permit, request::LeaseLeases).await?;
         Ok(pb::LeaseLeasesResponse {
             header: Some(self.queue.header(revision.0)),
             leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
@@ -171,25 +163,18 @@ impl Api {
             Ok(ttl_s) => ttl_s,
             // etcd checks the alarms before the TTL.
             Err(status) => {
-                let rejected = self.alarms().await?.rejection(&Request::LeaseGrant {
-                    id: wanted,
-                    ttl_s,
-                    user: None,
-                });
+                let rejected = self.alarms().await?.rejection_of_write(cost::LEASE_BYTES);
                 return Err(rejected.map_or(status, Status::from));
             }
         };
         let id = if wanted.is_some() { wanted } else { random_lease_id() };
-        let grant = Request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
+        let grant = request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
         let reply = self.queue.call(permit, grant).await.map_err(|error| match error {
             Error::Rejected(TxnError::TooManyLeases) => self.exceeded_by(&who, Kind::Leases),
             error => error.into(),
         })?;
-        let Reply { revision, body: ReplyBody::Ttl(ttl) } = reply else {
-            unreachable!("expected Reply::Ttl")
-        };
-        let header = Some(self.queue.header(revision.0));
-        Ok(pb::LeaseGrantResponse { header, id: id.0, ttl, error: String::new() })
+        let header = Some(self.queue.header(reply.revision.0));
+        Ok(pb::LeaseGrantResponse { header, id: id.0, ttl: reply.body, error: String::new() })
     }
 }
 

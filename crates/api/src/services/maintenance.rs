@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
-use cored_engine::request::{Reply, ReplyBody, Request, StatusReply};
+use cored_engine::request::{self, HashReply, Reply, Request, StatusReply};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Permit, Store};
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
@@ -31,9 +31,12 @@ impl Api {
         request: pb::HashKvRequest,
     ) -> Result<pb::HashKvResponse, Status> {
         let began = Instant::now();
-        let hash = self.digest(Request::HashKv { revision: request.revision }).await?;
+        let query = request::HashKv { revision: request.revision };
+        let Reply { revision, body } = self.queue.call_any_leader(Permit::MEMBER, query).await?;
         self.metrics.durations.hash_kv.observe(began.elapsed());
-        Ok(hash)
+        let HashReply { hash, compact_revision, hash_revision } = body;
+        let header = Some(self.queue.header(revision.0));
+        Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision })
     }
 
     pub(crate) async fn hash(
@@ -42,9 +45,12 @@ impl Api {
         _: pb::HashRequest,
     ) -> Result<pb::HashResponse, Status> {
         let began = Instant::now();
-        let pb::HashKvResponse { header, hash, .. } = self.digest(Request::Hash).await?;
+        let reply = self.queue.call_any_leader(Permit::MEMBER, request::Hash).await?;
         self.metrics.durations.hash.observe(began.elapsed());
-        Ok(pb::HashResponse { header, hash })
+        Ok(pb::HashResponse {
+            header: Some(self.queue.header(reply.revision.0)),
+            hash: reply.body.hash,
+        })
     }
 
     pub(crate) async fn defragment(
@@ -183,27 +189,13 @@ impl Api {
 
     /// Fetches the engine's status, which is available even while it is not serving.
     pub(crate) async fn engine_status(&self) -> Result<(pb::ResponseHeader, StatusReply), Status> {
-        let reply = self.queue.call(Permit::MEMBER, Request::Status).await?;
-        let Reply { revision, body: ReplyBody::Status(status) } = reply else {
-            unreachable!("expected Reply::Status")
-        };
-        Ok((self.queue.header(revision.0), status))
+        let reply = self.queue.call(Permit::MEMBER, request::Status).await?;
+        Ok((self.queue.header(reply.revision.0), reply.body))
     }
 
     pub(crate) async fn alarms(&self) -> Result<Alarms, Status> {
         let (_, StatusReply { alarms, .. }) = self.engine_status().await?;
         Ok(alarms.into_iter().collect())
-    }
-
-    async fn digest(&self, request: Request) -> Result<pb::HashKvResponse, Status> {
-        let reply = self.queue.call_any_leader(Permit::MEMBER, request).await?;
-        let Reply { revision, body: ReplyBody::Hash { hash, compact_revision, hash_revision } } =
-            reply
-        else {
-            unreachable!("expected Reply::Hash")
-        };
-        let header = Some(self.queue.header(revision.0));
-        Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision })
     }
 
     /// Lists, raises or clears alarms. Rejects unknown actions; in etcd 3.7 they cause a panic that
@@ -224,10 +216,7 @@ impl Api {
         if is_internal_alarm(request.alarm) {
             return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
         }
-        let reply = self.queue.call(Permit::MEMBER, Request::Alarm(request)).await?;
-        let Reply { revision, body: ReplyBody::Alarms(alarms) } = reply else {
-            unreachable!("expected Reply::Alarms")
-        };
+        let Reply { revision, body: alarms } = self.queue.call(Permit::MEMBER, request).await?;
         Ok(pb::AlarmResponse { header: Some(self.queue.header(revision.0)), alarms })
     }
 }

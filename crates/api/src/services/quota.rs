@@ -7,7 +7,6 @@
 //! Such writes are also rejected while the member's keys have outgrown its memory. That needs no
 //! alarm, and ends once a compaction has made room.
 
-use cored_engine::control_state::cost_bytes;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb::AlarmType;
 
@@ -44,7 +43,7 @@ impl Api {
         write: Request,
         len_bytes: usize,
     ) -> Status {
-        if self.has_space(cost_bytes(&write).unwrap_or(0)) {
+        if self.has_space(write.cost_bytes().unwrap_or(0)) {
             return INDEX_FULL;
         }
         let checked = match &write {

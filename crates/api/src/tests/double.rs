@@ -14,7 +14,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use cored_engine::control_state::Alarms;
 use cored_engine::request::{
-    Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, StatusReply,
+    Error, HashReply, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, StatusReply,
+    TimeToLiveReply,
 };
 use cored_engine::shard::{Coverage, OutgoingEvents, RangeTooLarge, Shard};
 use cored_proto::Method;
@@ -432,21 +433,21 @@ impl Model {
                 let ttls = ids.iter().map(|id| self.leases.get(id).copied().unwrap_or(0));
                 ReplyBody::Ttls(ttls.collect())
             }
-            Request::LeaseTimeToLive { id, keys } => match self.leases.get(&id) {
-                None => ReplyBody::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() },
-                Some(&ttl) => {
-                    let keys = if keys { self.keys_of(id) } else { Vec::new() };
-                    ReplyBody::TimeToLive { ttl_s: ttl - 1, granted_s: ttl, keys }
-                }
-            },
+            Request::LeaseTimeToLive { id, keys } => {
+                let granted_s = self.leases.get(&id).copied().unwrap_or(0);
+                let keys = if keys && granted_s > 0 { self.keys_of(id) } else { Vec::new() };
+                ReplyBody::TimeToLive(TimeToLiveReply { ttl_s: granted_s - 1, granted_s, keys })
+            }
             Request::LeaseLeases => ReplyBody::Leases(self.leases.keys().copied().collect()),
             Request::Limits(_) => ReplyBody::Done,
             Request::HashKv { revision } => {
                 txn::check_revision(&self.state, revision)?;
                 let hash_revision = if revision == 0 { self.state.current.0 } else { revision };
-                ReplyBody::Hash { hash: 7, compact_revision: -1, hash_revision }
+                ReplyBody::Hash(HashReply { hash: 7, compact_revision: -1, hash_revision })
             }
-            Request::Hash => ReplyBody::Hash { hash: 8, compact_revision: -1, hash_revision: 0 },
+            Request::Hash => {
+                ReplyBody::Hash(HashReply { hash: 8, compact_revision: -1, hash_revision: 0 })
+            }
             Request::Alarm(pb::AlarmRequest { action, member_id, alarm }) => {
                 let alarms = match action {
                     0 => self.alarms.of(alarm).collect(),

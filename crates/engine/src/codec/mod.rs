@@ -25,7 +25,8 @@ use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
 use crate::request::validate;
 use crate::request::{
-    Error, MemberChange, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId, StatusReply,
+    Error, HashReply, MemberChange, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId,
+    StatusReply, TimeToLiveReply,
 };
 use crate::route::load::Load;
 
@@ -45,41 +46,7 @@ variants! { PeerMessage {
     13 Reads(load),
 } }
 
-// `Slice` is never forwarded: each member reads slices for its own clients, at a locally pinned
-// revision. `PeerHash` is sent as `HashKv`.
-variants! { Request {
-    1 Range(range),
-    2 Put(put),
-    3 DeleteRange(delete),
-    4 Txn(txn),
-    5 Compact { revision, physical },
-    6 LeaseGrant { id, ttl_s, user },
-    7 LeaseRevoke { id, forbidden },
-    8 LeaseKeepAlive { ids },
-    9 LeaseTimeToLive { id, keys },
-    10 LeaseLeases,
-    11 HashKv { revision },
-    12 Hash,
-    13 Alarm(alarm),
-    14 Checkpoint,
-    15 Status,
-    16 ReadIndex,
-    17 Publish(member),
-    22 CheckLeaseKeys { leases, forbidden },
-    23 Auth { by, command },
-    24 Downgrade { to },
-    25 Limits(limits),
-    flat Members,
-    never Slice Watermark Import PeerHash,
-} }
-
-variants! { MemberChange {
-    18 Add(member),
-    19 Remove(id),
-    20 Promote(id),
-    21 Update(member),
-} }
-
+// The tags of requests are in `request::table`.
 variants! { ReplyBody {
     1 Range(range),
     2 Put(put),
@@ -88,9 +55,9 @@ variants! { ReplyBody {
     5 Done,
     6 Ttl(ttl_s),
     7 Ttls(ttls),
-    8 TimeToLive { ttl_s, granted_s, keys },
+    8 TimeToLive(lease),
     9 Leases(leases),
-    10 Hash { hash, compact_revision, hash_revision },
+    10 Hash(hash),
     11 Alarms(alarms),
     12 Status(status),
     13 Members(members),
@@ -129,6 +96,8 @@ fields! {
     RequestId { number, permit }
     Reply { revision, body }
     RangeReply { kvs, more, count }
+    TimeToLiveReply { ttl_s, granted_s, keys }
+    HashReply { hash, compact_revision, hash_revision }
     StatusReply {
         db_bytes, db_in_use_bytes, raft_term, raft_index, raft_applied_index, leader, is_disk_full, has_newer_formats,
         alarms, members,

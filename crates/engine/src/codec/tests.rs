@@ -14,6 +14,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 
 use super::raft::KINDS;
 use super::*;
+use crate::request::{HashReply, TimeToLiveReply};
 
 const FROM: u64 = 7;
 const TO: u64 = u64::MAX;
@@ -207,17 +208,17 @@ impl Generator {
             4 => ReplyBody::Done,
             5 => ReplyBody::Ttl(self.signed()),
             6 => ReplyBody::Ttls(self.many(Generator::signed)),
-            7 => ReplyBody::TimeToLive {
+            7 => ReplyBody::TimeToLive(TimeToLiveReply {
                 ttl_s: self.signed(),
                 granted_s: -1,
                 keys: self.many(Generator::bytes),
-            },
+            }),
             8 => ReplyBody::Leases(self.many(|any| LeaseId(any.signed()))),
-            9 => ReplyBody::Hash {
+            9 => ReplyBody::Hash(HashReply {
                 hash: self.number() as u32,
                 compact_revision: -1,
                 hash_revision: self.signed(),
-            },
+            }),
             10 => ReplyBody::Alarms(self.alarms()),
             11 => ReplyBody::Members(self.many(Generator::member)),
             _ => ReplyBody::Status(StatusReply {

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::{FOLLOWS, FULL_DISK};
 use cored_store::standby::is_fence;
-use cored_store::txn::cost;
 use pb::AlarmType;
 
 use crate::request::{Error, Request};
@@ -78,12 +77,17 @@ impl Alarms {
         if self.0.is_empty() {
             return None;
         }
-        let cost_bytes = cost_bytes(request)?;
+        let cost_bytes = request.cost_bytes()?;
         if self.is_standby()
             && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
         {
             return Some(Error::NoLeader);
         }
+        self.rejection_of_write(cost_bytes)
+    }
+
+    /// Likewise, for a write that can add `cost_bytes` to the store and that a standby accepts.
+    pub fn rejection_of_write(&self, cost_bytes: u64) -> Option<Error> {
         if self.is_raised(AlarmType::Corrupt) {
             Some(Error::Corrupt)
         } else if cost_bytes > 0 && self.is_raised(AlarmType::Nospace) {
@@ -91,37 +95,6 @@ impl Alarms {
         } else {
             None
         }
-    }
-}
-
-/// How many bytes a request can add to the store, or `None` if it is not a write.
-pub fn cost_bytes(request: &Request) -> Option<u64> {
-    match request {
-        Request::Put(put) => Some(cost::put(put)),
-        Request::Txn(txn) if cost::is_read_only(txn) => None,
-        Request::Txn(txn) => Some(cost::txn(txn)),
-        Request::LeaseGrant { .. } => Some(cost::LEASE_BYTES),
-        Request::DeleteRange(_) | Request::Compact { .. } | Request::LeaseRevoke { .. } => Some(0),
-        Request::Range(_)
-        | Request::Slice(_)
-        | Request::LeaseKeepAlive { .. }
-        | Request::LeaseTimeToLive { .. }
-        | Request::LeaseLeases
-        | Request::CheckLeaseKeys { .. }
-        | Request::HashKv { .. }
-        | Request::PeerHash { .. }
-        | Request::Hash
-        | Request::Alarm(_)
-        | Request::Members(_)
-        | Request::Auth { .. }
-        | Request::Limits(_)
-        | Request::Checkpoint
-        | Request::Publish(_)
-        | Request::Downgrade { .. }
-        | Request::Status
-        | Request::ReadIndex
-        | Request::Import(_)
-        | Request::Watermark => None,
     }
 }
 

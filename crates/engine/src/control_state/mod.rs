@@ -9,7 +9,7 @@ mod alarms;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use alarms::{Alarms, cost_bytes};
+pub use alarms::Alarms;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;

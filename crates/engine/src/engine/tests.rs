@@ -41,7 +41,7 @@ use super::*;
 use crate::order::Order;
 use crate::replay::CheckpointState;
 use crate::replay::tests::recover;
-use crate::request::{Error, Reply, ReplyBody, Request, RequestId};
+use crate::request::{Error, HashReply, Reply, ReplyBody, Request, RequestId};
 
 struct Node {
     order: Arc<Order>,
@@ -522,7 +522,9 @@ fn the_digest_matches_etcd() {
     let mut node = two();
     let hash = |node: &mut Node| {
         let reply = node.call(1, Request::HashKv { revision: 0 }).expect("a digest");
-        let ReplyBody::Hash { hash, compact_revision, .. } = reply.body else { panic!("a digest") };
+        let ReplyBody::Hash(HashReply { hash, compact_revision, .. }) = reply.body else {
+            panic!("a digest")
+        };
         (hash, compact_revision)
     };
     assert_eq!(hash(&mut node), (1_084_519_789, -1));

@@ -1,15 +1,17 @@
 //! The engine's requests and replies. Requests have passed `api::validate` and are well-formed, so
-//! only the state of the store can cause a rejection.
+//! only the state of the store can cause a rejection. [`table`] declares all of them.
 
+#[macro_use]
+mod declare;
 mod slice;
+mod table;
 pub mod validate;
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{self, ForbiddenKeys, Permit, Principal};
-use cored_store::format_version::Release;
+use cored_store::auth::{self, Permit};
 use cored_store::redo::Chunks;
 use cored_store::standby::SourceRecord;
 use cored_store::tenants::Limit;
@@ -17,6 +19,7 @@ use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
 pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
+pub use table::*;
 
 /// Identifies a request among those of its client connection's core.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -33,93 +36,44 @@ impl RequestId {
     }
 }
 
-/// A unary request to the engine.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Request {
-    /// Read keys. Linearizable (R4) unless the client asks for a serializable read.
-    Range(pb::RangeRequest),
-    /// Read the next part of a range that is too large for one step.
-    Slice(Box<Slice>),
-    Put(pb::PutRequest),
-    DeleteRange(pb::DeleteRangeRequest),
-    Txn(pb::TxnRequest),
-    Compact {
-        /// The oldest revision that stays readable.
-        revision: i64,
-        /// Whether to reply only once the old versions are removed.
-        physical: bool,
-    },
-    LeaseGrant {
-        /// Never 0.
-        id: LeaseId,
-        /// The TTL in seconds, already raised to the minimum.
-        ttl_s: i64,
-        /// The caller, toward whose limit the lease counts.
-        user: Option<Arc<str>>,
-    },
-    /// Revoke a lease and delete its keys in one revision.
-    LeaseRevoke {
-        id: LeaseId,
-        /// The request is rejected if the lease has any of these keys.
-        forbidden: Arc<ForbiddenKeys>,
-    },
-    /// Renew leases to their full TTL.
-    LeaseKeepAlive {
-        /// May contain duplicates.
-        ids: Vec<LeaseId>,
-    },
-    /// Return a lease's remaining TTL.
-    LeaseTimeToLive {
-        id: LeaseId,
-        keys: bool,
-    },
-    LeaseLeases,
-    /// Check that none of the leases has a forbidden key.
-    CheckLeaseKeys {
-        /// `None` checks all leases.
-        leases: Option<Vec<LeaseId>>,
-        forbidden: Arc<ForbiddenKeys>,
-    },
-    /// Compute etcd's HashKV digest.
-    HashKv {
-        /// 0 means the current revision.
-        revision: i64,
-    },
-    /// Run [`Request::HashKv`] on another member.
-    PeerHash {
-        member: u64,
-        /// A revision that this member has reached.
-        revision: i64,
-        /// How long to wait for that member's response.
-        within_ms: u64,
-    },
-    Hash,
-    /// List, raise or clear alarms. The action has been validated.
-    Alarm(pb::AlarmRequest),
-    Auth {
-        /// The caller, who must have the root role.
-        by: Option<Principal>,
-        command: auth::Command,
-    },
-    /// Set or remove limits of users and prefixes.
-    Limits(Vec<Limit>),
-    /// Reply once a durable checkpoint contains everything acknowledged so far.
-    Checkpoint,
-    /// Publish a member's name and client URLs. The other fields have their defaults.
-    Publish(pb::Member),
-    Downgrade {
-        /// `None` cancels the downgrade.
-        to: Option<Release>,
-    },
-    /// Return the engine's part of `Maintenance.Status`.
-    Status,
-    Members(MemberChange),
-    /// Return the current revision, once the leader has confirmed its leadership (R4).
-    ReadIndex,
-    /// Return the revision that this member has reached, for a serializable read.
-    Watermark,
-    /// Write the source cluster's next revisions on a standby. Leader only.
-    Import(Box<Import>),
+/// A request whose type determines that of its reply.
+pub trait TypedRequest {
+    type Reply: TypedReply;
+
+    fn into_request(self) -> Request;
+}
+
+/// The content of one kind of [`ReplyBody`].
+pub trait TypedReply {
+    fn is_type_of(body: &ReplyBody) -> bool;
+
+    /// Panics if `body` is of another kind.
+    fn from_body(body: ReplyBody) -> Self;
+}
+
+/// Which core serves a request.
+pub(crate) enum Route {
+    /// The cores whose shards own its keys.
+    Shards(Request),
+    /// The client's core.
+    Here(LocalRequest),
+    /// Core 0.
+    Coordinator(Command),
+}
+
+/// Which member serves a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Responder {
+    /// This member, from local data.
+    This,
+    /// Likewise, but it can take minutes, so a leadership transfer does not wait for it.
+    ThisSlowly,
+    /// This member, once it has applied a revision confirmed by the leader.
+    ThisConfirmed,
+    /// The leader, which confirms its leadership before it replies (R4).
+    Leader,
+    /// The leader. The request usually takes a position, and then needs no confirmation.
+    LeaderWriting,
 }
 
 /// A batch of consecutive revisions from the source cluster, and its other state.
@@ -145,6 +99,16 @@ pub struct Import {
 }
 
 impl Request {
+    /// The key, if the request concerns exactly one. Most do, and they need no list of ranges.
+    pub(crate) fn sole_key(&self) -> Option<&[u8]> {
+        match self {
+            Request::Put(put) => Some(&put.key),
+            Request::Range(range) if range.range_end.is_empty() => Some(&range.key),
+            Request::Txn(txn) => cored_store::txn::sole_key(txn),
+            _ => None,
+        }
+    }
+
     /// The leases to which a write may attach keys.
     pub fn attached_leases(&self) -> Vec<LeaseId> {
         match self {
@@ -212,10 +176,17 @@ pub enum MemberError {
 
 /// A successful reply with its revision.
 #[derive(Clone, Debug)]
-pub struct Reply {
+pub struct Reply<B = ReplyBody> {
     /// `header.revision`: the revision whose state the reply reflects.
     pub revision: Revision,
-    pub body: ReplyBody,
+    pub body: B,
+}
+
+impl Reply {
+    /// Converts the body to its request's [reply type](TypedRequest::Reply). Panics with any other.
+    pub fn typed<B: TypedReply>(self) -> Reply<B> {
+        Reply { revision: self.revision, body: B::from_body(self.body) }
+    }
 }
 
 /// The result of a request. The messages have no headers yet, except for operations inside a
@@ -229,73 +200,69 @@ pub enum ReplyBody {
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
-    /// For [`Request::Compact`], [`Request::LeaseRevoke`], [`Request::CheckLeaseKeys`],
-    /// [`Request::Auth`], [`Request::Checkpoint`], [`Request::Publish`], [`Request::ReadIndex`],
-    /// [`Request::Watermark`], [`Request::Downgrade`], [`Request::Import`], [`Request::Limits`].
     Done,
-    /// For [`Request::LeaseGrant`]: the TTL in seconds.
     Ttl(i64),
-    /// For [`Request::LeaseKeepAlive`]: each lease's TTL in seconds, or 0 if it does not exist.
     Ttls(Vec<i64>),
-    TimeToLive {
-        /// The remaining TTL, or -1 if the lease does not exist.
-        ttl_s: i64,
-        /// The granted TTL, or 0 if the lease does not exist.
-        granted_s: i64,
-        /// The lease's keys in order, if requested.
-        keys: Vec<Bytes>,
-    },
-    /// For [`Request::LeaseLeases`], ordered by expiry time.
+    TimeToLive(TimeToLiveReply),
     Leases(Vec<LeaseId>),
-    /// For [`Request::HashKv`], [`Request::PeerHash`] and [`Request::Hash`].
-    Hash {
-        hash: u32,
-        /// The revision of the last compaction; -1 if there was none.
-        compact_revision: i64,
-        hash_revision: i64,
-    },
-    /// For [`Request::Alarm`]: the listed alarms, or the one that was raised or cleared.
+    Hash(HashReply),
     Alarms(Vec<pb::AlarmMember>),
     Status(StatusReply),
-    /// For [`Request::Members`]: all members, ordered by ID.
     Members(Vec<pb::Member>),
 }
 
+replies! {
+    RangeResult: ReplyBody::Range(rows) => RangeResult::Whole(rows),
+        ReplyBody::LargeRange(range) => RangeResult::Large(range);
+    SliceReply: ReplyBody::Slice(slice) => slice;
+    pb::PutResponse: ReplyBody::Put(put) => put;
+    pb::DeleteRangeResponse: ReplyBody::DeleteRange(delete) => delete;
+    pb::TxnResponse: ReplyBody::Txn(txn) => txn;
+    (): ReplyBody::Done => ();
+    i64: ReplyBody::Ttl(ttl_s) => ttl_s;
+    Vec<i64>: ReplyBody::Ttls(ttls_s) => ttls_s;
+    TimeToLiveReply: ReplyBody::TimeToLive(lease) => lease;
+    Vec<LeaseId>: ReplyBody::Leases(leases) => leases;
+    HashReply: ReplyBody::Hash(hash) => hash;
+    Vec<pb::AlarmMember>: ReplyBody::Alarms(alarms) => alarms;
+    StatusReply: ReplyBody::Status(status) => status;
+    Vec<pb::Member>: ReplyBody::Members(members) => members;
+    ReplyBody: body => body;
+}
+
 impl ReplyBody {
-    /// Whether this is the kind of reply that the leader gives to `request`.
+    /// Whether this can be the reply to `request`. Replies from other members are checked with it.
     pub fn matches(&self, request: &Request) -> bool {
-        match request {
-            Request::LeaseKeepAlive { ids } => {
-                matches!(self, ReplyBody::Ttls(all) if all.len() == ids.len())
-            }
-            Request::Put(_) => matches!(self, ReplyBody::Put(_)),
-            Request::DeleteRange(_) => matches!(self, ReplyBody::DeleteRange(_)),
-            Request::Txn(_) => matches!(self, ReplyBody::Txn(_)),
-            Request::LeaseGrant { .. } => matches!(self, ReplyBody::Ttl(_)),
-            Request::LeaseTimeToLive { .. } => matches!(self, ReplyBody::TimeToLive { .. }),
-            Request::LeaseLeases => matches!(self, ReplyBody::Leases(_)),
-            Request::HashKv { .. } => matches!(self, ReplyBody::Hash { .. }),
-            Request::Alarm(_) => matches!(self, ReplyBody::Alarms(_)),
-            Request::Members(_) => matches!(self, ReplyBody::Members(_)),
-            Request::Compact { .. }
-            | Request::LeaseRevoke { .. }
-            | Request::CheckLeaseKeys { .. }
-            | Request::Auth { .. }
-            | Request::Limits(_)
-            | Request::Import(_)
-            | Request::Publish(_)
-            | Request::Downgrade { .. } => matches!(self, ReplyBody::Done),
-            // These are never forwarded, or only the reply's revision is used.
-            Request::Range(_)
-            | Request::Slice(_)
-            | Request::Hash
-            | Request::PeerHash { .. }
-            | Request::Checkpoint
-            | Request::Status
-            | Request::ReadIndex
-            | Request::Watermark => false,
+        match (request, self) {
+            (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(all)) => all.len() == ids.len(),
+            _ => request.has_reply_type(self),
         }
     }
+}
+
+#[derive(Clone, Debug)]
+pub enum RangeResult {
+    Whole(RangeReply),
+    /// The range must be read in slices.
+    Large(LargeRange),
+}
+
+#[derive(Clone, Debug)]
+pub struct TimeToLiveReply {
+    /// The remaining TTL, or -1 if the lease does not exist.
+    pub ttl_s: i64,
+    /// The granted TTL, or 0 if the lease does not exist.
+    pub granted_s: i64,
+    /// The lease's keys in order, if requested.
+    pub keys: Vec<Bytes>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct HashReply {
+    pub hash: u32,
+    /// The revision of the last compaction; -1 if there was none.
+    pub compact_revision: i64,
+    pub hash_revision: i64,
 }
 
 /// The reply to a range request, with its rows already encoded.
@@ -365,50 +332,4 @@ pub enum Error {
     /// A write may or may not be committed.
     #[error("request timed out")]
     Timeout,
-}
-
-/// Which member can serve a request.
-pub(crate) enum Responder {
-    /// This member, from local data.
-    This,
-    /// This member, once it has applied a revision confirmed by the leader.
-    ThisConfirmed,
-    /// Only the leader.
-    Leader,
-}
-
-pub(crate) fn needs_no_leader(request: &Request) -> bool {
-    matches!(responder(request), Responder::This)
-}
-
-pub(crate) fn responder(request: &Request) -> Responder {
-    match request {
-        Request::Range(range) if range.serializable => Responder::This,
-        // A slice needs no confirmation: it reads at the revision that its `Range` pinned.
-        Request::Slice(_)
-        | Request::HashKv { .. }
-        | Request::Hash
-        | Request::Checkpoint
-        | Request::Status
-        | Request::Watermark => Responder::This,
-        Request::Range(_) | Request::ReadIndex => Responder::ThisConfirmed,
-        Request::Put(_)
-        | Request::DeleteRange(_)
-        | Request::Txn(_)
-        | Request::Compact { .. }
-        | Request::LeaseGrant { .. }
-        | Request::LeaseRevoke { .. }
-        | Request::LeaseKeepAlive { .. }
-        | Request::LeaseTimeToLive { .. }
-        | Request::LeaseLeases
-        | Request::CheckLeaseKeys { .. }
-        | Request::PeerHash { .. }
-        | Request::Members(_)
-        | Request::Alarm(_)
-        | Request::Publish(_)
-        | Request::Downgrade { .. }
-        | Request::Auth { .. }
-        | Request::Limits(_)
-        | Request::Import(_) => Responder::Leader,
-    }
 }

@@ -6,26 +6,24 @@
 //! varints, and byte strings are length-prefixed.
 
 mod chunks;
+mod control;
 mod decode;
 pub mod fields;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
+pub use control::Control;
 pub use decode::{ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in, records_in};
 pub use fields::Reader;
 
 use std::collections::BTreeMap;
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use cored_proto::authpb::{Role, User};
 use cored_proto::etcdserverpb as pb;
 
-use crate::format_version::{ClusterVersion, RECORDS, Release};
-use crate::standby::SourceRecord;
-use crate::tenants::Limit;
-use crate::types::{KeyRange, LaneId, LeaseId, Position, Revision};
+use crate::format_version::{RECORDS, Release};
+use crate::types::{LeaseId, Position, Revision};
 use fields::{Field, Tagged, number, string};
 
 /// A change to one key. Its index in the record is its sub-revision.
@@ -137,59 +135,6 @@ pub fn is_internal_alarm(kind: i32) -> bool {
     matches!(kind, FULL_DISK | FOLLOWS)
 }
 
-/// Control state changes that touch no key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Control {
-    Grant {
-        lease: LeaseId,
-        ttl_s: i64,
-    },
-    /// Remaining lease TTLs in seconds; 0 means the full TTL.
-    Remaining(Vec<(LeaseId, i64)>),
-    /// Compacts the history below this revision.
-    Compact(Revision),
-    Alarm {
-        /// The member ID, as given by the caller.
-        member: u64,
-        /// etcd's alarm type, [`FULL_DISK`] or `FOLLOWS`.
-        alarm: i32,
-        on: bool,
-    },
-    /// Revokes leases that have no keys.
-    Revoke(Vec<LeaseId>),
-    /// Gives a range to another lane (R10). Does nothing unless one other lane owns all of it.
-    Move {
-        range: KeyRange,
-        to: LaneId,
-    },
-    /// The whole range map. Only checkpoints contain it.
-    Map {
-        /// Incremented by each move.
-        version: u64,
-        /// Each range's first key and owning lane, in ascending order. The first range starts at
-        /// the empty key.
-        ranges: Vec<(Bytes, LaneId)>,
-    },
-    Auth(Auth),
-    /// Sets or removes limits of users and prefixes.
-    Limits(Vec<Limit>),
-    /// Counts a lease toward the limit of the user who has just granted it.
-    LeaseOwner {
-        lease: LeaseId,
-        user: Bytes,
-    },
-    /// A member's name and client URLs.
-    Member(pb::Member),
-    /// Replaces what a standby knows about its source. It is encoded as a [`Control::Member`].
-    Source(Arc<SourceRecord>),
-    Version(ClusterVersion),
-    /// Starts an epoch. It is the only record in its entry.
-    Epoch(Epoch),
-    /// Has no effect. A leader logs it in every lane after a membership change, because committing
-    /// it proves that the lane has a quorum under the new membership (R14).
-    NoOp,
-}
-
 /// Users or roles by name, each with its new record, or `None` if it was deleted.
 pub type Changes<T> = Vec<(Bytes, Option<T>)>;
 
@@ -218,25 +163,6 @@ crate::fields! {
     Auth { enabled, revision, users, roles }
     Epoch { number, resume, barriers }
 }
-
-// The numbers are record tags. `encode` writes the revision between the tag and the fields.
-crate::variants! { Control {
-    3 Grant { lease, ttl_s },
-    4 Remaining(leases),
-    5 Compact(at),
-    6 Map { version, ranges },
-    7 NoOp,
-    9 Alarm { member, alarm, on },
-    10 Auth(auth),
-    11 Member(member),
-    14 Version(version),
-    17 Revoke(leases),
-    18 Epoch(epoch),
-    19 Move { range, to },
-    20 Limits(limits),
-    21 LeaseOwner { lease, user },
-    never Source,
-} }
 
 const WRITE: u8 = 1;
 const REVOKE: u8 = 2;

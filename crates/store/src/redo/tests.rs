@@ -1,7 +1,9 @@
 use cored_proto::authpb::{Role, User};
 
 use super::*;
+use crate::format_version::ClusterVersion;
 use crate::format_version::Downgrade;
+use crate::types::{KeyRange, LaneId};
 
 fn samples() -> Vec<Record> {
     let put = |key: &'static [u8], value: &'static [u8], lease| Write {

@@ -14,7 +14,7 @@ use cored_store::types::LeaseId;
 use super::revocation::LeaseRevocations;
 use crate::engine::reads::all_shards::ShardsOperation;
 use crate::engine::{core::Core, message::Origin};
-use crate::request::{Error, ReplyBody};
+use crate::request::{Error, ReplyBody, TimeToLiveReply};
 
 /// Maximum number of leases in one remaining-TTL record.
 const REMAINING_MAX: usize = 1000;
@@ -145,14 +145,18 @@ impl Leases {
     ) -> Option<ShardsOperation> {
         let time = self.ends.clock.time_to_live(lease, core.now_ms());
         let Some((granted_s, ttl_s)) = time else {
-            let gone = ReplyBody::TimeToLive { ttl_s: -1, granted_s: 0, keys: Vec::new() };
+            let gone = ReplyBody::TimeToLive(TimeToLiveReply {
+                ttl_s: -1,
+                granted_s: 0,
+                keys: Vec::new(),
+            });
             core.reply_state(origin, Ok(gone));
             return None;
         };
         if keys && self.ends.are_keys_known {
             return Some(ShardsOperation::KeysOf { lease, granted_s, ttl_s, origin });
         }
-        let body = ReplyBody::TimeToLive { ttl_s, granted_s, keys: Vec::new() };
+        let body = ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, granted_s, keys: Vec::new() });
         core.reply_state(origin, if keys { Err(Error::Corrupt) } else { Ok(body) });
         None
     }

@@ -36,7 +36,7 @@ use crate::engine::reports::LeaderEvents;
 use crate::engine::transfer::director::LeaderTransfer;
 use crate::engine::transfer::stall_detector::StallDetector;
 use crate::engine::{message::Origin, turn::Effects};
-use crate::request::{ReplyBody, Request};
+use crate::request::{Command, ReplyBody};
 use crate::route::ClaimId;
 use corruption::CorruptionHandler;
 use full_disks::{FullDisks, OwnDisk};
@@ -139,66 +139,62 @@ impl Coordinator {
         &mut self,
         core: &mut Core,
         origin: Origin,
-        request: Request,
+        command: Command,
         fx: &mut Effects,
     ) {
-        if let Some(error) = core.control.alarms.rejection(&request) {
-            return core.reply_state(origin, Err(error));
-        }
         let records = &mut self.leading.records;
-        let operation = match request {
-            Request::Compact { revision, physical } => {
+        let operation = match command {
+            Command::Compact { revision, physical } => {
                 let at = Revision(revision);
                 return self.compaction.compact(core, records, origin, at, physical);
             }
-            Request::LeaseGrant { id, ttl_s, user } => {
+            Command::LeaseGrant { id, ttl_s, user } => {
                 return self.leases.grant(core, origin, id, ttl_s, user);
             }
-            Request::LeaseRevoke { id, forbidden } => {
+            Command::LeaseRevoke { id, forbidden } => {
                 let by = Revoker { origin, forbidden, has_begun: false };
                 return self.leases.ends.revoke(core, by, id);
             }
-            Request::LeaseKeepAlive { ids } => {
+            Command::LeaseKeepAlive { ids } => {
                 return self.leases.keep_alive(core, origin, &ids);
             }
-            Request::LeaseLeases => {
+            Command::LeaseLeases => {
                 let leases: Vec<_> = self.leases.ends.clock.by_expiry().collect();
                 debug_assert_eq!(leases.len(), core.control.leases.len());
                 return core.reply_state(origin, Ok(ReplyBody::Leases(leases)));
             }
-            Request::Members(change) => {
+            Command::Members(change) => {
                 return self.leading.members.change(core, origin, change, fx);
             }
-            Request::Alarm(request) => {
+            Command::Alarm(request) => {
                 return self.leading.proposed.alarm(core, records, origin, request);
             }
-            Request::Publish(member) => return publish_member(core, origin, member),
-            Request::Downgrade { to } => {
+            Command::Publish(member) => return publish_member(core, origin, member),
+            Command::Downgrade { to } => {
                 return self.leading.version.change(core, records, origin, to);
             }
-            Request::Auth { by, command } => {
+            Command::Auth { by, command } => {
                 let proposed = &mut self.leading.proposed;
                 return proposed.change_auth(core, records, origin, by.as_ref(), &command);
             }
-            Request::Limits(limits) => {
+            Command::Limits(limits) => {
                 if let Err(error) = core.control.auth.admit(origin.id.permit) {
                     return core.reply_state(origin, Err(error.into()));
                 }
                 let then = OnEffect::Reply(origin, Ok(ReplyBody::Done));
                 return records.log(core, Control::Limits(limits), then);
             }
-            Request::Checkpoint => return self.checkpoint.request(core, origin, fx),
-            Request::LeaseTimeToLive { id, keys } => {
+            Command::Checkpoint => return self.checkpoint.request(core, origin, fx),
+            Command::LeaseTimeToLive { id, keys } => {
                 self.leases.time_to_live(core, origin, id, keys)
             }
-            Request::CheckLeaseKeys { leases, forbidden } => {
+            Command::CheckLeaseKeys { leases, forbidden } => {
                 let search = Arc::new(LeasedSearch { leases, forbidden });
                 Some(ShardsOperation::Search { search, origin })
             }
-            Request::HashKv { revision } => ShardsOperations::hash(core, origin, revision),
-            Request::Import(import) => Some(ShardsOperation::Import { import, origin }),
-            Request::Hash => ShardsOperations::hash(core, origin, 0),
-            other => unreachable!("{other:?} is not a coordinator request"),
+            Command::HashKv { revision } => ShardsOperations::hash(core, origin, revision),
+            Command::Import(import) => Some(ShardsOperation::Import { import, origin }),
+            Command::Hash => ShardsOperations::hash(core, origin, 0),
         };
         if let Some(operation) = operation {
             self.begin_operation(core, operation, fx);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::request::{Error, Reply, ReplyBody, Request, RequestId, needs_no_leader};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 
 /// A core's client requests that are waiting for a reply or a confirmation.
 #[derive(Default)]
@@ -24,14 +24,13 @@ pub struct PendingConfirmations {
 
 impl PendingConfirmations {
     pub fn add(&mut self, id: RequestId, request: &Request) {
-        if matches!(request, Request::Checkpoint | Request::Hash | Request::HashKv { .. }) {
-            // These can take minutes and need no leader, so a leadership transfer must not wait for
-            // them.
-            return;
-        }
-        if needs_no_leader(request) {
-            self.open.insert(id, 0);
-            return;
+        match request.responder() {
+            Responder::ThisSlowly => return,
+            Responder::This => {
+                self.open.insert(id, 0);
+                return;
+            }
+            Responder::ThisConfirmed | Responder::Leader | Responder::LeaderWriting => {}
         }
         self.arrived += 1;
         self.open.insert(id, self.arrived);

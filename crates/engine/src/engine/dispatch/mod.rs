@@ -80,9 +80,12 @@ fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx
         Message::Request { id, lane, request } => {
             engine.requests.receive(core, Origin { core: from, id }, lane, request, fx);
         }
-        Message::Command { id, request } => {
+        Message::Command { id, command, cost_bytes } => {
             let origin = Origin { core: from, id };
-            engine.coordinate(|it, core| it.command(core, origin, request, fx));
+            match cost_bytes.and_then(|bytes| core.control.alarms.rejection_of_write(bytes)) {
+                Some(error) => core.reply_state(origin, Err(error)),
+                None => engine.coordinate(|it, core| it.command(core, origin, command, fx)),
+            }
         }
         Message::Reply { id, reply } => core.reply(id, reply, fx),
         // This is not a new request, so it is not throttled or registered again.

@@ -37,7 +37,7 @@ impl PeerDigests {
         if self.0.remove(&id).is_none() {
             return Some(reply);
         }
-        let is_digest = |reply: &Reply| matches!(reply.body, ReplyBody::Hash { .. });
+        let is_digest = |reply: &Reply| matches!(reply.body, ReplyBody::Hash(_));
         let reply = reply.and_then(|it| is_digest(&it).then_some(it).ok_or(Error::Timeout));
         fx.replies.push((id, reply));
         None

@@ -25,7 +25,7 @@ use crate::engine::message::{epoch, forwarding::Message};
 use crate::engine::peer_message::{PeerMessage, READ_INDEX, RemoteOrigin};
 use crate::engine::turn::Effects;
 use crate::order::Role;
-use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder, responder};
+use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
 
@@ -104,14 +104,16 @@ impl Forwarding {
         let responder = match waiting.request {
             // Another member wants the digest at a revision that this member may not have yet.
             Request::HashKv { .. } if is_forwarded(id) => Responder::ThisConfirmed,
-            _ => responder(&waiting.request),
+            _ => waiting.request.responder(),
         };
         probe_if(
             "a linearizable read waits for a restarted member to open",
             !is_open && self.leader.is_some() && matches!(responder, Responder::ThisConfirmed),
         );
         match (responder, self.accepting_leader()) {
-            (Responder::This, _) if serves_here || is_status && is_restored => {
+            (Responder::This | Responder::ThisSlowly, _)
+                if serves_here || is_status && is_restored =>
+            {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
@@ -122,7 +124,7 @@ impl Forwarding {
                 self.unconfirmed.push(id);
                 core.want_turn();
             }
-            (Responder::Leader, Some(leader)) => {
+            (Responder::Leader | Responder::LeaderWriting, Some(leader)) => {
                 waiting.stage = RequestStage::Sent(leader);
                 let request = waiting.request.clone();
                 let requester = RemoteOrigin { session: self.session, core: core.id, id };

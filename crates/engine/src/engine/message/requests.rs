@@ -2,14 +2,14 @@
 
 use cored_store::types::LaneId;
 
-use crate::request::{Error, Reply, Request, RequestId};
+use crate::request::{Command, Error, Reply, Request, RequestId};
 
 #[derive(Debug)]
 pub enum Message {
     /// A request for the shard of `lane`.
     Request { id: RequestId, lane: LaneId, request: Request },
-    /// A request for the coordinator.
-    Command { id: RequestId, request: Request },
+    /// A request for the coordinator, with its [`Request::cost_bytes`].
+    Command { id: RequestId, command: Command, cost_bytes: Option<u64> },
     /// The reply to one of the receiver's requests.
     Reply { id: RequestId, reply: Result<Reply, Error> },
     /// Sends a request back because another shard owns the keys.

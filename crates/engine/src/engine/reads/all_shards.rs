@@ -15,7 +15,7 @@ use cored_store::types::{CoreId, LeaseId, Revision};
 
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
-use crate::request::{Error, Import, Reply, ReplyBody};
+use crate::request::{Error, HashReply, Import, Reply, ReplyBody, TimeToLiveReply};
 
 /// An operation over all shards. It may have to wait for a move to finish.
 #[derive(Debug)]
@@ -104,7 +104,7 @@ impl ShardsOperations {
             ..0 => {
                 // There are no versions at negative revisions.
                 let hash = Digest::new().value();
-                Ok(ReplyBody::Hash { hash, compact_revision, hash_revision: revision })
+                Ok(ReplyBody::Hash(HashReply { hash, compact_revision, hash_revision: revision }))
             }
             at if at > watermark.0 => Err(TxnError::FutureRevision.into()),
             at if at != 0 && at < compact_revision => Err(TxnError::Compacted.into()),
@@ -265,7 +265,7 @@ impl ShardsOperations {
         }
         let (hash, compact_revision) = (read.digest.value(), compacted.0);
         self.reads.remove(&op);
-        let body = ReplyBody::Hash { hash, compact_revision, hash_revision: at.0 };
+        let body = ReplyBody::Hash(HashReply { hash, compact_revision, hash_revision: at.0 });
         // As in etcd, the header carries the current revision and the body the digest's.
         let revision = core.revision();
         core.respond(origin, Ok(Reply { revision, body }), fx);
@@ -283,7 +283,8 @@ impl ShardsOperations {
             }
             ShardsOperation::KeysOf { granted_s, ttl_s, origin, .. } => {
                 read.keys.sort_unstable();
-                let body = ReplyBody::TimeToLive { ttl_s, granted_s, keys: read.keys };
+                let body =
+                    ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, granted_s, keys: read.keys });
                 core.respond(origin, Ok(Reply { revision: read.at, body }), fx);
             }
             ShardsOperation::Search { search, origin } => {

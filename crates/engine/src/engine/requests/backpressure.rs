@@ -12,7 +12,6 @@ use std::collections::VecDeque;
 use cored_store::probe::probe;
 use cored_store::txn::cost;
 
-use crate::control_state::cost_bytes;
 use crate::engine::{core::Core, peer_message::PeerMessage};
 use crate::request::{Request, RequestId};
 
@@ -137,5 +136,5 @@ fn bytes(request: &Request) -> usize {
         Request::Txn(txn) => cost::kept_puts(txn).len().min(KEPT_VALUES_MAX),
         _ => 0,
     };
-    cost_bytes(request).map_or(0, |bytes| bytes as usize + kept * cost::KEPT_VALUE_BYTES)
+    request.cost_bytes().map_or(0, |bytes| bytes as usize + kept * cost::KEPT_VALUE_BYTES)
 }

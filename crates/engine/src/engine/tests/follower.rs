@@ -8,7 +8,7 @@ use super::corruption::build_corrupt_checkpoint;
 use super::*;
 use crate::engine::message::{Message, Origin, checkpoint, transfer};
 use crate::lane::{ELECTION_TICKS, RaftMessage};
-use crate::request::{MemberChange, MemberError};
+use crate::request::{HashReply, MemberChange, MemberError};
 
 pub(super) const LEADER: u64 = 2;
 
@@ -557,7 +557,7 @@ fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
         panic!("no response")
     };
     assert_eq!(replied, requester);
-    assert!(matches!(reply.expect("a digest").body, ReplyBody::Hash { .. }));
+    assert!(matches!(reply.expect("a digest").body, ReplyBody::Hash(_)));
 
     let put = pb::PutRequest { key: "a".into(), ..Default::default() };
     node.hear(3, PeerMessage::Forward { requester, request: Request::Put(put) });
@@ -575,7 +575,7 @@ fn a_peer_digest_request_completes_or_times_out() {
     let id = node.send(0, want.clone());
     let (to, requester, request) = node.forwarded();
     assert_eq!((to, request), (3, Request::HashKv { revision: 4 }));
-    let body = ReplyBody::Hash { hash: 8, compact_revision: -1, hash_revision: 4 };
+    let body = ReplyBody::Hash(HashReply { hash: 8, compact_revision: -1, hash_revision: 4 });
     let reply = Ok(Reply { revision: Revision(5), body });
     node.hear(3, PeerMessage::Reply { requester, reply, others: 0 });
     let reply = node.replies.remove(&id).expect("a reply").expect("a digest");

@@ -1,6 +1,7 @@
 //! Leases whose keys span several shards.
 
 use super::*;
+use crate::request::TimeToLiveReply;
 
 fn revoke(lease: i64) -> Request {
     Request::LeaseRevoke { id: LeaseId(lease), forbidden: Arc::default() }
@@ -22,7 +23,9 @@ fn an_expired_lease_deletes_its_keys_in_one_revision() {
     let error = node.put_leased(0, "z", "1", 8).expect_err("no such lease");
     assert_eq!(error, Error::Rejected(cored_store::txn::TxnError::LeaseNotFound));
     let reply = node.call(1, with_keys(7)).expect("known");
-    let ReplyBody::TimeToLive { keys, granted_s, .. } = reply.body else { panic!("a TTL") };
+    let ReplyBody::TimeToLive(TimeToLiveReply { keys, granted_s, .. }) = reply.body else {
+        panic!("a TTL")
+    };
     assert_eq!((keys.len(), granted_s), (2, 10));
     let mut node = node.restart();
     for _ in 0..300 {
@@ -171,7 +174,9 @@ fn every_core_knows_a_lease_before_it_evaluates_a_later_request() {
     let mut node = granted_by_core_0();
     node.put_leased(1, "x", "1", 7).expect("attached");
     let reply = node.call(0, with_keys(7)).expect("a reply");
-    let ReplyBody::TimeToLive { ttl_s, keys, .. } = reply.body else { panic!("a TTL") };
+    let ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, keys, .. }) = reply.body else {
+        panic!("a TTL")
+    };
     assert_eq!((ttl_s, keys), (10, vec![Bytes::from("x")]));
 }
 
@@ -200,7 +205,7 @@ fn a_revocation_does_not_affect_a_new_lease_with_the_same_id() {
     node.send(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 20, user: None });
     node.settle();
     let reply = node.call(1, with_keys(7)).expect("a reply");
-    let ReplyBody::TimeToLive { ttl_s, .. } = reply.body else { panic!("a TTL") };
+    let ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }) = reply.body else { panic!("a TTL") };
     assert_eq!(ttl_s, 20);
     let reply = node.call(1, Request::LeaseKeepAlive { ids: vec![LeaseId(7)] }).expect("a reply");
     assert!(matches!(&reply.body, ReplyBody::Ttls(ttls) if *ttls == [20]), "{reply:?}");

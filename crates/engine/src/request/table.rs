@@ -1,0 +1,138 @@
+//! The table of requests. It declares each request once: its fields, its reply, which core and
+//! which member serve it, and how much it can grow the store. Its tag on the wire is below.
+
+use std::sync::Arc;
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::{self, ForbiddenKeys, Principal};
+use cored_store::format_version::Release;
+use cored_store::tenants::Limit;
+use cored_store::txn::cost;
+use cored_store::types::LeaseId;
+use cored_store::variants;
+
+use super::Responder::{Leader, LeaderWriting, This, ThisConfirmed, ThisSlowly};
+use super::{
+    HashReply, Import, MemberChange, RangeResult, ReplyBody, Responder, Route, Slice, SliceReply,
+    StatusReply, TimeToLiveReply, TypedReply, TypedRequest,
+};
+
+requests! {
+    Shards(Request) {
+        /// Read keys. Linearizable (R4) unless the client asks for a serializable read.
+        Range(range: pb::RangeRequest)
+            -> RangeResult, if range.serializable { This } else { ThisConfirmed }, None;
+        /// Read the next part of a range that is too large for one step. It needs no confirmation,
+        /// because it reads at the revision that its `Range` pinned.
+        Slice(slice: Box<Slice>) -> SliceReply, This, None;
+        Put(put: pb::PutRequest) -> pb::PutResponse, LeaderWriting, Some(cost::put(put));
+        DeleteRange(delete: pb::DeleteRangeRequest)
+            -> pb::DeleteRangeResponse, LeaderWriting, Some(0);
+        Txn(txn: pb::TxnRequest) -> pb::TxnResponse,
+            if cost::is_read_only(txn) { Leader } else { LeaderWriting },
+            (!cost::is_read_only(txn)).then(|| cost::txn(txn));
+    }
+
+    Here(LocalRequest) {
+        /// Return the engine's part of `Maintenance.Status`.
+        Status -> StatusReply, This, None;
+        /// Return the current revision, once the leader has confirmed its leadership (R4).
+        ReadIndex -> (), ThisConfirmed, None;
+        /// Return the revision that this member has reached, for a serializable read.
+        Watermark -> (), This, None;
+        /// Run [`Request::HashKv`] on another member.
+        PeerHash {
+            member: u64,
+            /// A revision that this member has reached.
+            revision: i64,
+            /// How long to wait for that member's response.
+            within_ms: u64,
+        } -> HashReply, ThisSlowly, None;
+    }
+
+    Coordinator(Command) {
+        Compact {
+            /// The oldest revision that stays readable.
+            revision: i64,
+            /// Whether to reply only once the old versions are removed.
+            physical: bool,
+        } -> (), Leader, Some(0);
+        /// Grant a lease, and return its TTL in seconds.
+        LeaseGrant {
+            /// Never 0.
+            id: LeaseId,
+            /// The TTL in seconds, already raised to the minimum.
+            ttl_s: i64,
+            /// The caller, toward whose limit the lease counts.
+            user: Option<Arc<str>>,
+        } -> i64, LeaderWriting, Some(cost::LEASE_BYTES);
+        /// Revoke a lease and delete its keys in one revision. Rejected if one of them is forbidden.
+        LeaseRevoke { id: LeaseId, forbidden: Arc<ForbiddenKeys> } -> (), Leader, Some(0);
+        /// Renew leases to their full TTL, and return each one's TTL in seconds, or 0 if it does
+        /// not exist. `ids` may contain duplicates.
+        LeaseKeepAlive { ids: Vec<LeaseId> } -> Vec<i64>, Leader, None;
+        LeaseTimeToLive { id: LeaseId, keys: bool } -> TimeToLiveReply, Leader, None;
+        /// List the leases, ordered by expiry time.
+        LeaseLeases -> Vec<LeaseId>, Leader, None;
+        /// Check that none of the leases has a forbidden key. `None` checks all leases.
+        CheckLeaseKeys { leases: Option<Vec<LeaseId>>, forbidden: Arc<ForbiddenKeys> }
+            -> (), Leader, None;
+        /// Compute etcd's HashKV digest. Revision 0 means the current one.
+        HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
+        Hash -> HashReply, ThisSlowly, None;
+        /// List alarms, or raise or clear one and return it. The action has been validated.
+        Alarm(alarm: pb::AlarmRequest) -> Vec<pb::AlarmMember>, Leader, None;
+        /// Change users or roles. The caller `by` must have the root role.
+        Auth { by: Option<Principal>, command: auth::Command } -> (), Leader, None;
+        /// Set or remove limits of users and prefixes.
+        Limits(limits: Vec<Limit>) -> (), Leader, None;
+        /// Reply once a durable checkpoint contains everything acknowledged so far.
+        Checkpoint -> (), ThisSlowly, None;
+        /// Publish a member's name and client URLs. The other fields have their defaults.
+        Publish(member: pb::Member) -> (), Leader, None;
+        /// Start a downgrade, or cancel it with `None`.
+        Downgrade { to: Option<Release> } -> (), Leader, None;
+        /// Change the membership, and return all members, ordered by ID.
+        Members(change: MemberChange) -> Vec<pb::Member>, Leader, None;
+        /// Write the source cluster's next revisions on a standby. Never forwarded.
+        Import(import: Box<Import>) -> (), Leader, None;
+    }
+}
+
+// How a request is forwarded to another member; see `codec`. Each member reads slices for its own
+// clients, at a locally pinned revision, and `PeerHash` is sent as `HashKv`.
+variants! { Request {
+    1 Range(range),
+    2 Put(put),
+    3 DeleteRange(delete),
+    4 Txn(txn),
+    5 Compact { revision, physical },
+    6 LeaseGrant { id, ttl_s, user },
+    7 LeaseRevoke { id, forbidden },
+    8 LeaseKeepAlive { ids },
+    9 LeaseTimeToLive { id, keys },
+    10 LeaseLeases,
+    11 HashKv { revision },
+    12 Hash,
+    13 Alarm(alarm),
+    14 Checkpoint,
+    15 Status,
+    16 ReadIndex,
+    17 Publish(member),
+    22 CheckLeaseKeys { leases, forbidden },
+    23 Auth { by, command },
+    24 Downgrade { to },
+    25 Limits(limits),
+    flat Members,
+    never Slice Watermark Import PeerHash,
+} }
+
+variants! { MemberChange {
+    18 Add(member),
+    19 Remove(id),
+    20 Promote(id),
+    21 Update(member),
+} }
+
+// For callers that pass on requests of any kind.
+typed!(ReplyBody, Request, request => request);

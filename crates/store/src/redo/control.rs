@@ -1,0 +1,176 @@
+//! The control records: their fields, their tags, and their text for `cored dump`. What they change
+//! is the engine's concern.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_proto::etcdserverpb as pb;
+
+use super::text::list;
+use super::{Auth, Epoch, FOLLOWS, FULL_DISK};
+use crate::format_version::{ClusterVersion, Downgrade};
+use crate::standby::SourceRecord;
+use crate::tenants::Limit;
+use crate::types::{DisplayKey, KeyRange, LaneId, LeaseId, Position, Revision};
+
+/// Control state changes that touch no key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Control {
+    Grant {
+        lease: LeaseId,
+        ttl_s: i64,
+    },
+    /// Remaining lease TTLs in seconds; 0 means the full TTL.
+    Remaining(Vec<(LeaseId, i64)>),
+    /// Compacts the history below this revision.
+    Compact(Revision),
+    Alarm {
+        /// The member ID, as given by the caller.
+        member: u64,
+        /// etcd's alarm type, [`FULL_DISK`] or `FOLLOWS`.
+        alarm: i32,
+        on: bool,
+    },
+    /// Revokes leases that have no keys.
+    Revoke(Vec<LeaseId>),
+    /// Gives a range to another lane (R10). Does nothing unless one other lane owns all of it.
+    Move {
+        range: KeyRange,
+        to: LaneId,
+    },
+    /// The whole range map. Only checkpoints contain it.
+    Map {
+        /// Incremented by each move.
+        version: u64,
+        /// Each range's first key and owning lane, in ascending order. The first range starts at
+        /// the empty key.
+        ranges: Vec<(Bytes, LaneId)>,
+    },
+    Auth(Auth),
+    /// Sets or removes limits of users and prefixes.
+    Limits(Vec<Limit>),
+    /// Counts a lease toward the limit of the user who has just granted it.
+    LeaseOwner {
+        lease: LeaseId,
+        user: Bytes,
+    },
+    /// A member's name and client URLs.
+    Member(pb::Member),
+    /// Replaces what a standby knows about its source. It is encoded as a [`Control::Member`].
+    Source(Arc<SourceRecord>),
+    Version(ClusterVersion),
+    /// Starts an epoch. It is the only record in its entry.
+    Epoch(Epoch),
+    /// Has no effect. A leader logs it in every lane after a membership change, because committing
+    /// it proves that the lane has a quorum under the new membership (R14).
+    NoOp,
+}
+
+// The numbers are record tags. `encode` writes the revision between the tag and the fields.
+crate::variants! { Control {
+    3 Grant { lease, ttl_s },
+    4 Remaining(leases),
+    5 Compact(at),
+    6 Map { version, ranges },
+    7 NoOp,
+    9 Alarm { member, alarm, on },
+    10 Auth(auth),
+    11 Member(member),
+    14 Version(version),
+    17 Revoke(leases),
+    18 Epoch(epoch),
+    19 Move { range, to },
+    20 Limits(limits),
+    21 LeaseOwner { lease, user },
+    never Source,
+} }
+
+pub(super) fn show_control(
+    out: &mut fmt::Formatter<'_>,
+    at: Position,
+    control: &Control,
+) -> fmt::Result {
+    match control {
+        Control::Grant { lease, ttl_s } => {
+            write!(out, "lease at {at}: {:x} for {ttl_s} s", lease.0)
+        }
+        Control::Remaining(leases) => {
+            write!(out, "remaining times at {at}: ")?;
+            if leases.is_empty() {
+                return out.write_str("none");
+            }
+            list(out, leases.iter(), |out, (lease, left_s)| match left_s {
+                0 => write!(out, "{:x} all", lease.0),
+                _ => write!(out, "{:x} {left_s} s", lease.0),
+            })
+        }
+        Control::Compact(upto) => write!(out, "compaction at {at}: below {upto}"),
+        Control::Alarm { member, alarm, on } => {
+            let kind = match pb::AlarmType::try_from(*alarm) {
+                Ok(known) => known.as_str_name(),
+                Err(_) if *alarm == FULL_DISK => "full disk",
+                Err(_) if *alarm == FOLLOWS => "follows another cluster",
+                Err(_) => "unknown",
+            };
+            let what = if *on { "raised" } else { "cleared" };
+            write!(out, "alarm at {at}: {kind} of member {member:x} {what}")
+        }
+        Control::Revoke(leases) => {
+            write!(out, "leases revoked at {at}: ")?;
+            list(out, leases.iter(), |out, lease| write!(out, "{:x}", lease.0))
+        }
+        Control::Epoch(epoch) => write!(out, "epoch at {at}: {}", epoch.number),
+        Control::NoOp => write!(out, "no-op at {at}"),
+        Control::Move { range, to } => {
+            write!(out, "range move at {at}: from {}", DisplayKey(&range.start))?;
+            range.end.iter().try_for_each(|end| write!(out, " below {}", DisplayKey(end)))?;
+            write!(out, " to lane {}", to.0)
+        }
+        Control::Map { version, ranges } => {
+            write!(out, "range map at {at}: version {version}, ")?;
+            list(out, ranges.iter(), |out, (start, lane)| {
+                write!(out, "from {} lane {}", DisplayKey(start), lane.0)
+            })
+        }
+        Control::Limits(limits) => {
+            write!(out, "limits at {at}: ")?;
+            list(out, limits.iter(), |out, limit| {
+                let (kind, subject) =
+                    (crate::tenants::name(limit.kind()), DisplayKey(&limit.subject));
+                write!(out, "{kind} of {subject} {}", limit.max)
+            })
+        }
+        Control::LeaseOwner { lease, user } => {
+            write!(out, "lease owner at {at}: {:x} of {}", lease.0, DisplayKey(user))
+        }
+        Control::Source(source) => write!(out, "source at {at}: {}", source.to_member().name),
+        Control::Auth(auth) => show_auth(out, at, auth),
+        Control::Version(ClusterVersion { release, downgrade }) => {
+            write!(out, "cluster version at {at}: {release}")?;
+            out.write_str(match downgrade {
+                Downgrade::No => "",
+                Downgrade::Begun => ", downgrade begun",
+                Downgrade::Written => ", downgrade: all later records are of this release",
+            })
+        }
+        Control::Member(member) => {
+            let urls = member.client_ur_ls.join(" ");
+            write!(out, "member at {at}: {:x}, name {:?}, URLs [{urls}]", member.id, member.name)
+        }
+    }
+}
+
+/// Shows users and roles by name only.
+fn show_auth(out: &mut fmt::Formatter<'_>, at: Position, auth: &Auth) -> fmt::Result {
+    let Auth { enabled, revision, users, roles } = auth;
+    let state = if *enabled { "enabled" } else { "disabled" };
+    write!(out, "auth at {at}: {state}, auth revision {revision}")?;
+    out.write_str(if users.is_empty() && roles.is_empty() { "" } else { ", changed: " })?;
+    let users = users.iter().map(|(name, user)| ("user", name, user.is_none()));
+    let roles = roles.iter().map(|(name, role)| ("role", name, role.is_none()));
+    list(out, users.chain(roles), |out, (kind, name, is_deleted)| {
+        write!(out, "{kind} {}", DisplayKey(name))?;
+        out.write_str(if is_deleted { " deleted" } else { "" })
+    })
+}
