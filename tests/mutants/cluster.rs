@@ -106,8 +106,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a lease renewal skips leadership confirmation",
         rule: "R4",
         file: "crates/engine/src/engine/core/pending.rs",
-        replace: "ReplyBody::Put(_) | ReplyBody::Ttl(_), ..",
-        with: "ReplyBody::Put(_) | ReplyBody::Ttl(_) | ReplyBody::Ttls(_), ..",
+        replace: "ReplyBody::Put(_) | ReplyBody::Ttl(_) =>",
+        with: "ReplyBody::Put(_) | ReplyBody::Ttl(_) | ReplyBody::Ttls(_) =>",
     },
     Mutant {
         name: "a request joins a confirmation round that has already started",

@@ -5,6 +5,8 @@
 //! machine with enough CPUs. Only the balancer moves ranges.
 
 mod bench;
+#[cfg(test)]
+mod tests;
 
 use bytes::Bytes;
 use cored_engine::Input;

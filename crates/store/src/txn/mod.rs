@@ -190,7 +190,18 @@ pub fn execute(
 ) -> TxnOutcome {
     let mut run = Run { state, take, revision: None };
     let response = run.txn(txn, &mut plan.path.iter());
+    debug_assert_eq!(has_written(&response), run.revision.is_some());
     TxnOutcome { response, revision: run.revision }
+}
+
+/// Whether the transaction with this response took a revision.
+pub fn has_written(response: &pb::TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(Response::ResponsePut(_)) => true,
+        Some(Response::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(Response::ResponseTxn(nested)) => has_written(nested),
+        Some(Response::ResponseRange(_)) | None => false,
+    })
 }
 
 /// Sets the header revision of operations before the first write to `begin`, the revision before

@@ -1,7 +1,12 @@
 //! The per-core side of leadership confirmation (R4). Numbers requests in arrival order, and holds
 //! each reply until a quorum has confirmed that this member led when the request arrived.
+//!
+//! A request that took a position needs no confirmation. Its reply waits for the watermark (R1), so
+//! a quorum has accepted its record from this leader, after the request arrived.
 
 use std::collections::{BTreeMap, HashMap};
+
+use cored_store::txn;
 
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 
@@ -30,13 +35,12 @@ impl PendingConfirmations {
                 self.open.insert(id, 0);
                 return;
             }
-            Responder::ThisConfirmed | Responder::Leader | Responder::LeaderWriting => {}
+            Responder::ThisConfirmed | Responder::Leader => self.wants = true,
+            // If it then takes no position, `pass` requests the confirmation.
+            Responder::LeaderWriting => {}
         }
         self.arrived += 1;
         self.open.insert(id, self.arrived);
-        // A committed write proves leadership, so puts and grants need confirmation only if they
-        // are rejected.
-        self.wants |= !matches!(request, Request::Put(_) | Request::LeaseGrant { .. });
     }
 
     pub fn arrived(&self) -> u64 {
@@ -59,7 +63,7 @@ impl PendingConfirmations {
         reply: Result<Reply, Error>,
     ) -> Option<Result<Reply, Error>> {
         let Some(arrived) = self.open.remove(&id) else { return Some(reply) };
-        let wrote = matches!(&reply, Ok(Reply { body: ReplyBody::Put(_) | ReplyBody::Ttl(_), .. }));
+        let wrote = reply.as_ref().is_ok_and(|reply| took_position(&reply.body));
         if wrote || arrived <= self.confirmed {
             return Some(reply);
         }
@@ -87,6 +91,16 @@ impl PendingConfirmations {
     pub fn next_confirmed(&mut self, upto: u64) -> Option<(RequestId, Result<Reply, Error>)> {
         let entry = self.held.first_entry().filter(|entry| *entry.key() <= upto)?;
         Some(entry.remove())
+    }
+}
+
+/// Whether the reply shows that its request took a position. If in doubt, it did not.
+fn took_position(body: &ReplyBody) -> bool {
+    match body {
+        ReplyBody::Put(_) | ReplyBody::Ttl(_) => true,
+        ReplyBody::DeleteRange(delete) => delete.deleted > 0,
+        ReplyBody::Txn(txn) => txn::has_written(txn),
+        _ => false,
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) struct Bench {
     /// The number of cores of each member.
     pub(super) cores: usize,
     rounds: u64,
+    /// The messages between members so far.
+    pub(super) peer_messages: u64,
 }
 
 impl Bench {
@@ -39,7 +41,7 @@ impl Bench {
             world.members[member].sizes = Sizes::like_server(cores, limits);
             world.start(member);
         }
-        let mut bench = Bench { world, cores: cores.into(), rounds: 0 };
+        let mut bench = Bench { world, cores: cores.into(), rounds: 0, peer_messages: 0 };
         bench.leader();
         bench
     }
@@ -127,6 +129,7 @@ impl Bench {
             world.run_jobs(member, false);
             // As in the server, a core is connected to the peer's core with the same number.
             for Packet { from, core, message, .. } in world.network.take_all(member) {
+                self.peer_messages += 1;
                 world.input((member, core), Input::Peer(world.members[from].id, message));
             }
         }
