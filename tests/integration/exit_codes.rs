@@ -271,7 +271,7 @@ fn extensive_metrics_time_the_calls_and_basic_ones_do_not() {
     assert!(extensive.contains(&count), "{extensive}");
 }
 
-/// Shortly after the last write, the WAL writes a seal (an empty frame that marks earlier records
+/// A second after the last write, the WAL writes a seal (an empty frame that marks earlier records
 /// as durable). That write happens while the server is idle, and must be timed too.
 #[test]
 fn every_wal_write_has_a_nonzero_duration_metric() {

@@ -44,6 +44,8 @@ pub struct Options {
     /// value that parses as a valid frame.
     pub salt: u64,
     /// Idle time after which the log writes a *seal*, a frame that marks its records as durable.
+    /// Any later write does that too. Until then, corruption of the last write looks like a torn
+    /// write. A short time therefore doubles the writes of a log that is seldom appended to.
     pub seal_after_ms: u64,
 }
 
@@ -58,7 +60,7 @@ impl Default for Options {
             in_flight_max: 2,
             second_write_bytes: 16 << 10,
             salt: 0,
-            seal_after_ms: 10,
+            seal_after_ms: 1000,
         }
     }
 }

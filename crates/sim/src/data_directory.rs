@@ -118,6 +118,7 @@ impl DataDirectory {
                 segment_bytes: input.sizes.segment_bytes as u64,
                 group_bytes_max: input.sizes.group_bytes,
                 second_write_bytes: 512,
+                seal_after_ms: input.sizes.seal_after_ms,
                 salt,
                 ..Options::default()
             },

@@ -50,6 +50,7 @@ pub(super) struct Sizes {
     pub(super) memory_bytes: u64,
     pub(super) segment_bytes: usize,
     pub(super) group_bytes: usize,
+    pub(super) seal_after_ms: u64,
     /// The size of the cache, and the sizes in `ValueSettings`.
     cache_bytes: u64,
     inline_bytes: usize,
@@ -92,6 +93,8 @@ impl Sizes {
             memory_bytes: log_bytes / 16,
             segment_bytes,
             group_bytes: segment_bytes / 4,
+            // Much less than in the server, so that faults often hit a seal.
+            seal_after_ms: 10,
             cache_bytes: limit(draws, "cache_bytes", [0, 600, 1 << 20]) as u64,
             // Most values have one to three bytes.
             inline_bytes: limit(draws, "inline_bytes", [0, 2, ValueSettings::INLINE_BYTES]),
@@ -125,6 +128,7 @@ impl Sizes {
             memory_bytes,
             segment_bytes: 1 << 20,
             group_bytes: 64 << 10,
+            seal_after_ms: cored_wal::Options::default().seal_after_ms,
             cache_bytes: 1 << 20,
             inline_bytes: ValueSettings::INLINE_BYTES,
             value_segment_bytes: 1 << 20,
@@ -144,6 +148,7 @@ impl Sizes {
             memory_bytes: 1 << 30,
             segment_bytes: 128 << 10,
             group_bytes: 32 << 10,
+            seal_after_ms: cored_wal::Options::default().seal_after_ms,
             cache_bytes: 1 << 20,
             inline_bytes: ValueSettings::INLINE_BYTES,
             value_segment_bytes: 1 << 20,

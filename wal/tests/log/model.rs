@@ -21,6 +21,7 @@ pub fn options() -> Options {
         group_bytes_max: 8 << 10,
         second_write_bytes: 1 << 10,
         salt: 0x5a17,
+        seal_after_ms: 10,
         ..Options::default()
     }
 }

@@ -10,6 +10,11 @@ use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
 
+/// How long a log must be idle before the commit indexes get a write of their own. A cluster with a
+/// few writes per second thus needs none. It is less than the time after which the log writes a
+/// seal, so that only one seal follows.
+const COMMIT_DELAY_MS: u64 = 800;
+
 pub struct LogWriter {
     /// The number of the last turn that logged records.
     turn: u64,
@@ -22,9 +27,8 @@ pub struct LogWriter {
     /// That record is durable once this turn is.
     members_turn: u64,
     comparison: DiskComparison,
-    turn_at_tick: u64,
-    /// Whether the last tick logged the commit indexes, and none has advanced since.
-    has_logged_commits: bool,
+    /// Whether a commit index has advanced since [`LogWriter::tick`] last logged them.
+    has_new_commits: bool,
     /// Whether the final commit indexes have been logged at shutdown.
     has_ended: bool,
 }
@@ -60,8 +64,7 @@ impl LogWriter {
             members_version,
             members_turn: 0,
             comparison: DiskComparison::default(),
-            turn_at_tick: 0,
-            has_logged_commits: false,
+            has_new_commits: true,
             has_ended: false,
         }
     }
@@ -126,19 +129,20 @@ impl LogWriter {
         }
     }
 
-    /// Logs the commit indexes if nothing was logged since the last tick. Under load they are
-    /// logged with the next entries instead. A single-member cluster does not need them.
+    /// Logs the commit indexes once the log has been idle for [`COMMIT_DELAY_MS`]. Usually the next
+    /// entries carry them instead. A single-member cluster does not need them.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
-        let has_paused = self.turn == self.turn_at_tick && self.is_idle();
-        (self.turn_at_tick, self.has_logged_commits) = (self.turn, has_paused);
-        if has_paused && !core.members.is_alone {
+        let has_paused = self.is_idle() && core.now_ms() >= self.persisted_ms + COMMIT_DELAY_MS;
+        if core.members.is_alone {
+            self.has_new_commits = false;
+        } else if has_paused && std::mem::take(&mut self.has_new_commits) {
             self.log_commits(core, fx);
         }
     }
 
-    /// Whether [`LogWriter::tick`] has nothing to do.
+    /// Whether this log needs no ticks: it has nothing to write, and no write that could stall.
     pub fn is_quiet(&self) -> bool {
-        self.has_logged_commits && self.turn == self.turn_at_tick
+        !self.has_new_commits && self.is_idle()
     }
 
     /// Logs the final commit indexes at shutdown, once this core has finished its work.
@@ -218,7 +222,7 @@ impl LogWriter {
             latest.messages.extend(messages);
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
-        self.has_logged_commits &= out.committed.is_empty();
+        self.has_new_commits |= !out.committed.is_empty();
         let confirmed = out.confirmed.iter().copied().max();
         Some(LaneProgress { confirmed, committed: out.committed, has_more: is_durable })
     }

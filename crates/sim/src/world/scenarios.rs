@@ -442,7 +442,7 @@ impl World {
                 self.send_request(0, Request::LeaseRevoke { id, forbidden });
                 self.run_until_idle()?;
             }
-            // Commit indexes are logged on the second tick without writes. Wait longer, because
+            // Commit indexes are logged within a second without writes. Wait longer, because
             // clearing a full-disk alarm is a write too, and can come a second late.
             self.be_idle()?;
         } else {
