@@ -20,7 +20,7 @@ use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::transfer::{Purpose, Senders};
 use cored_disk::checkpoints::{BuildError, Checkpoints, Part, Throttle, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
-use cored_engine::{CheckpointBuild, Effects, NeedsCheckpoint};
+use cored_engine::{BackgroundWork, CheckpointBuild, NeedsCheckpoint};
 use cored_peer::{CheckpointClient, Links};
 use cored_store::mvcc;
 use cored_store::mvcc::checkpoint::Checkpoint;
@@ -131,23 +131,18 @@ impl Background {
         Ok(Background { jobs, built, latest, hurry, copying, senders: Arc::default() })
     }
 
-    /// Starts the jobs that the engine requested in `fx`.
-    pub(crate) fn carry_out(&self, fx: &mut Effects, links: &Links) {
-        if let Some(build) = fx.build.take() {
-            self.hurry.end();
-            self.push(Job::Build(build));
-        }
-        if let Some(NeedsCheckpoint { member, lane, kept: index }) = fx.needs_checkpoint.take() {
-            self.start_copy(Purpose::CatchUp { lane, index }, member, links);
-        }
-        if let Some(member) = fx.repair_from.take() {
-            self.start_copy(Purpose::Repair, member, links);
-        }
-        if fx.build_percent > 0 {
-            self.hurry.until(std::mem::take(&mut fx.build_percent));
-        }
-        if !fx.dropped.is_empty() {
-            self.push(Job::Drop(std::mem::take(&mut fx.dropped)));
+    pub(crate) fn start_work(&self, work: BackgroundWork, links: &Links) {
+        match work {
+            BackgroundWork::Build(build) => {
+                self.hurry.end();
+                self.push(Job::Build(build));
+            }
+            BackgroundWork::Hurry(percent) => self.hurry.until(percent),
+            BackgroundWork::CatchUp(NeedsCheckpoint { member, lane, kept: index }) => {
+                self.start_copy(Purpose::CatchUp { lane, index }, member, links);
+            }
+            BackgroundWork::Repair(member) => self.start_copy(Purpose::Repair, member, links),
+            BackgroundWork::Drop(layers) => self.push(Job::Drop(layers)),
         }
     }
 

@@ -17,7 +17,7 @@ use cored_api::request_queue::{Inbox, RequestQueue};
 use cored_disk::disk_reserve::LogReserve;
 use cored_disk::logs::CoreLog;
 use cored_engine::request::{Error, Request, RequestId};
-use cored_engine::{CoreMessage, Effects, Engine, Input, PeerMessage};
+use cored_engine::{CoreMessage, Effect, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
 use cored_os::Clock;
 use cored_peer::Links;
@@ -264,25 +264,57 @@ impl<D: Disk> DriveLoop<D> {
         self.send_messages();
         self.maintain_log(now_ms)?;
         self.deliver();
-        let Parts { queue, links, background, serves, .. } = &mut self.parts;
-        let fx = &mut self.effects;
-        fx.log_events.drain(..).for_each(event_log::log);
-        if let Some(background) = background {
-            background.carry_out(fx, links);
+        if let Some(member) = self.parts.links.rejected_by() {
+            self.exit(Event::Rejected(member));
         }
-        if std::mem::take(&mut fx.serves) {
-            queue.open();
-            if let Some(serves) = serves.take() {
-                serves();
+        for effect in std::mem::take(&mut self.effects.rare) {
+            self.carry_out_rare(effect)?;
+        }
+        let (queue, fx) = (&self.parts.queue, &mut self.effects);
+        fx.watch.drain(..).for_each(|(id, response)| queue.deliver_watch(id, response));
+        fx.log_events.drain(..).for_each(event_log::log);
+        Ok(())
+    }
+
+    fn carry_out_rare(&mut self, effect: Effect) -> Result<(), cored_wal::Error> {
+        let Parts { log, links, queue, metrics, reserve, background, serves, .. } = &mut self.parts;
+        match effect {
+            Effect::Serve => {
+                queue.open();
+                serves.take().into_iter().for_each(|serves| serves());
+            }
+            Effect::Fail(upto, error) => queue.fail(upto, error),
+            Effect::CorruptWatch(stream) => queue.fail_corrupt_watch(stream),
+            Effect::Recycle(cuts) => {
+                reserve.end_cycle(log)?;
+                log.recycle(&cuts)?;
+            }
+            Effect::Contradiction(contradiction) => self.exit(Event::Failed(contradiction.into())),
+            Effect::Members(configuration) => {
+                links.configure(&configuration);
+                metrics.note_members(queue.identity().member_id, &configuration.members);
+                queue.set_alone(links.is_alone());
+            }
+            Effect::Removed => self.exit(Event::Removed),
+            Effect::Background(work) => {
+                if let Some(background) = background {
+                    background.start_work(work, links);
+                }
             }
         }
         Ok(())
     }
 
-    /// Sends messages to other cores and peers, and notifies the main thread if the member must
-    /// exit.
+    /// Tells the main thread that the process must exit. Only the first reason counts.
+    fn exit(&mut self, reason: Event) {
+        if let Some(on_exit) = self.parts.on_exit.take() {
+            on_exit(reason);
+        }
+    }
+
+    /// Sends messages to other cores and peers.
     fn send_messages(&mut self) {
-        let Parts { engine, mesh, links, queue, metrics, on_exit, .. } = &mut self.parts;
+        let Parts { engine, mesh, links, queue, .. } = &mut self.parts;
         let fx = &mut self.effects;
         // Publish auth changes to this core's clients before telling other cores that this core has
         // applied them.
@@ -300,22 +332,10 @@ impl<D: Disk> DriveLoop<D> {
             links.note_durable(version);
         }
         links.send(&mut fx.peers);
-        if let Some(configuration) = fx.members.take() {
-            links.configure(&configuration);
-            metrics.note_members(queue.identity().member_id, &configuration.members);
-        }
         queue.set_alone(links.is_alone());
-        let removed = std::mem::take(&mut fx.removed).then_some(Event::Removed);
-        let contradiction = fx.contradiction.take().map(|it| Event::Failed(it.into()));
-        let replaced = links.rejected_by().map(Event::Rejected);
-        if let Some(event) = contradiction.or(replaced).or(removed)
-            && let Some(on_exit) = on_exit.take()
-        {
-            on_exit(event);
-        }
     }
 
-    /// Runs per-turn log maintenance, and recycles segments that a checkpoint has made obsolete.
+    /// Reacts to a full disk, and lets an idle log write its seal.
     fn maintain_log(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
         let Parts { log, metrics, reserve, .. } = &mut self.parts;
         reserve.turn(log, now_ms)?;
@@ -323,14 +343,10 @@ impl<D: Disk> DriveLoop<D> {
         // Must run after `submit` and `tick`, which can both start a write. A write whose start is
         // missed here would be recorded with zero latency.
         self.writes.note(&log.stats(), metrics);
-        if let Some(cuts) = self.effects.recycle.take() {
-            reserve.end_cycle(log)?;
-            log.recycle(&cuts)?;
-        }
         Ok(())
     }
 
-    /// Delivers responses and watch events to this core's client tasks.
+    /// Delivers replies to this core's client tasks.
     fn deliver(&mut self) {
         let Parts { engine, queue, metrics, .. } = &mut self.parts;
         let fx = &mut self.effects;
@@ -345,11 +361,6 @@ impl<D: Disk> DriveLoop<D> {
             }
             queue.deliver(id, reply);
         }
-        if let Some((upto, error)) = fx.failed.take() {
-            queue.fail(upto, error);
-        }
-        fx.corrupt_watches.drain(..).for_each(|id| queue.fail_corrupt_watch(id));
-        fx.watch.drain(..).for_each(|(id, response)| queue.deliver_watch(id, response));
     }
 
     fn time_writes(&mut self) {

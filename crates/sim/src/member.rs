@@ -11,7 +11,7 @@ use cored_disk::logs::{CoreLog, EngineSettings, Logs};
 use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
 use cored_engine::request::{Request, RequestId};
-use cored_engine::{CoreMessage, Effects, Engine, Input, LoadId};
+use cored_engine::{CoreMessage, Effect, Effects, Engine, Input, LoadId};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::mvcc::ValueRead;
@@ -135,7 +135,7 @@ impl Core {
                     trace.stored(self.who, *lane, record);
                 }
                 self.written = self.fx.turn.map(|turn| (turn, self.fx.records.clone()));
-                self.is_open |= std::mem::take(&mut self.fx.serves);
+                self.is_open |= self.fx.rare.iter().any(|effect| matches!(effect, Effect::Serve));
                 // Any error resurfaces in the core's next step.
                 let _ = self.log.write_turn(&mut self.fx, now_ms);
             }

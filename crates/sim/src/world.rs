@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cored_engine::lane::Contradiction;
-use cored_engine::request::{Error, HashReply, MemberChange, Reply, ReplyBody, Request};
-use cored_engine::{Input, LogEvent, PeerMessage, Step};
+use cored_engine::request::{Error, HashReply, MemberChange, Reply, ReplyBody, Request, RequestId};
+use cored_engine::{Effect, Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::probe;
@@ -394,13 +394,8 @@ impl World {
         if self.is_checked() {
             self.check_durability(place)?;
         }
-        self.queue_jobs(place);
         let Core { fx, reads, .. } = &mut self.members[member].cores[at];
         reads.append(&mut fx.reads);
-        for stream in std::mem::take(&mut fx.corrupt_watches) {
-            assert!(self.is_corrupt || self.has_failed_read, "{who} cannot read intact history");
-            self.checker.watch_cancel_requested(stream.0);
-        }
         let Member { cores, transport, .. } = &mut self.members[member];
         transport.greeter.set_version(cores[at].engine.version().release);
         transport.greeter.note_durable(cores[at].engine.durable_members_version().unwrap_or(0));
@@ -413,7 +408,7 @@ impl World {
             self.send(place, to, message);
         }
         let fx = &mut self.members[member].cores[at].fx;
-        let (replies, failed) = (std::mem::take(&mut fx.replies), fx.failed.take());
+        let (replies, rare) = (std::mem::take(&mut fx.replies), std::mem::take(&mut fx.rare));
         let watch = std::mem::take(&mut fx.watch);
         for (id, reply) in replies {
             match self.members[member].cores[at].request_id(id) {
@@ -421,14 +416,46 @@ impl World {
                 None => assert!(self.plan.malformed, "{who} responds to an unknown request"),
             }
         }
-        if let Some((latest, error)) = failed {
-            let latest = self.members[member].cores[at].request_id(latest);
-            let is_lost = |(id, (_, of)): (&u64, &(usize, CoreIndex))| {
-                (*of == place && Some(*id) <= latest).then_some(*id)
-            };
-            let lost: Vec<_> = self.pending.iter().filter_map(is_lost).collect();
-            for id in lost {
-                self.deliver(id, Err(error))?;
+        // These two can crash members, so they wait until the turn is over.
+        let (mut configuration, mut removed) = (None, false);
+        for effect in rare {
+            match effect {
+                // `Core::run` has noted it.
+                Effect::Serve => {}
+                Effect::Fail(latest, error) => self.fail_requests(place, latest, error)?,
+                Effect::CorruptWatch(stream) => {
+                    let has_cause = self.is_corrupt || self.has_failed_read;
+                    assert!(has_cause, "{who} cannot read intact history");
+                    self.checker.watch_cancel_requested(stream.0);
+                }
+                Effect::Recycle(cuts) => {
+                    let log = &mut self.members[member].cores[at].log;
+                    // Any error resurfaces in the core's next step.
+                    let _ = log.recycle(&cuts);
+                    let first = log.oldest_segment();
+                    trace.line(who, format_args!("removes the segments of its log below {first}"));
+                    self.check_recycling(place, &cuts)?;
+                }
+                // End the run: the member has logged two contradictory epochs, and could not restart.
+                Effect::Contradiction(Contradiction::Epoch { .. }) if self.plan.malformed => {
+                    self.plan.until_ms = 0;
+                }
+                Effect::Contradiction(Contradiction::Lost { .. })
+                    if self.members[member].is_rolled_back =>
+                {
+                    trace.line(who, format_args!("notices that it has lost entries"));
+                    self.members[member].is_removed = true;
+                    self.crash(member, Crash::Kill);
+                    return Ok(());
+                }
+                Effect::Contradiction(_) if self.plan.malformed => {}
+                Effect::Contradiction(contradiction) => {
+                    let id = self.members[member].id;
+                    return Err(Violation::new(format!("member {id}: {contradiction}")));
+                }
+                Effect::Members(latest) => configuration = Some(latest),
+                Effect::Removed => removed = true,
+                Effect::Background(work) => self.queue_job(place, work),
             }
         }
         let watch =
@@ -450,36 +477,7 @@ impl World {
                 self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes_sent }));
             }
         }
-        let member = &mut self.members[member];
-        let fx = &mut member.cores[at].fx;
-        match fx.contradiction.take() {
-            // End the run: the member has logged two contradictory epochs, and could not restart.
-            Some(Contradiction::Epoch { .. }) if self.plan.malformed => self.plan.until_ms = 0,
-            Some(Contradiction::Lost { .. }) if member.is_rolled_back => {
-                trace.line(who, format_args!("notices that it has lost entries"));
-                member.is_removed = true;
-                self.crash(place.0, Crash::Kill);
-                return Ok(());
-            }
-            Some(contradiction) if !self.plan.malformed => {
-                return Err(Violation::new(format!("member {}: {contradiction}", member.id)));
-            }
-            _ => {}
-        }
-        let recycle = fx.recycle.take();
-        let core = &mut member.cores[at];
-        if let Some(cuts) = &recycle {
-            // Any error resurfaces in the core's next step.
-            let _ = core.log.recycle(cuts);
-            let first = core.log.oldest_segment();
-            trace.line(who, format_args!("removes the segments of its log below {first}"));
-        }
-        core.phase = Phase::Resting;
-        let configuration = core.fx.members.take();
-        let removed = std::mem::take(&mut core.fx.removed);
-        if let Some(cuts) = recycle {
-            self.check_recycling(place, &cuts)?;
-        }
+        self.members[member].cores[at].phase = Phase::Resting;
         if let Some(configuration) = configuration {
             let ids: Vec<u64> = configuration.members.iter().map(|member| member.id).collect();
             trace.line(who, format_args!("learns that the members are {ids:?}"));
@@ -511,6 +509,21 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Fails a core's pending requests up to `latest`.
+    fn fail_requests(
+        &mut self,
+        place: CoreIndex,
+        latest: RequestId,
+        error: Error,
+    ) -> Result<(), Violation> {
+        let latest = self.members[place.0].cores[place.1].request_id(latest);
+        let is_lost = |(id, (_, of)): (&u64, &(usize, CoreIndex))| {
+            (*of == place && Some(*id) <= latest).then_some(*id)
+        };
+        let lost: Vec<_> = self.pending.iter().filter_map(is_lost).collect();
+        lost.into_iter().try_for_each(|id| self.deliver(id, Err(error)))
     }
 
     fn deliver(&mut self, id: u64, reply: Result<Reply, Error>) -> Result<(), Violation> {

@@ -23,7 +23,7 @@
 //! also logged that the change is committed. A quorum therefore remembers it after a restart, and
 //! the operator may move or stop the member.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
@@ -34,7 +34,7 @@ use cored_store::types::CoreId;
 
 use crate::engine::core::Core;
 use crate::engine::message::members::Message;
-use crate::engine::turn::{Effects, LogEvent, MembershipChange};
+use crate::engine::turn::{Effect, Effects, LogEvent, MembershipChange};
 use crate::engine::{message::Origin, peer_message::PeerMessage};
 use crate::lane::{CommittedEntry, Voters};
 use crate::request::{Error, MemberChange, MemberError, Reply, ReplyBody};
@@ -45,6 +45,8 @@ const LEARNERS_MAX: usize = 1;
 /// The coordinator's queue of membership changes.
 #[derive(Default)]
 pub struct MemberChanges {
+    /// The directory IDs of this member and its connected peers.
+    pub directory_ids: BTreeMap<u64, u64>,
     /// The number of lanes that have not yet committed an entry under the latest configuration. A
     /// change is in progress while there are any.
     pending_lanes: u16,
@@ -57,6 +59,12 @@ pub struct MemberChanges {
 }
 
 impl MemberChanges {
+    /// Drops the pending changes when the epoch ends.
+    pub fn leave(&mut self) {
+        let directory_ids = std::mem::take(&mut self.directory_ids);
+        *self = MemberChanges { directory_ids, ..MemberChanges::default() };
+    }
+
     /// Starts a membership change, or queues it behind the one in progress.
     pub fn change(
         &mut self,
@@ -122,7 +130,7 @@ impl MemberChanges {
     }
 
     fn log(&mut self, core: &mut Core, mut configuration: Configuration) {
-        add_directory_ids(core, &mut configuration);
+        self.add_directory_ids(core, &mut configuration);
         configuration.version += 1;
         self.pending_lanes = core.lane_count;
         core.log_members(configuration);
@@ -134,7 +142,7 @@ impl MemberChanges {
         let mut configuration = (*core.members.configuration).clone();
         if core.is_leading()
             && self.pending_lanes == 0
-            && add_directory_ids(core, &mut configuration)
+            && self.add_directory_ids(core, &mut configuration)
         {
             self.log(core, configuration);
         }
@@ -150,7 +158,7 @@ impl MemberChanges {
         }
         self.caught_up.clear();
         let mut changed = (*core.members.configuration).clone();
-        add_directory_ids(core, &mut changed);
+        self.add_directory_ids(core, &mut changed);
         // Without its directory ID in the membership, the others could reject it after a restart
         // even though they need its vote (R14). The cores will report again.
         let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
@@ -181,25 +189,25 @@ impl MemberChanges {
         }
         self.proceed(core, fx);
     }
-}
 
-/// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
-/// recorded ID never changes. A single member needs none.
-pub fn add_directory_ids(core: &Core, list: &mut Configuration) -> bool {
-    let Some(own) = core.directory_ids.get(&core.members.id).filter(|_| list.members.len() > 1)
-    else {
-        return false;
-    };
-    if list.incarnation == 0 {
-        list.incarnation = *own;
-    }
-    let before = list.directory_ids.len();
-    for member in &list.members {
-        if let Some(directory_id) = core.directory_ids.get(&member.id) {
-            list.directory_ids.entry(member.id).or_insert(*directory_id);
+    /// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
+    /// recorded ID never changes. A single member needs none.
+    pub fn add_directory_ids(&self, core: &Core, list: &mut Configuration) -> bool {
+        let Some(own) = self.directory_ids.get(&core.members.id).filter(|_| list.members.len() > 1)
+        else {
+            return false;
+        };
+        if list.incarnation == 0 {
+            list.incarnation = *own;
         }
+        let before = list.directory_ids.len();
+        for member in &list.members {
+            if let Some(directory_id) = self.directory_ids.get(&member.id) {
+                list.directory_ids.entry(member.id).or_insert(*directory_id);
+            }
+        }
+        list.directory_ids.len() > before
     }
-    list.directory_ids.len() > before
 }
 
 /// The configuration after `change`, with the version not yet incremented.
@@ -312,7 +320,7 @@ pub fn note_changes(core: &Core, configuration: &Configuration, fx: &mut Effects
 pub fn publish_members(core: &Core, fx: &mut Effects) {
     if core.is_coordinator() {
         let known = core.control.known_members(&core.members.configuration);
-        fx.members = Some(Arc::new(known));
+        fx.rare.push(Effect::Members(Arc::new(known)));
     }
 }
 
@@ -358,7 +366,9 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
     // IDs yet, below even an older one from a peer that has not heard of the member.
     let own = &core.members.configuration;
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
-    fx.removed |= is_new && theirs.members.iter().all(|it| it.id != core.members.id);
+    if is_new && theirs.members.iter().all(|it| it.id != core.members.id) {
+        fx.rare.push(Effect::Removed);
+    }
     // A leader must not adopt a peer's configuration. It would apply the new quorum to
     // acknowledgements given under the old one, while the others may already have a new leader.
     probe_if("a leader receives a newer membership", core.is_leading() && theirs.replaces(own));

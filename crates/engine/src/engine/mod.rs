@@ -95,7 +95,8 @@ pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use stats::CoreStats;
 pub use turn::{
-    CheckpointBuild, Decision, Effects, Input, LoadId, LogEvent, MembershipChange, Setup, Step,
+    BackgroundWork, CheckpointBuild, Decision, Effect, Effects, Input, LoadId, LogEvent,
+    MembershipChange, Setup, Step,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -129,7 +130,7 @@ pub struct Engine {
 
 impl Engine {
     /// Creates a core's engine from recovered state. It serves clients only after
-    /// `Effects::serves`.
+    /// [`Effect::Serve`].
     pub fn new(setup: Setup) -> Engine {
         let InitialState { at, control, cuts, members: known, committed } = setup.start;
         let members = known.filter(|known| known.replaces(&setup.members));
@@ -217,12 +218,12 @@ impl Engine {
             Input::Peer(from, message) => self.peer_message(from, message, fx),
             Input::Disconnected(member) => self.forwarding.disconnected(core, member, fx),
             Input::PeerGone(member) => self.peer_gone(member, fx),
-            Input::DirectoryId { member, directory_id } => {
-                core.directory_ids.insert(member, directory_id);
-                self.coordinate(|it, core| it.leading.members.log_directory_ids(core));
-            }
+            Input::DirectoryId { member, directory_id } => self.coordinate(|it, core| {
+                it.members.directory_ids.insert(member, directory_id);
+                it.members.log_directory_ids(core);
+            }),
             Input::Release { member, release } => {
-                core.releases.insert(member, release);
+                self.coordinate(|it, _| _ = it.releases.insert(member, release));
             }
             Input::Persisted(turn) => self.log.persisted(core, turn, fx),
             Input::Read(id, values) => core.loads.read_done(id, values),
@@ -510,7 +511,7 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.continue_large_revisions(&mut self.core, fx);
             coordinator.revoke_leases(&mut self.core, fx);
-            coordinator.leading.members.proceed(&mut self.core, fx);
+            coordinator.members.proceed(&mut self.core, fx);
             coordinator.balance(&mut self.core, fx);
             coordinator.checkpoint.begin_if_requested(&mut self.core, fx);
         }
@@ -541,7 +542,7 @@ impl Engine {
             is_corrupt: coordinator.is_some_and(|it| it.corruption.is_corrupt),
             events: self.watches.sent_events(),
             has_newer_formats: coordinator
-                .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core)),
+                .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core, &it.releases)),
             decoded: self.core.decoded,
             late_heartbeats: self.timers.late_heartbeats,
             read_indexes_failed: self.forwarding.failed_read_indexes,

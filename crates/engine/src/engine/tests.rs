@@ -202,12 +202,20 @@ impl Node {
         }
         self.written[core].extend(fx.turn);
         self.reads.extend(fx.reads.into_iter().map(|(id, read)| (core, id, read)));
-        self.failed.extend(fx.failed);
         self.log_events.extend(fx.log_events);
-        self.builds += usize::from(fx.build.is_some());
-        self.speedups += usize::from(fx.build_percent > 0);
-        self.repairs.extend(fx.repair_from);
-        self.is_removed |= fx.removed;
+        for effect in fx.rare {
+            match effect {
+                Effect::Fail(upto, error) => self.failed.push((upto, error)),
+                Effect::Removed => self.is_removed = true,
+                Effect::Background(BackgroundWork::Build(build)) => {
+                    self.builds += 1;
+                    self.build = Some(build);
+                }
+                Effect::Background(BackgroundWork::Hurry(1..)) => self.speedups += 1,
+                Effect::Background(BackgroundWork::Repair(peer)) => self.repairs.push(peer),
+                _ => {}
+            }
+        }
         let is_seen = |message: &PeerMessage| {
             use PeerMessage::{Forward, Members, Reply};
             matches!(message, Forward { .. } | Reply { .. } | Members(_))
@@ -217,7 +225,6 @@ impl Node {
             matches!(message, PeerMessage::Raft(_, message) if message.msg_type == pre_vote)
         });
         self.sent.extend(fx.peers.into_iter().filter(|(_, message)| is_seen(message)));
-        self.build = fx.build.or(self.build.take());
         for (to, message) in fx.mesh {
             self.mesh[usize::from(to.0)].push_back((CoreId(core as u16), message));
         }

@@ -16,7 +16,10 @@ use pb::watch_request::RequestUnion;
 use crate::engine::message::watches::Message;
 use crate::engine::reads::merging::WatcherRead;
 use crate::engine::reads::sharded::{ShardedReads, WatcherResult};
-use crate::engine::{core::Core, turn::Effects};
+use crate::engine::{
+    core::Core,
+    turn::{Effect, Effects},
+};
 
 /// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
@@ -179,7 +182,7 @@ impl Watches {
             WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),
             WatcherRead::Compacted(at) => self.hub.compacted(watcher, at, &mut actions),
             WatcherRead::Corrupt => {
-                fx.corrupt_watches.extend(self.hub.stream_of(watcher));
+                fx.rare.extend(self.hub.stream_of(watcher).map(Effect::CorruptWatch));
                 self.hub.unreadable(watcher, CORRUPT, &mut actions);
             }
         }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use cored_engine::order::Role;
 use cored_engine::request::{Request, RequestId};
-use cored_engine::{Effects, Input, PeerMessage};
+use cored_engine::{BackgroundWork, Effect, Effects, Input, PeerMessage};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, KeyRange, LaneId};
@@ -146,7 +146,11 @@ impl Cluster {
             let mut lines: Vec<String> = (after != before).then_some(after).into_iter().collect();
             lines.extend(notation::log_writes(&fx.records));
             self.send(id, core, &mut fx, &mut lines);
-            self.manage(id, fx, &mut lines);
+            // Each lane may ask for the checkpoint, but the member copies it once.
+            let is_copy =
+                |it: &Effect| matches!(it, Effect::Background(BackgroundWork::CatchUp(_)));
+            fx.rare.dedup_by(|next, first| is_copy(next) && is_copy(first));
+            fx.rare.into_iter().for_each(|effect| self.carry_out(id, effect, &mut lines));
             let shown = (count > 1).then_some(core);
             let events: &mut Vec<_> = events.get_or_insert_default();
             events.extend(lines.into_iter().map(|line| (shown, line)));
@@ -188,36 +192,39 @@ impl Cluster {
         for (request, reply) in &fx.replies {
             lines.push(format!("→ client  request {}: {}", request.number, notation::reply(reply)));
         }
-        if let Some((_, error)) = fx.failed {
-            lines.push(format!("→ client  all pending requests fail: {error}"));
-        }
     }
 
-    /// Carries out the effects that concern the whole member.
-    fn manage(&mut self, id: u64, fx: Effects, lines: &mut Vec<String>) {
-        if let Some(build) = fx.build {
-            let member = self.member(id);
-            let checkpoint = member.checkpoint.build(&build);
-            member.input(Input::Built(checkpoint));
-            lines.push(format!("writes {}", notation::checkpoint(&member.checkpoint)));
-        }
-        if let Some(cuts) = fx.recycle {
-            lines.push(format!("may delete its log up to {}", notation::cuts(&cuts)));
-        }
-        if let Some(membership) = fx.members.filter(|it| it.replaces(&self.membership)) {
-            self.membership = (*membership).clone();
-        }
-        if let Some(needs) = fx.needs_checkpoint {
-            let checkpoint = self.member(needs.member).checkpoint.clone();
-            let shown = notation::checkpoint(&checkpoint);
-            lines.push(format!("copies from m{} {shown}, and restarts", needs.member));
-            self.member(id).checkpoint = checkpoint;
-            self.kill(id);
-            self.start(id);
-        }
-        if fx.removed {
-            lines.push("exits, because it was removed".to_owned());
-            self.kill(id);
+    fn carry_out(&mut self, id: u64, effect: Effect, lines: &mut Vec<String>) {
+        match effect {
+            Effect::Fail(_, error) => {
+                lines.push(format!("→ client  all pending requests fail: {error}"));
+            }
+            Effect::Background(BackgroundWork::Build(build)) => {
+                let member = self.member(id);
+                let checkpoint = member.checkpoint.build(&build);
+                member.input(Input::Built(checkpoint));
+                lines.push(format!("writes {}", notation::checkpoint(&member.checkpoint)));
+            }
+            Effect::Recycle(cuts) => {
+                lines.push(format!("may delete its log up to {}", notation::cuts(&cuts)));
+            }
+            Effect::Members(membership) if membership.replaces(&self.membership) => {
+                self.membership = (*membership).clone();
+            }
+            Effect::Background(BackgroundWork::CatchUp(needs)) => {
+                let checkpoint = self.member(needs.member).checkpoint.clone();
+                let shown = notation::checkpoint(&checkpoint);
+                lines.push(format!("copies from m{} {shown}, and restarts", needs.member));
+                self.member(id).checkpoint = checkpoint;
+                self.kill(id);
+                self.start(id);
+            }
+            Effect::Removed => {
+                lines.push("exits, because it was removed".to_owned());
+                self.kill(id);
+            }
+            Effect::Contradiction(contradiction) => panic!("{contradiction}"),
+            _ => {}
         }
     }
 

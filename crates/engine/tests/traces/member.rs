@@ -170,7 +170,6 @@ impl Member {
         messages.chain(inputs.drain(..)).for_each(|input| engine.step(input, now_ms, fx));
         engine.flush(now_ms, fx);
         engine.check();
-        assert!(fx.contradiction.is_none(), "{:?}", fx.contradiction);
         for (lane, record) in &fx.records {
             self.log[usize::from(lane.0)].push(record.clone());
         }

@@ -9,7 +9,7 @@ use std::io::ErrorKind::UnexpectedEof;
 
 use cored_disk::checkpoints::transfer::{Purpose, Request, Upload, UploadStep};
 use cored_disk::checkpoints::{BuildError, Part};
-use cored_engine::{CheckpointBuild, Input, NeedsCheckpoint};
+use cored_engine::{BackgroundWork, CheckpointBuild, Input, NeedsCheckpoint};
 use cored_handshake::CHECKPOINT;
 use cored_wal::disk::memory::Crash;
 
@@ -66,26 +66,26 @@ pub(super) enum JobOutcome {
 }
 
 impl World {
-    /// Queues the jobs that a core has requested in its turn.
-    pub(super) fn queue_jobs(&mut self, (member, core): CoreIndex) {
+    /// Queues a job that a core has requested in its turn.
+    pub(super) fn queue_job(&mut self, (member, core): CoreIndex, work: BackgroundWork) {
         let (trace, member) = (self.trace(), &mut self.members[member]);
-        let is_copying = member.is_copying();
-        let core = &mut member.cores[core];
-        if let Some(build) = core.fx.build.take() {
-            trace.line(core.who, format_args!("begins a checkpoint at revision {}", build.at));
-            member.jobs.push_back(Job::Build(build));
-        }
-        let catch_up = |NeedsCheckpoint { member, lane, kept: index }| {
-            (Purpose::CatchUp { lane, index }, member)
+        let (who, is_copying) = (member.cores[core].who, member.is_copying());
+        let mut copy = |purpose, peer| {
+            member.senders.offer(peer, is_copying).map(|peer| Job::Copy(purpose, peer))
         };
-        let repair = core.fx.repair_from.take().map(|peer| (Purpose::Repair, peer));
-        if let Some((purpose, peer)) = core.fx.needs_checkpoint.take().map(catch_up).or(repair) {
-            let sender = member.senders.offer(peer, is_copying);
-            member.jobs.extend(sender.map(|peer| Job::Copy(purpose, peer)));
-        }
-        if !std::mem::take(&mut core.fx.dropped).is_empty() {
-            member.jobs.push_back(Job::TidyUp);
-        }
+        let job = match work {
+            BackgroundWork::Build(build) => {
+                trace.line(who, format_args!("begins a checkpoint at revision {}", build.at));
+                Some(Job::Build(build))
+            }
+            BackgroundWork::Hurry(_) => None,
+            BackgroundWork::CatchUp(NeedsCheckpoint { member, lane, kept: index }) => {
+                copy(Purpose::CatchUp { lane, index }, member)
+            }
+            BackgroundWork::Repair(peer) => copy(Purpose::Repair, peer),
+            BackgroundWork::Drop(_) => Some(Job::TidyUp),
+        };
+        member.jobs.extend(job);
     }
 
     /// Runs a member's jobs until one has to wait for the network.

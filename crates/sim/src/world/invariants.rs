@@ -9,7 +9,7 @@ use cored_engine::control_state::ControlState;
 use cored_engine::order::{Order, Role};
 use cored_engine::replay::CheckpointState;
 use cored_engine::request::{Error, Reply, Request, RequestId};
-use cored_engine::{CheckpointBuild, PeerMessage};
+use cored_engine::{BackgroundWork, CheckpointBuild, Effect, PeerMessage};
 use cored_store::auth::Permit;
 use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::checkpoint::Checkpoint;
@@ -148,7 +148,8 @@ impl World {
                 )));
             }
         }
-        if let Some(build) = &stepped.fx.build {
+        for effect in &stepped.fx.rare {
+            let Effect::Background(BackgroundWork::Build(build)) = effect else { continue };
             compare_manifest(build, history, early_compactions)?;
         }
         // Reading a corrupt block would start its repair.

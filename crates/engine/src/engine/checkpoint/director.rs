@@ -1,6 +1,7 @@
 //! The coordinator's side of checkpoints: decides when to start one and drives all cores through
 //! the steps. The parent module lists the steps.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cored_store::format_version::{Downgrade, Release};
@@ -14,7 +15,7 @@ use super::write_limit;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::{Growth, Message};
-use crate::engine::turn::{CheckpointBuild, Decision, Effects, LogEvent};
+use crate::engine::turn::{BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent};
 use crate::lane::Cut;
 use crate::order::Pin;
 use crate::request::{Reply, ReplyBody};
@@ -232,9 +233,9 @@ impl CheckpointDirector {
     }
 
     /// During a downgrade, whether this member still has data that the older release cannot read.
-    pub fn has_newer_formats(&self, core: &Core) -> bool {
+    pub fn has_newer_formats(&self, core: &Core, releases: &BTreeMap<u64, Release>) -> bool {
         let is_older = self.is_older && matches!(self.stage, Stage::Idle);
-        let own = core.releases.get(&core.members.id);
+        let own = releases.get(&core.members.id);
         core.control.version.downgrade != Downgrade::No
             && own.is_some_and(|own| *own > core.release())
             && !is_older
@@ -257,7 +258,7 @@ impl CheckpointDirector {
             Stage::Wanted => self.waiting.push(origin),
             _ => {
                 self.next.push(origin);
-                fx.build_percent = 100;
+                fx.start(BackgroundWork::Hurry(100));
             }
         }
     }
@@ -268,7 +269,7 @@ impl CheckpointDirector {
 
     /// Starts a checkpoint if one is due, retries a failed build, and speeds up a build that is
     /// falling behind.
-    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+    pub fn tick(&mut self, core: &mut Core, releases: &BTreeMap<u64, Release>, fx: &mut Effects) {
         let is_behind = self.keeps_pinned || self.is_behind && !matches!(self.stage, Stage::Idle);
         if std::mem::replace(&mut self.is_behind, is_behind) != is_behind {
             core.order.pins().set_behind(is_behind);
@@ -280,7 +281,7 @@ impl CheckpointDirector {
         let is_memory_due = self.grown.memory_bytes >= self.due().memory_bytes;
         let due = is_memory_due || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
-        let has_newer_formats = self.has_newer_formats(core);
+        let has_newer_formats = self.has_newer_formats(core, releases);
         let (may_shrink, is_index_full) =
             (core.now_ms() >= self.shrink_at_ms, self.is_index_full(core));
         match &mut self.stage {
@@ -325,9 +326,9 @@ impl CheckpointDirector {
                 *retry_at_ms = None;
                 probe("a failed build is retried");
                 build.compact(compacted);
-                fx.build = Some(Box::new(build.clone()));
+                fx.start(BackgroundWork::Build(Box::new(build.clone())));
             }
-            Stage::Building { .. } => fx.build_percent = build_percent,
+            Stage::Building { .. } => fx.start(BackgroundWork::Hurry(build_percent)),
             _ => {}
         }
         self.limit_writes(core, fx);
@@ -426,8 +427,8 @@ impl CheckpointDirector {
         // A hand-over may be waiting.
         core.want_turn();
         let build = build.clone();
-        fx.build = Some(Box::new(build.clone()));
-        fx.build_percent = self.build_percent();
+        fx.start(BackgroundWork::Build(Box::new(build.clone())));
+        fx.start(BackgroundWork::Hurry(self.build_percent()));
         self.stage = Stage::Building { build, retry_at_ms: None };
     }
 
@@ -486,7 +487,7 @@ impl CheckpointDirector {
         if *missing > 0 {
             return;
         }
-        fx.dropped.append(dropped);
+        fx.start(BackgroundWork::Drop(std::mem::take(dropped)));
         self.stage = Stage::Idle;
         self.shrink_at_ms = core.now_ms() + SHRINK_INTERVAL_MS;
         core.want_turn();

@@ -10,7 +10,7 @@ use cored_store::types::{CoreId, LaneId, Position};
 use crate::engine::core::Core;
 use crate::engine::message::checkpoint::Message;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
-use crate::engine::turn::Effects;
+use crate::engine::turn::{Effect, Effects};
 use crate::lane::Cut;
 
 /// Freezes the state at position `at` of `epoch` in all shards of this core, and reports it with
@@ -50,7 +50,7 @@ pub fn swap(
             state.older_checkpoint_index = older;
         }
     }
-    fx.recycle = Some(cuts);
+    fx.rare.push(Effect::Recycle(cuts));
     core.send(from, Message::Swapped { dropped }, fx);
 }
 

@@ -12,6 +12,8 @@
 //! the newer formats. It evicts the entries from before `written`, so that a member that still
 //! needs them copies a checkpoint instead.
 
+use std::collections::BTreeMap;
+
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo::Control;
 
@@ -27,10 +29,15 @@ pub struct VersionChanges {
 
 impl VersionChanges {
     /// Logs the next version once its precondition holds.
-    pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords) {
+    pub fn tick(
+        &mut self,
+        core: &mut Core,
+        releases: &BTreeMap<u64, Release>,
+        records: &mut ControlRecords,
+    ) {
         let now = core.control.version;
         let release = |member: u64| {
-            let last = core.releases.get(&member).copied();
+            let last = releases.get(&member).copied();
             let is_reachable = member == core.members.id || core.lanes[0].has_responded(member);
             // An absent member may come back with the older release, which could not rejoin after
             // an upgrade.

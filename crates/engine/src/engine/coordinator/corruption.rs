@@ -17,7 +17,7 @@ use pb::AlarmType;
 
 use super::{Coordinator, Leadership};
 use crate::engine::core::Core;
-use crate::engine::turn::{Effects, LogEvent};
+use crate::engine::turn::{BackgroundWork, Effects, LogEvent};
 
 /// How often this member tries to transfer its leadership before it raises
 /// the alarm. If a majority is intact, one of the attempts reaches an intact member, which keeps it.
@@ -95,8 +95,8 @@ impl CorruptionHandler {
         if others.is_empty() || core.now_ms() < self.request_due_ms {
             return;
         }
-        fx.repair_from =
-            Some(others[self.repair_requests / REPAIR_ATTEMPTS_PER_MEMBER % others.len()]);
+        let peer = others[self.repair_requests / REPAIR_ATTEMPTS_PER_MEMBER % others.len()];
+        fx.start(BackgroundWork::Repair(peer));
         self.repair_requests += 1;
         let wait_ms = if self.repair_requests < FAST_RETRIES_MAX {
             REPAIR_RETRY_MS

@@ -8,8 +8,10 @@ mod corruption;
 mod full_disks;
 mod import;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cored_store::format_version::Release;
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
@@ -47,7 +49,6 @@ use import::Imports;
 pub(super) struct Leadership {
     pub(super) records: ControlRecords,
     pub(super) proposed: ProposedState,
-    pub(super) members: MemberChanges,
     pub(super) frontier: FrontierSender,
     pub(super) rounds: ConfirmationRounds,
     pub(super) transfer: LeaderTransfer,
@@ -59,7 +60,10 @@ pub(super) struct Leadership {
 pub(super) struct Coordinator {
     /// The member ID that clients see.
     pub(super) member_id: u64,
+    /// The releases of this member and of every peer that it has connected to.
+    pub(super) releases: BTreeMap<u64, Release>,
     pub(super) leading: Leadership,
+    pub(super) members: MemberChanges,
     pub(super) compaction: Compaction,
     pub(super) leases: Leases,
     pub(super) operations: ShardsOperations,
@@ -88,7 +92,9 @@ impl Coordinator {
     ) -> Coordinator {
         Coordinator {
             member_id,
+            releases: BTreeMap::new(),
             leading: Leadership::default(),
+            members: MemberChanges::default(),
             compaction,
             leases,
             operations: ShardsOperations::default(),
@@ -119,6 +125,7 @@ impl Coordinator {
     /// Drops waiting clients and pending changes when the epoch ends.
     pub(super) fn leave(&mut self) {
         self.leading = Leadership::default();
+        self.members.leave();
         self.compaction.leave();
         self.leases.leave();
         self.imports = Imports::default();
@@ -164,7 +171,7 @@ impl Coordinator {
                 return core.reply_state(origin, Ok(ReplyBody::Leases(leases)));
             }
             Command::Members(change) => {
-                return self.leading.members.change(core, origin, change, fx);
+                return self.members.change(core, origin, change, fx);
             }
             Command::Alarm(request) => {
                 return self.leading.proposed.alarm(core, records, origin, request);
@@ -397,14 +404,14 @@ impl Coordinator {
         self.check_disks(core, fx);
         if !core.is_leading() {
             self.compaction.watch(core);
-            return self.checkpoint.tick(core, fx);
+            return self.checkpoint.tick(core, &self.releases, fx);
         }
         if !core.control.alarms.suspends_lease_expiry() {
             self.leases.log_remaining(core);
         }
-        self.leading.version.tick(core, &mut self.leading.records);
+        self.leading.version.tick(core, &self.releases, &mut self.leading.records);
         self.compaction.tick(core, &mut self.leading.records, fx);
-        self.checkpoint.tick(core, fx);
+        self.checkpoint.tick(core, &self.releases, fx);
     }
 
     pub(super) fn stop(&mut self, core: &mut Core) {

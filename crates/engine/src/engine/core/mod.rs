@@ -23,7 +23,10 @@ use cored_store::types::{CoreId, LaneId, Position, Revision};
 
 use crate::control_state::ControlState;
 use crate::engine::message::{CoreMessage, Message, Origin, requests};
-use crate::engine::{peer_message::PeerMessage, turn::Effects};
+use crate::engine::{
+    peer_message::PeerMessage,
+    turn::{Effect, Effects},
+};
 use crate::order::{Feed, Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
@@ -67,10 +70,6 @@ pub(super) struct Core {
     pub(super) members: Membership,
     /// Leader only: a position that no member can reach without knowing `members` (R14).
     pub(super) configured_at: Position,
-    /// Coordinator only: the directory IDs of this member and its connected peers.
-    pub(super) directory_ids: BTreeMap<u64, u64>,
-    /// Coordinator only: the releases of this member and of every peer it has connected to.
-    pub(super) releases: BTreeMap<u64, Release>,
     /// Leader only: for each core, the members that lag far behind in its lanes. The coordinator
     /// tracks all cores; other cores track only themselves.
     behind: BTreeMap<CoreId, BTreeSet<u64>>,
@@ -131,8 +130,6 @@ impl Core {
             order,
             members,
             configured_at: Position::default(),
-            directory_ids: BTreeMap::new(),
-            releases: BTreeMap::new(),
             behind: BTreeMap::new(),
             role: RoleRequests::default(),
             is_changing_role: false,
@@ -233,7 +230,7 @@ impl Core {
     /// Tells the drive loop that this core can serve clients.
     pub(super) fn open(&mut self, fx: &mut Effects) {
         self.readiness = Readiness::Open;
-        fx.serves = true;
+        fx.rare.push(Effect::Serve);
     }
 
     /// Whether the member is shutting down. Once true, stays true.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::pending::PendingConfirmations;
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
-use crate::engine::turn::Effects;
+use crate::engine::turn::{Effect, Effects};
 use crate::request::{Error, Reply, Request, RequestId};
 
 // The top bits of a request ID identify its source. Client requests have none of them set. See also
@@ -211,7 +211,7 @@ impl Replies {
 
     /// Fails all pending requests when the epoch ends. Their writes may or may not be committed.
     pub fn fail(&mut self, fx: &mut Effects) {
-        fx.failed = Some((self.latest_request, Error::LeaderChanged));
+        fx.rare.push(Effect::Fail(self.latest_request, Error::LeaderChanged));
         self.forwarded_bytes = 0;
         for ForwardedRequest { from, requester, .. } in
             std::mem::take(&mut self.forwarded).into_values()

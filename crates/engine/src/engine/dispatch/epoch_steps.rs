@@ -30,11 +30,11 @@ impl Engine {
     pub(crate) fn follow_lanes(&mut self, fx: &mut Effects) {
         self.drain_lanes(fx);
         self.run_local(fx);
-        if let Some(Coordinator { follower, moves, epoch_start, .. }) =
+        if let Some(Coordinator { follower, moves, epoch_start, members, .. }) =
             self.coordinator.as_deref_mut()
         {
             follower.dispatch(&mut self.core, moves.has_move(), fx);
-            epoch_start.proceed(&mut self.core, follower.merge(), fx);
+            epoch_start.proceed(&mut self.core, follower.merge(), members, fx);
             self.run_local(fx);
         }
         self.applier.apply(&mut self.core, fx);

@@ -22,7 +22,10 @@ use crate::engine::message::{
     Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
     operations, requests, transfer, watches,
 };
-use crate::engine::{Engine, turn::Effects};
+use crate::engine::{
+    Engine,
+    turn::{BackgroundWork, Effects},
+};
 
 impl Engine {
     pub(crate) fn run_local(&mut self, fx: &mut Effects) {
@@ -60,10 +63,10 @@ impl Engine {
                 self.configure(configuration, fx)
             }
             Message::Members(members::Message::Configured) => {
-                self.coordinate(|it, core| it.leading.members.lane_configured(core, fx));
+                self.coordinate(|it, core| it.members.lane_configured(core, fx));
             }
             Message::Members(members::Message::CaughtUp { core: from, member }) => {
-                self.coordinate(|it, core| it.leading.members.caught_up(core, from, member));
+                self.coordinate(|it, core| it.members.caught_up(core, from, member));
             }
             Message::Control(message) => on_control(self, from, message, fx),
             Message::Moves(message) => on_moves(self, from, message, fx),
@@ -244,6 +247,6 @@ fn on_checkpoint(
             engine.coordinate(|it, core| it.checkpoint.grown(core, growth, last, fx));
         }
         Message::Backpressure(bytes_per_s) => engine.backpressure.limit(core, bytes_per_s),
-        Message::NeedsCheckpoint(behind) => fx.needs_checkpoint = Some(behind),
+        Message::NeedsCheckpoint(behind) => fx.start(BackgroundWork::CatchUp(behind)),
     }
 }

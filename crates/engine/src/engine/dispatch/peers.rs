@@ -4,7 +4,11 @@ use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::core::{Core, LaneState, lane_election};
 use crate::engine::message::Message;
-use crate::engine::{Engine, checkpoint, members, peer_message::PeerMessage, turn::Effects};
+use crate::engine::{
+    Engine, checkpoint, members,
+    peer_message::PeerMessage,
+    turn::{Effect, Effects},
+};
 
 /// The core that handles `message`, or `None` if no core of this engine does.
 fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
@@ -51,7 +55,7 @@ impl Engine {
                     coordinator.replacement.raft_message(core, &message);
                 }
                 if let Err(contradiction) = core.lane(lane).group.step(message) {
-                    fx.contradiction = Some(contradiction);
+                    fx.rare.push(Effect::Contradiction(contradiction));
                 }
             }
             PeerMessage::FetchEntries { lane, term, commit, last } => {

@@ -110,7 +110,7 @@ impl Engine {
         }
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.replacement.tick(core);
-            coordinator.leading.members.log_directory_ids(core);
+            coordinator.members.log_directory_ids(core);
             coordinator.leading.frontier.repeat();
         }
     }

@@ -5,7 +5,7 @@ use cored_store::probe::probe;
 use cored_store::redo::{self, Control, Epoch};
 use cored_store::types::LaneId;
 
-use crate::engine::members::add_directory_ids;
+use crate::engine::members::MemberChanges;
 use crate::engine::message::epoch::Message;
 use crate::engine::transfer::tie_breaker;
 use crate::engine::{core::Core, turn::Effects};
@@ -26,7 +26,13 @@ pub struct EpochStart {
 impl EpochStart {
     /// Runs the next step if this member leads lane 0. A single member elects itself first. `merge`
     /// holds the entries that this core has received.
-    pub fn proceed(&mut self, core: &mut Core, merge: &Merge, fx: &mut Effects) {
+    pub fn proceed(
+        &mut self,
+        core: &mut Core,
+        merge: &Merge,
+        members: &MemberChanges,
+        fx: &mut Effects,
+    ) {
         let is_stopping = core.is_stopping();
         let group = &mut core.lanes[0].group;
         if core.members.is_alone && !group.is_leader() && !is_stopping {
@@ -65,7 +71,7 @@ impl EpochStart {
             self.takes = true;
             core.send_to_all(|| Message::Take { term }, fx);
         }
-        self.log_record(core, merge);
+        self.log_record(core, merge, members);
     }
 
     pub fn opened(&mut self, lane: LaneId, term: u64, index: u64) {
@@ -76,7 +82,7 @@ impl EpochStart {
 
     /// Computes P and logs the epoch record, once all lanes have committed their barriers and this
     /// core has received all entries up to them.
-    fn log_record(&mut self, core: &mut Core, merge: &Merge) {
+    fn log_record(&mut self, core: &mut Core, merge: &Merge, members: &MemberChanges) {
         let Some(barriers) = self.opened.iter().copied().collect::<Option<Vec<u64>>>() else {
             return;
         };
@@ -86,7 +92,7 @@ impl EpochStart {
         self.is_logged = true;
         // Commit the quorum's directory IDs before serving the first client.
         let mut list = (*core.members.configuration).clone();
-        if add_directory_ids(core, &mut list) {
+        if members.add_directory_ids(core, &mut list) {
             list.version += 1;
             core.log_members(list);
         }

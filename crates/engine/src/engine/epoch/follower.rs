@@ -23,7 +23,10 @@ use cored_store::types::{CoreId, LaneId, Position};
 
 use crate::engine::core::Core;
 use crate::engine::message::epoch::{Message, Records};
-use crate::engine::{peer_message::Frontier, turn::Effects};
+use crate::engine::{
+    peer_message::Frontier,
+    turn::{Effect, Effects},
+};
 use crate::lane::{CommittedEntry, Contradiction, Cut};
 use crate::replay::{CommittedState, Merge, OutOfOrder, Source};
 
@@ -95,7 +98,7 @@ impl Follower {
         self.has_new_entries = true;
         let known = self.merge.last_epoch().number;
         if let Err(OutOfOrder { epoch, last }) = self.merge.push(lane, chunk) {
-            fx.contradiction = Some(Contradiction::Epoch { epoch, last });
+            fx.rare.push(Effect::Contradiction(Contradiction::Epoch { epoch, last }));
             self.has_diverged = true;
         }
         let epoch = self.merge.last_epoch();
@@ -198,7 +201,7 @@ impl Follower {
             bytes < core.limits.apply_bytes && *moved <= before
         });
         if is_done && merge.at() < self.expected {
-            fx.contradiction = Some(Contradiction::Missing { after: merge.at() });
+            fx.rare.push(Effect::Contradiction(Contradiction::Missing { after: merge.at() }));
         }
         core.want_turn_if(!is_done);
         if bytes > 0 || merge.at() > before {

@@ -274,9 +274,9 @@ fn requests_that_run_locally_on_a_follower_do_not_time_out() {
 #[test]
 fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
     let mut node = following(None);
-    let core = &mut node.engines[0].core;
-    core.releases.insert(1, Release::from_number(Release::default().number() + 1));
-    core.control.version.downgrade = Downgrade::Written;
+    let release = Release::from_number(Release::default().number() + 1);
+    node.turn(0, vec![Input::Release { member: 1, release }]);
+    node.engines[0].core.control.version.downgrade = Downgrade::Written;
     let has_newer_formats_after_checkpoint = |node: &mut Node| {
         node.tick(0);
         let build = node.build.take().expect("a checkpoint");
@@ -605,9 +605,9 @@ fn the_cluster_version_is_not_upgraded_while_a_member_is_down() {
     let mut node = following(None);
     let Engine { core, coordinator, .. } = &mut node.engines[0];
     let next = Release::from_number(Release::default().number() + 1);
-    core.releases = (1..=3).map(|member| (member, next)).collect();
+    let releases = (1..=3).map(|member| (member, next)).collect();
     let leading = &mut coordinator.as_mut().expect("on the core of lane 0").leading;
-    leading.version.tick(core, &mut leading.records);
+    leading.version.tick(core, &releases, &mut leading.records);
     assert!(!core.lanes[0].proposals.has_batch(), "it may come back with the older release");
 }
 
@@ -658,7 +658,7 @@ fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
 fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
     let Engine { core, coordinator, .. } = &mut node.engines[0];
     let (id, mut fx) = (RequestId::of_member(7), Effects::default());
-    let members = &mut coordinator.as_mut().expect("on the core of lane 0").leading.members;
+    let members = &mut coordinator.as_mut().expect("on the core of lane 0").members;
     members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
     for ticks in 0..100 {
         if let Some((_, Err(Error::Member(error)))) = fx.replies.pop() {

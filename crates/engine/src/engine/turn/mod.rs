@@ -108,7 +108,7 @@ pub enum Input {
         range: KeyRange,
         to: LaneId,
     },
-    /// To the coordinator: the checkpoint from [`Effects::build`] is durable, or `None` if the
+    /// To the coordinator: the checkpoint from [`BackgroundWork::Build`] is durable, or `None` if the
     /// build failed.
     Built(Option<Arc<Checkpoint>>),
     /// To the coordinator: the disk is full, or has space again.
@@ -135,40 +135,58 @@ pub struct Effects {
     /// Messages to other members, by Raft ID. They may be lost, but requests and responses must not
     /// be duplicated.
     pub peers: Vec<(u64, PeerMessage)>,
-    /// This member is missing entries that a peer has only in its checkpoint. The drive loop must
-    /// copy that checkpoint and restart the member (R16). Set repeatedly, on the coordinator.
-    pub needs_checkpoint: Option<NeedsCheckpoint>,
-    /// The checkpoint is corrupt. The drive loop must get the lost values from this peer, or else
-    /// replace the checkpoint with the peer's latest one and restart the member. Set repeatedly, on the coordinator.
-    pub repair_from: Option<u64>,
-    /// The new membership, which may not include this member. Set on the coordinator.
-    pub members: Option<Arc<Configuration>>,
-    /// The cluster has removed this member, so the process must exit. Set on the coordinator.
-    pub removed: bool,
-    /// This member has lost entries that it acknowledged, or its log conflicts with the leader's.
-    /// The process must exit immediately and never rejoin with this data.
-    pub contradiction: Option<Contradiction>,
     /// Cores to wake because the watermark has reached the revision that they wait for.
     pub wake: Vec<CoreId>,
     pub replies: Vec<(RequestId, Result<Reply, Error>)>,
-    /// After `replies`, the drive loop must fail all remaining requests up to this one with this
-    /// error.
-    pub failed: Option<(RequestId, Error)>,
+    /// To carry out in order, after `replies` and before `watch`.
+    pub rare: Vec<Effect>,
     /// Encoded `WatchResponse`s for this core's streams, in order.
     pub watch: Vec<(StreamId, MessageRun)>,
-    /// The streams for which `watch` cancels a watcher because it needs a corrupt block. The drive
-    /// loop may fail them instead, so that their clients resume at another member.
-    pub corrupt_watches: Vec<StreamId>,
-    /// Set once, when this core can serve clients.
-    pub serves: bool,
     pub log_events: Vec<LogEvent>,
-    /// A checkpoint to build in the background. The drive loop must then send [`Input::Built`].
-    pub build: Option<Box<CheckpointBuild>>,
-    /// The progress, in percent, up to which the checkpoint build should run unthrottled. 100 if
-    /// clients are waiting for it.
-    pub build_percent: u8,
+}
+
+impl Effects {
+    pub(super) fn start(&mut self, work: BackgroundWork) {
+        self.rare.push(Effect::Background(work));
+    }
+}
+
+/// An effect that few turns have.
+#[derive(Debug)]
+pub enum Effect {
+    /// This core can serve clients from now on.
+    Serve,
+    /// Fail all remaining requests up to this one.
+    Fail(RequestId, Error),
+    /// [`Effects::watch`] cancels a watcher of this stream because it needs a corrupt block. The
+    /// drive loop may fail the stream instead, so that its client resumes at another member.
+    CorruptWatch(StreamId),
     /// For each lane, the latest entry that this core's log no longer needs.
-    pub recycle: Option<Arc<[Cut]>>,
-    /// Replaced data. Freeing it is slow, so the drive loop does that on another thread.
-    pub dropped: Vec<ReplacedLayers>,
+    Recycle(Arc<[Cut]>),
+    /// This member has lost entries that it acknowledged, or its log conflicts with the leader's.
+    /// The process must exit immediately and never rejoin with this data.
+    Contradiction(Contradiction),
+    /// From the coordinator: the new membership, which may not include this member.
+    Members(Arc<Configuration>),
+    /// From the coordinator: the cluster has removed this member, so the process must exit.
+    Removed,
+    /// From the coordinator.
+    Background(BackgroundWork),
+}
+
+/// Work that is too slow for a core.
+#[derive(Debug)]
+pub enum BackgroundWork {
+    /// Build a checkpoint, and then send [`Input::Built`].
+    Build(Box<CheckpointBuild>),
+    /// Run the build unthrottled up to this progress, in percent. 100 if clients are waiting for it.
+    Hurry(u8),
+    /// This member is missing entries that a peer has only in its checkpoint. Copy that checkpoint
+    /// and restart the member (R16). Repeated until then.
+    CatchUp(NeedsCheckpoint),
+    /// The checkpoint is corrupt. Get the lost values from this peer, or else replace the checkpoint
+    /// with the peer's latest one and restart the member. Repeated until then.
+    Repair(u64),
+    /// Free the data that a checkpoint has replaced.
+    Drop(Vec<ReplacedLayers>),
 }
