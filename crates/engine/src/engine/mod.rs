@@ -450,10 +450,9 @@ impl Engine {
 
     /// Proposes each active lane's batch and processes the output of its Raft group.
     fn drain_lanes(&mut self, fx: &mut Effects) {
-        for lane_index in 0..self.core.lanes.len() {
-            if !self.core.lanes.is_active(lane_index) {
-                continue;
-            }
+        let mut from = 0;
+        while let Some(lane_index) = self.core.lanes.next_active(from) {
+            from = lane_index + 1;
             self.core.lanes[lane_index].propose();
             while let Some(progress) = self.log.drain(&mut self.core, lane_index, fx) {
                 let has_more = progress.has_more;

@@ -9,36 +9,42 @@ use super::LaneState;
 /// The lanes in ascending order.
 pub(in crate::engine) struct Lanes {
     all: Vec<LaneState>,
-    is_active: Vec<bool>,
+    /// The indexes of the active lanes, ascending.
+    active: Vec<usize>,
 }
 
 impl Lanes {
     pub fn new(all: Vec<LaneState>) -> Lanes {
-        Lanes { is_active: vec![true; all.len()], all }
+        Lanes { active: (0..all.len()).collect(), all }
     }
 
     pub fn iter_mut(&mut self) -> slice::IterMut<'_, LaneState> {
-        self.is_active.fill(true);
+        self.active.clear();
+        self.active.extend(0..self.all.len());
         self.all.iter_mut()
     }
 
-    pub fn is_active(&self, index: usize) -> bool {
-        self.is_active[index]
+    /// The index of the first active lane at or after `from`.
+    pub fn next_active(&self, from: usize) -> Option<usize> {
+        self.active.get(self.active.partition_point(|index| *index < from)).copied()
     }
 
     pub fn active(&self) -> impl Iterator<Item = &LaneState> {
-        self.all.iter().zip(&self.is_active).filter(|(_, it)| **it).map(|(state, _)| state)
+        self.active.iter().map(|index| &self.all[*index])
     }
 
     pub fn active_mut(&mut self) -> impl Iterator<Item = &mut LaneState> {
-        self.all.iter_mut().zip(&self.is_active).filter(|(_, it)| **it).map(|(state, _)| state)
+        let (mut rest, mut passed) = (self.all.iter_mut(), 0);
+        self.active.iter().map_while(move |index| {
+            let skipped = index - passed;
+            passed = index + 1;
+            rest.nth(skipped)
+        })
     }
 
     /// Deactivates the lanes that have nothing to do. Called at the end of a turn.
     pub fn deactivate_settled(&mut self) {
-        for (state, is_active) in self.all.iter().zip(&mut self.is_active) {
-            *is_active = *is_active && !state.is_settled();
-        }
+        self.active.retain(|index| !self.all[*index].is_settled());
     }
 }
 
@@ -60,7 +66,9 @@ impl Index<usize> for Lanes {
 
 impl IndexMut<usize> for Lanes {
     fn index_mut(&mut self, index: usize) -> &mut LaneState {
-        self.is_active[index] = true;
+        if let Err(at) = self.active.binary_search(&index) {
+            self.active.insert(at, index);
+        }
         &mut self.all[index]
     }
 }

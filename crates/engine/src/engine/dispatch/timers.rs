@@ -93,9 +93,12 @@ impl Engine {
         let is_copied = core.order.is_copied(now_ms);
         let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
         let (keeps_all, is_leading) = (core.order.entry_bytes() <= most, core.is_leading());
-        let is_due =
-            |state: &&mut LaneState| state.needs_ticks() || ticks_all && state.group.is_leader();
-        for state in core.lanes.iter_mut().filter(is_due) {
+        for index in 0..core.lanes.len() {
+            let state = &core.lanes[index];
+            if !(state.needs_ticks() || ticks_all && state.group.is_leader()) {
+                continue;
+            }
+            let state = &mut core.lanes[index];
             state.group.tick();
             if is_leading {
                 state.update_replicated(keeps_all);
