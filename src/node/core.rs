@@ -179,9 +179,9 @@ impl<D: Disk> DriveLoop<D> {
     }
 
     fn turn(&mut self, began: Instant) -> Result<(), cored_wal::Error> {
-        let now_ms = self.parts.clock.now_ms();
+        let now_ms = self.parts.clock.ms_at(began);
         self.parts.engine.begin();
-        self.take_durable(now_ms)?;
+        self.take_durable(began, now_ms)?;
         let Parts { engine, mesh, links, issuer, .. } = &mut self.parts;
         let fx = &mut self.effects;
         mesh.take(|from, message| engine.step(Input::Mesh(from, message), now_ms, fx));
@@ -222,7 +222,9 @@ impl<D: Disk> DriveLoop<D> {
         queue.set_now(now_ms);
         let inbox = queue.take(self.backlog.watch.is_empty());
         links.send_tokens(&inbox.issued_tokens);
-        self.backlog.add(inbox);
+        if !inbox.is_empty() {
+            self.backlog.add(inbox);
+        }
         let mut taken = 0;
         while let Some(input) = self.backlog.next() {
             self.load.count(metrics, &input);
@@ -243,10 +245,10 @@ impl<D: Disk> DriveLoop<D> {
     }
 
     /// Tells the engine which records have become durable.
-    fn take_durable(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
+    fn take_durable(&mut self, now: Instant, now_ms: u64) -> Result<(), cored_wal::Error> {
         let durable = self.parts.log.take_durable(now_ms)?;
         // That may have started the next write.
-        self.time_writes();
+        self.writes.note(&self.parts.log.stats(), &self.parts.metrics, || now);
         if let Some(input) = durable {
             self.parts.engine.step(input, now_ms, &mut self.effects);
         }
@@ -342,7 +344,7 @@ impl<D: Disk> DriveLoop<D> {
         log.tick(now_ms)?;
         // Must run after `submit` and `tick`, which can both start a write. A write whose start is
         // missed here would be recorded with zero latency.
-        self.writes.note(&log.stats(), metrics);
+        self.writes.note(&log.stats(), metrics, Instant::now);
         Ok(())
     }
 
@@ -361,10 +363,6 @@ impl<D: Disk> DriveLoop<D> {
             }
             queue.deliver(id, reply);
         }
-    }
-
-    fn time_writes(&mut self) {
-        self.writes.note(&self.parts.log.stats(), &self.parts.metrics);
     }
 
     fn tick_due_ms(&self) -> u64 {
@@ -396,15 +394,15 @@ impl<D: Disk> DriveLoop<D> {
         if let Some(finished) = self.finished.as_mut().filter(|_| self.parts.log.is_busy()) {
             arrived |= finished.poll_event(cx).is_ready();
         }
-        if self.parts.clock.now_ms() >= self.timer_due_ms {
-            self.timer_due_ms = u64::MAX;
-            arrived = true;
-        }
         arrived |= self.parts.mesh.poll_arrived(cx.waker()).is_ready();
         // Must follow the mesh poll: the mesh wakes this core when backpressure on peer reads is
         // lifted.
         arrived |= self.parts.links.poll_arrived(cx, self.parts.mesh.may_read_peers()).is_ready();
         if arrived {
+            return Poll::Ready(());
+        }
+        if self.parts.clock.now_ms() >= self.timer_due_ms {
+            self.timer_due_ms = u64::MAX;
             return Poll::Ready(());
         }
         self.worked = Duration::ZERO;
@@ -455,14 +453,14 @@ impl<D: Disk> DriveLoop<D> {
     }
 
     fn measure(&mut self, began: Instant) {
-        let took = began.elapsed();
+        let ended = Instant::now();
+        let took = ended - began;
         self.worked += took;
         let Parts { engine, log, queue, metrics, .. } = &self.parts;
-        let ended = began + took;
         queue.set_turn_ended(ended);
         metrics.in_flight.set(queue.in_flight() as u64);
         self.load.note_turn(metrics, engine.order(), log.unpersisted_turns(), ended);
-        self.counting.turn(engine, (began, took), metrics);
+        self.counting.turn(engine, (began, took, ended), metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {
             metrics.slow_turns.add(1);
@@ -487,7 +485,12 @@ struct Backlog {
 
 impl Backlog {
     fn add(&mut self, inbox: Inbox) {
-        self.requests.extend(inbox.requests);
+        if self.requests.is_empty() {
+            // This takes over the buffer, without copying the requests.
+            self.requests = inbox.requests.into();
+        } else {
+            self.requests.extend(inbox.requests);
+        }
         self.watch.extend(inbox.watch);
         self.abandoned.extend(inbox.abandoned);
     }
@@ -519,12 +522,17 @@ struct WriteTimes {
 
 impl WriteTimes {
     /// Detects started and completed writes from the log's counters, and records their latency.
-    fn note(&mut self, stats: &Stats, metrics: &cored_metrics::CoreMetrics) {
+    fn note(
+        &mut self,
+        stats: &Stats,
+        metrics: &cored_metrics::CoreMetrics,
+        now: impl FnOnce() -> Instant,
+    ) {
         let (started, finished) = (stats.groups_started, stats.groups_finished);
         if (started, finished) == (self.groups_started, self.groups_finished) {
             return;
         }
-        let now = Instant::now();
+        let now = now();
         for _ in self.groups_started..started {
             self.started.push_back(now);
         }

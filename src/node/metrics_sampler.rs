@@ -30,7 +30,7 @@ impl MetricsSampler {
     pub(super) fn turn(
         &mut self,
         engine: &Engine,
-        (began, took): (Instant, Duration),
+        (began, took, ended): (Instant, Duration, Instant),
         metrics: &cored_metrics::CoreMetrics,
     ) {
         if took > SLOW_APPLY {
@@ -41,7 +41,7 @@ impl MetricsSampler {
             return;
         }
         if let Some((_, began)) = self.write.take_if(|(at, _)| *at <= engine.order().watermark()) {
-            metrics.durations.commit.observe(began.elapsed());
+            metrics.durations.commit.observe(ended - began);
         }
         if self.write.is_none() {
             self.write = engine.latest_write().map(|at| (at, began));

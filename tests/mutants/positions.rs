@@ -57,8 +57,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "an entry without a position is a cut",
         rule: "R16",
         file: "crates/engine/src/lane/cuts.rs",
-        replace: "completed.last().map(|last| (cut, last))",
-        with: "Some((cut, completed.last().unwrap_or_default()))",
+        replace: "known.or_else(decode).map(|last| (cut, last))",
+        with: "Some((cut, decode().unwrap_or_default()))",
     },
     Mutant {
         name: "an entry of an earlier epoch is a cut",

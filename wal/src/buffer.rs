@@ -5,6 +5,7 @@
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::slice;
 
@@ -22,6 +23,8 @@ pub struct Buffer {
     start: NonNull<u8>,
     capacity_bytes: usize,
     len_bytes: usize,
+    /// The part of the last [`Buffer::pad_block`] that nothing can have overwritten since.
+    zeros: Range<usize>,
     /// Owns the memory of a large buffer, which is only accessed through `start`.
     mapping: Option<MmapMut>,
 }
@@ -42,7 +45,7 @@ impl Buffer {
             None => unsafe { alloc_zeroed(layout) },
         };
         let Some(start) = NonNull::new(start) else { handle_alloc_error(layout) };
-        Buffer { start, capacity_bytes, len_bytes: 0, mapping }
+        Buffer { start, capacity_bytes, len_bytes: 0, zeros: 0..0, mapping }
     }
 
     pub fn zeroed(bytes: usize) -> Buffer {
@@ -73,6 +76,18 @@ impl Buffer {
         self[start..].fill(0);
     }
 
+    /// Pads to whole blocks. A reused buffer often has most of these zeros already: a lone record
+    /// fills a tenth of a block.
+    pub(crate) fn pad_block(&mut self) {
+        let padding = self.len_bytes..self.len_bytes.next_multiple_of(BLOCK_BYTES);
+        let is_known = self.zeros.end == padding.end;
+        let zeros_from = if is_known { self.zeros.start } else { padding.end };
+        self.grow_to(zeros_from.clamp(padding.start, padding.end));
+        self[padding.start..].fill(0);
+        self.len_bytes = padding.end;
+        self.zeros = padding;
+    }
+
     /// Returns the memory after offset `at` to the OS if the buffer is mapped; it then reads as
     /// zeros. The caller must ensure that this memory is not in use.
     pub(crate) fn release_after(&self, at: usize) {
@@ -96,6 +111,7 @@ impl Buffer {
     pub(crate) fn grow_to(&mut self, len_bytes: usize) {
         assert!(len_bytes <= self.capacity_bytes, "the buffer is too small");
         self.len_bytes = len_bytes;
+        self.zeros.start = self.zeros.start.max(len_bytes);
     }
 }
 
@@ -111,6 +127,7 @@ impl std::ops::Deref for Buffer {
 
 impl std::ops::DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
+        self.zeros.start = self.zeros.start.max(self.len_bytes);
         // SAFETY: as in `deref`, and the borrow of `self` is exclusive.
         unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.len_bytes) }
     }
@@ -163,6 +180,23 @@ mod tests {
         buffer.extend(b"z");
         buffer.pad_to(8);
         assert_eq!(&buffer[..], b"z\0\0\0\0\0\0\0", "padding must overwrite old bytes");
+    }
+
+    #[test]
+    fn a_reused_buffer_pads_its_last_block_with_zeros() {
+        let mut buffer = Buffer::with_capacity(2 * BLOCK_BYTES);
+        for (round, len) in
+            [300, 100, 200, 5000, 10, BLOCK_BYTES, 1, 6000, 5000, 7, 5].into_iter().enumerate()
+        {
+            buffer.clear();
+            buffer.extend(&vec![1; len]);
+            buffer.pad_block();
+            assert_eq!(buffer.len(), len.next_multiple_of(BLOCK_BYTES));
+            assert!(buffer[len..].iter().all(|byte| *byte == 0), "round {round}");
+            if len == 7 {
+                buffer.fill(1);
+            }
+        }
     }
 
     #[test]

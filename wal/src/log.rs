@@ -526,7 +526,7 @@ impl<D: Disk> Log<D> {
         let key = self.current.header.key();
         let at = self.current.offset_bytes;
         self.previous = record::finish(&mut buffer, key, at, self.durable, self.previous);
-        buffer.pad_to(BLOCK_BYTES);
+        buffer.pad_block();
         for (who, state) in group.carries {
             self.carry(who, state);
         }

@@ -14,6 +14,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use cored_store::types::prefix_end;
+use foldhash::fast::FixedState;
 
 /// Capacity of the key summary and of the range summary.
 const ENTRIES: usize = 256;
@@ -98,6 +99,7 @@ impl Span<'_> {
 #[derive(Debug)]
 struct Entry {
     span: OwnedSpan,
+    hash: u64,
     /// An upper bound on the requests for this span. The lowest-ranked entry is evicted first.
     rank: f64,
     counts: Counts,
@@ -105,16 +107,15 @@ struct Entry {
 
 #[derive(Debug, Default)]
 struct Summary {
-    /// Each entry's span hash, stored separately because lookups scan them all.
-    hashes: Vec<u64>,
+    /// The indexes of the entries, by the hashes of their spans.
+    by_hash: HashMap<u64, usize, FixedState>,
     entries: Vec<Entry>,
 }
 
 impl Summary {
     fn add(&mut self, span: Span<'_>, access: Access, weight: f64) {
         let hash = span.hashed();
-        let at = self.hashes.iter().position(|known| *known == hash);
-        let at = at.unwrap_or_else(|| self.insert(span, hash));
+        let at = self.by_hash.get(&hash).copied().unwrap_or_else(|| self.insert(span, hash));
         self.entries[at].rank += weight;
         self.entries[at].counts.add(access, weight);
     }
@@ -123,14 +124,15 @@ impl Summary {
     fn insert(&mut self, span: Span<'_>, hash: u64) -> usize {
         let (span, counts) = (span.to_owned(), Counts::default());
         if self.entries.len() < ENTRIES {
-            self.hashes.push(hash);
-            self.entries.push(Entry { span, rank: 0.0, counts });
+            self.by_hash.insert(hash, self.entries.len());
+            self.entries.push(Entry { span, hash, rank: 0.0, counts });
             return self.entries.len() - 1;
         }
         let ranks = self.entries.iter().map(|entry| entry.rank).enumerate();
         let (at, rank) = ranks.min_by(|a, b| a.1.total_cmp(&b.1)).expect("it is full");
-        self.hashes[at] = hash;
-        self.entries[at] = Entry { span, rank, counts };
+        self.by_hash.remove(&self.entries[at].hash);
+        self.by_hash.insert(hash, at);
+        self.entries[at] = Entry { span, hash, rank, counts };
         at
     }
 

@@ -15,7 +15,11 @@ impl Clock {
     }
 
     pub fn now_ms(self) -> u64 {
-        u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.ms_at(Instant::now())
+    }
+
+    pub fn ms_at(self, at: Instant) -> u64 {
+        u64::try_from((at - self.0).as_millis()).unwrap_or(u64::MAX)
     }
 }
 

@@ -383,7 +383,11 @@ fn requests_keep_their_order_and_precede_cancellations() {
 fn each_write_is_timed_once() {
     let (mut writes, metrics) = (WriteTimes::default(), cored_metrics::CoreMetrics::default());
     for (groups_started, groups_finished) in [(1, 0), (2, 0), (2, 1), (2, 1), (4, 4)] {
-        writes.note(&Stats { groups_started, groups_finished, ..Stats::default() }, &metrics);
+        writes.note(
+            &Stats { groups_started, groups_finished, ..Stats::default() },
+            &metrics,
+            Instant::now,
+        );
     }
     assert_eq!(metrics.durations.wal_fsync.count(), 4);
     assert!(writes.started.is_empty());

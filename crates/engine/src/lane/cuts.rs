@@ -36,14 +36,19 @@ impl Cuts {
         self.later.is_empty()
     }
 
-    /// Adds the lane's next committed entry.
-    pub fn committed(&mut self, entry: &CommittedEntry) {
-        let completed = redo::records_in(&entry.data).filter_map(|record| match record {
-            RecordRef::Write { writes, .. } if !writes.is_last_part() => None,
-            record => record.at(),
-        });
+    /// Adds the lane's next committed entry. A leader that knows the entry's last position passes
+    /// it as `known`, so that its records need not be decoded.
+    pub fn committed(&mut self, entry: &CommittedEntry, known: Option<Position>) {
+        let decode = || {
+            let completed = redo::records_in(&entry.data).filter_map(|record| match record {
+                RecordRef::Write { writes, .. } if !writes.is_last_part() => None,
+                record => record.at(),
+            });
+            completed.last()
+        };
+        debug_assert!(known.is_none() || known == decode());
         let cut = Cut { index: entry.index, term: entry.term };
-        self.later.extend(completed.last().map(|last| (cut, last)));
+        self.later.extend(known.or_else(decode).map(|last| (cut, last)));
     }
 
     /// Moves to the cut at position `at` of `epoch`, which W must have reached.
@@ -106,7 +111,7 @@ mod tests {
             for (index, (term, records)) in (1..).zip(&entries) {
                 let mut data = Vec::new();
                 records.iter().for_each(|record| redo::encode(&mut data, record, Release::OWN));
-                cuts.committed(&CommittedEntry { index, term: *term, data: data.into() });
+                cuts.committed(&CommittedEntry { index, term: *term, data: data.into() }, None);
             }
             for &(epoch, at, index) in &expected[skipped..] {
                 assert_eq!(cuts.advance(LaneId(0), epoch, at), Cut { index, term: epoch.number });

@@ -266,10 +266,10 @@ impl Storage {
         Storage { state, voters, forgotten, evicted_term, entries, bytes, behind }
     }
 
-    /// Returns the members that needed evicted entries, and hence a checkpoint, since the last
+    /// Appends the members that needed evicted entries, and hence a checkpoint, since the last
     /// call.
-    pub(super) fn take_behind(&mut self) -> BTreeSet<u64> {
-        std::mem::take(self.behind.get_mut())
+    pub(super) fn take_behind(&mut self, out: &mut Vec<u64>) {
+        out.extend(std::iter::from_fn(|| self.behind.get_mut().pop_first()));
     }
 
     /// Returns up to about `bytes_max` of entries after `index`, or `None` if some have been

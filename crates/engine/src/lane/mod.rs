@@ -487,7 +487,7 @@ impl Group {
             self.node.mut_store().append(entries);
             self.node.advance_append_async(ready);
         }
-        out.behind.extend(self.node.mut_store().take_behind());
+        self.node.mut_store().take_behind(&mut out.behind);
     }
 
     /// Returns a record that logs the last [applied](Group::applied) index as committed, unless the

@@ -52,7 +52,7 @@ impl RangeMap {
     }
 
     fn slot_of(&self, key: &[u8]) -> usize {
-        self.starts.partition_point(|(start, _)| start.as_ref() <= key) - 1
+        self.starts[1..].partition_point(|(start, _)| start.as_ref() <= key)
     }
 
     pub(super) fn slot(&self, at: usize) -> KeyRange {

@@ -73,6 +73,30 @@ pub struct HistoryReply {
 }
 
 impl Shard {
+    /// Reads a request at revision `at`. This shard must own all its keys.
+    pub fn whole_range(
+        &mut self,
+        request: &pb::RangeRequest,
+        at: Revision,
+    ) -> Result<Rows, RangeTooLarge> {
+        let limits = ReadLimits::of(request);
+        if !request.range_end.is_empty() || request.count_only || txn::is_filtered(request) {
+            let keys = KeyRange::from_request(&request.key, &request.range_end);
+            return self.range(request, &keys, at, Coverage::Whole, limits);
+        }
+        // Most requests read one key, which needs no count, scan or order.
+        self.sampler.record(&request.key);
+        let Some(version) = self.store.get_at(&request.key, at) else { return Ok(Rows::default()) };
+        let version = txn::visible_row(request, version);
+        let len = version.kv_len();
+        if len > limits.bytes {
+            return Err(RangeTooLarge { count: Some(1) });
+        }
+        let mut kvs = BytesMut::with_capacity(field_bytes(len) as usize);
+        self.store.read_loaded(version, |it| it.put_field(KVS_TAG, len, &mut kvs));
+        Ok(Rows { kvs, rows: 1, count: 1, ..Rows::default() })
+    }
+
     /// Reads `keys`, which this shard must own, at revision `at`. Fails if that exceeds `limits`.
     pub fn range(
         &mut self,

@@ -61,6 +61,7 @@ pub use loads::{HeldValues, MissingValues, ValueRead};
 pub use value::{Place, StoredValue, Value};
 pub use version::{VersionId, VersionRef};
 
+use std::cell::Cell;
 use std::fmt;
 
 use crate::redo::{ChangeRef, Reader, RecordRef};
@@ -99,6 +100,9 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 /// revision. Returned values borrow from the store.
 pub struct Store {
     active: Layer,
+    /// The slot that was last found in `active`, which may be stale. An update looks up its key
+    /// four times: to compare it, to write it, and for the two versions in its event.
+    recent: Cell<SlotId>,
     frozen: Option<FrozenView>,
     checkpoint: OwnedCheckpoint,
     highest: Revision,
@@ -134,6 +138,7 @@ impl Store {
     pub fn new() -> Store {
         Store {
             active: Layer::new(),
+            recent: Cell::new(0),
             frozen: None,
             checkpoint: OwnedCheckpoint::default(),
             highest: Revision::ZERO,
@@ -160,7 +165,7 @@ impl Store {
         lease: LeaseId,
     ) -> (Revision, i64) {
         self.tally(key, Some(value.len()));
-        let found = self.active.locate(key);
+        let found = self.locate(key);
         let (before, lower) = match found {
             Ok(slot) => (self.active.slots.get(slot).live(), LowerVersion::NOTHING),
             Err(_) => {
@@ -177,7 +182,7 @@ impl Store {
     /// Adds a tombstone for `key` as version `at`, even if the key does not exist.
     pub fn delete(&mut self, at: VersionId, key: &[u8]) {
         self.tally(key, None);
-        let found = self.active.locate(key);
+        let found = self.locate(key);
         let lower = if found.is_ok() { None } else { self.lower_version(key) };
         let lower = LowerVersion::of(lower);
         self.push(at, key, found, Version::tombstone(at), lower);
@@ -195,7 +200,7 @@ impl Store {
     /// Applies a deletion from a redo record. The record implies that the key was live.
     pub fn apply_delete(&mut self, at: VersionId, key: &[u8]) {
         self.tally(key, None);
-        let found = self.active.locate(key);
+        let found = self.locate(key);
         let lower =
             if found.is_ok() { LowerVersion::NOTHING } else { self.deleted_lower_version(key) };
         self.push(at, key, found, Version::tombstone(at), lower);
@@ -212,7 +217,7 @@ impl Store {
         lease: LeaseId,
     ) {
         self.tally(key, Some(value.len()));
-        let found = self.active.locate(key);
+        let found = self.locate(key);
         // A version number above 1 implies that the key was live, so the checkpoint need not be
         // read.
         let lower = match found {
@@ -226,7 +231,7 @@ impl Store {
 
     /// The latest version of `key`, unless it is a tombstone.
     pub fn latest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
-        match self.active.entry(key) {
+        match self.active_entry(key) {
             Some(entry) => entry.live(),
             None => self.lower_version(key).filter(|v| !v.is_tombstone()),
         }
@@ -234,7 +239,7 @@ impl Store {
 
     /// The version of `key` visible at `at`, unless it is a tombstone.
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        if let Some(entry) = self.active.entry(key)
+        if let Some(entry) = self.active_entry(key)
             && let Some(version) = entry.versions.at(at)
         {
             return version.is_live().then(|| version.view(entry.key()));
@@ -248,7 +253,7 @@ impl Store {
             return self.checkpoint.version_at(key, id);
         }
         let is_active = id.0 > self.floor();
-        let entry = if is_active { self.active.entry(key) } else { self.frozen_entry(key) }?;
+        let entry = if is_active { self.active_entry(key) } else { self.frozen_entry(key) }?;
         entry.version_at(id).map(|version| version.view(entry.key()))
     }
 
@@ -448,11 +453,24 @@ impl Store {
         let is_inline = value_bytes <= checkpoint::ValueSettings::INLINE_BYTES;
         let in_block = if is_inline { value_bytes } else { value::PLACE_BYTES };
         self.grown_index_bytes += (checkpoint::VERSION_COST + key.len() + in_block) as u64;
-        let (_, changes_key_set) = self.active.push(at, key, found, version, lower);
+        let (slot, changes_key_set) = self.active.push(at, key, found, version, lower);
+        self.recent.set(slot);
         if changes_key_set {
             self.key_set.raise(at.0);
         }
         self.highest = self.highest.max(at.0);
+    }
+
+    /// Like [`Layer::locate`] in the active layer, but tries the most recent slot first.
+    fn locate(&self, key: &[u8]) -> Result<SlotId, InsertPath> {
+        if !self.active.slots.holds(self.recent.get(), key) {
+            self.recent.set(self.active.locate(key)?);
+        }
+        Ok(self.recent.get())
+    }
+
+    fn active_entry(&self, key: &[u8]) -> Option<&KeyEntry> {
+        self.locate(key).ok().map(|slot| self.active.slots.get(slot))
     }
 
     /// Whether the active layer is the only one.

@@ -89,6 +89,14 @@ impl Slots {
         }
     }
 
+    /// Whether `id`, which may be stale, is the slot of `key`.
+    #[inline]
+    pub(super) fn holds(&self, id: SlotId, key: &[u8]) -> bool {
+        let chunk = self.chunks.get(id as usize / CHUNK_ENTRIES);
+        let slot = chunk.and_then(|chunk| chunk.get(id as usize % CHUNK_ENTRIES));
+        matches!(slot, Some(Slot::Used(entry)) if entry.key() == key)
+    }
+
     pub(super) fn get_mut(&mut self, id: SlotId) -> &mut KeyEntry {
         match self.slot_mut(id) {
             Slot::Used(entry) => entry,

@@ -85,17 +85,17 @@ impl<V: Default> Intervals<V> {
         self.search_overlapping(self.root, range, probe)
     }
 
-    fn visit_containing(&self, at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
-        let Some(node) = self.node(at) else { return };
-        if !self.reaches_beyond(node, key) {
-            return;
-        }
-        self.visit_containing(node.left, key, visit);
-        if node.range.start.as_slice() <= key {
-            if node.range.contains(key) {
+    fn visit_containing(&self, mut at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
+        while let Some(node) = self.node(at).filter(|node| self.reaches_beyond(node, key)) {
+            if key < node.range.start.as_slice() {
+                at = node.left;
+                continue;
+            }
+            self.visit_containing(node.left, key, visit);
+            if node.range.end.as_ref().is_none_or(|end| key < end.as_slice()) {
                 visit(&node.value);
             }
-            self.visit_containing(node.right, key, visit);
+            at = node.right;
         }
     }
 

@@ -109,7 +109,7 @@ impl LaneState {
 
     /// Tracks the write just appended to the batch; see [`Proposals::add`].
     pub fn add_write(&mut self, at: Position, is_applied: bool) {
-        self.proposals.add(&mut self.group, at.before_write(), is_applied);
+        self.proposals.add(&mut self.group, at.before_write(), at, is_applied);
     }
 
     pub fn propose(&mut self) {

@@ -516,7 +516,7 @@ impl Core {
         let (at, release) = (self.order.take_control(self.id), self.release());
         let LaneState { proposals, group, .. } = self.lane(lane);
         redo::encode_control(proposals.batch(), at, control, release);
-        proposals.add(group, at.before_control(), true);
+        proposals.add(group, at.before_control(), at, true);
         at
     }
 

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use cored_store::txn;
+use foldhash::fast::FixedState;
 
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 
@@ -22,7 +23,7 @@ pub struct PendingConfirmations {
     /// Whether some request needs a confirmation that has not been requested yet.
     wants: bool,
     /// The sequence numbers of requests without a reply; 0 if no confirmation is needed.
-    open: HashMap<RequestId, u64>,
+    open: HashMap<RequestId, u64, FixedState>,
     /// Replies waiting for confirmation, by sequence number.
     held: BTreeMap<u64, (RequestId, Result<Reply, Error>)>,
 }
@@ -36,7 +37,7 @@ impl PendingConfirmations {
                 return;
             }
             Responder::ThisConfirmed | Responder::Leader => self.wants = true,
-            // If it then takes no position, `pass` requests the confirmation.
+            // If it then takes no position, `hold` requests the confirmation.
             Responder::LeaderWriting => {}
         }
         self.arrived += 1;
@@ -56,20 +57,17 @@ impl PendingConfirmations {
         self.open.is_empty() && self.held.is_empty()
     }
 
-    /// Returns the reply if it can be sent now; otherwise holds it until it is confirmed.
-    pub fn pass(
-        &mut self,
-        id: RequestId,
-        reply: Result<Reply, Error>,
-    ) -> Option<Result<Reply, Error>> {
-        let Some(arrived) = self.open.remove(&id) else { return Some(reply) };
+    /// Ends a request. If its reply must be [held](Self::hold), returns its sequence number.
+    pub fn close(&mut self, id: RequestId, reply: &Result<Reply, Error>) -> Option<u64> {
+        let arrived = self.open.remove(&id)?;
         let wrote = reply.as_ref().is_ok_and(|reply| took_position(&reply.body));
-        if wrote || arrived <= self.confirmed {
-            return Some(reply);
-        }
+        if wrote || arrived <= self.confirmed { None } else { Some(arrived) }
+    }
+
+    /// Holds a reply until its sequence number is confirmed.
+    pub fn hold(&mut self, arrived: u64, id: RequestId, reply: Result<Reply, Error>) {
         self.wants |= arrived > self.requested;
         self.held.insert(arrived, (id, reply));
-        None
     }
 
     /// Returns the sequence number up to which a confirmation must be requested now, or `None` if
@@ -120,7 +118,7 @@ mod tests {
             confirming.add(id, &Request::Range(range));
             assert_eq!(confirming.request(true).is_none(), serializable);
             let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
-            assert_eq!(confirming.pass(id, reply).is_some(), serializable);
+            assert_eq!(confirming.close(id, &reply).is_none(), serializable);
         }
     }
 
@@ -131,7 +129,7 @@ mod tests {
         confirming.add(id, &Request::Checkpoint);
         assert!(confirming.is_idle());
         let reply = Ok(Reply { revision: Revision::FIRST, body: ReplyBody::Done });
-        assert!(confirming.pass(id, reply).is_some());
+        assert!(confirming.close(id, &reply).is_none());
         let range = RangeRequest { serializable: true, ..RangeRequest::default() };
         confirming.add(id, &Request::Range(range));
         assert!(!confirming.is_idle(), "a transfer would fail this read");

@@ -10,9 +10,13 @@ use cored_store::types::Position;
 
 use crate::lane::Group;
 
+/// The largest buffer that a lane keeps for its next batch.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+
 /// A position that the lane has taken but not finished (R2).
 #[derive(Debug)]
 struct InFlight {
+    at: Position,
     /// The position before it.
     before: Position,
     /// The index of its entry; `u64::MAX` until it is proposed.
@@ -72,13 +76,13 @@ impl Proposals {
         &mut self.batch
     }
 
-    /// Tracks the record just appended to the batch, which follows position `before`. Unless
-    /// `is_applied` is set, [`Proposals::applied`] must follow.
+    /// Tracks the record just appended to the batch, which takes position `at` after `before`.
+    /// Unless `is_applied` is set, [`Proposals::applied`] must follow.
     ///
     /// An oversized batch is proposed early. If this member has just lost the lane, the batch is
     /// kept, and the role change after this turn discards it.
-    pub fn add(&mut self, group: &mut Group, before: Position, is_applied: bool) {
-        self.flights.push_back(InFlight { before, index: u64::MAX, is_applied });
+    pub fn add(&mut self, group: &mut Group, before: Position, at: Position, is_applied: bool) {
+        self.flights.push_back(InFlight { at, before, index: u64::MAX, is_applied });
         if self.batch.len() > self.limits.batch_bytes && group.is_leader() {
             self.propose(group);
         }
@@ -90,7 +94,7 @@ impl Proposals {
         self.enqueue_batch(group);
         if part.is_last {
             let before = at.before_write();
-            self.flights.push_back(InFlight { before, index: u64::MAX, is_applied: false });
+            self.flights.push_back(InFlight { at, before, index: u64::MAX, is_applied: false });
         }
         let mut header = Vec::new();
         chunk.begin_record(&mut header, at, Some(part));
@@ -106,6 +110,14 @@ impl Proposals {
     pub fn is_committed(&self, at: Position) -> bool {
         let count = self.flights.partition_point(|flight| flight.before < at);
         self.flights[count - 1].index <= self.committed
+    }
+
+    /// The last position in the entry at `index`, if this leader has proposed one there and it is
+    /// not finished.
+    pub fn last_in(&self, index: u64) -> Option<Position> {
+        let count = self.flights.partition_point(|flight| flight.index <= index);
+        let last = &self.flights[count.checked_sub(1)?];
+        (last.index == index).then_some(last.at)
     }
 
     /// Turns the batch into one entry, and proposes as many queued entries as
@@ -128,11 +140,18 @@ impl Proposals {
     }
 
     fn enqueue_batch(&mut self, group: &Group) {
-        if !self.batch.is_empty() {
-            let next = Vec::with_capacity(self.batch.len().min(64 << 10));
-            let data = std::mem::replace(&mut self.batch, next);
-            self.enqueue(group, data, None);
+        if self.batch.is_empty() {
+            return;
         }
+        // The buffer keeps its capacity, because growing it copies the records. An entry stays in
+        // memory for long, so a small one gets its own allocation.
+        let data = if self.batch.len() < self.batch.capacity() / 2 {
+            self.batch.drain(..).as_slice().to_vec()
+        } else {
+            let next = Vec::with_capacity(self.batch.capacity().min(BUFFER_BYTES_MAX));
+            std::mem::replace(&mut self.batch, next)
+        };
+        self.enqueue(group, data, None);
     }
 
     /// Queues an entry, assigns it all positions that have no entry yet, and returns its index.
@@ -215,7 +234,7 @@ mod tests {
             Group::new(LaneId(0), 1, &Voters::single(1), RecoveredLane::default(), &Limits::SERVER);
         let mut proposals = Proposals::new(Limits::SMALL);
         proposals.batch().resize(2 * Limits::SERVER.batch_bytes, 0);
-        proposals.add(&mut group, Position::START, true);
+        proposals.add(&mut group, Position::START, Position::START.next_write(), true);
         assert!(proposals.has_batch());
         proposals.leave();
         assert!(!proposals.has_batch() && proposals.bound().is_none());

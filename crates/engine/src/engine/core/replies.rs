@@ -149,8 +149,9 @@ impl Replies {
     /// Replies to one of this core's requests. In a multi-member cluster, the reply is held until a
     /// quorum confirms that this member was the leader when the request arrived (R4).
     pub fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
-        if let Some(reply) = self.confirming.pass(id, reply) {
-            self.deliver(id, reply, fx);
+        match self.confirming.close(id, &reply) {
+            Some(arrived) => self.confirming.hold(arrived, id, reply),
+            None => self.deliver(id, reply, fx),
         }
     }
 

@@ -35,6 +35,7 @@ pub struct WaitQueue {
 impl WaitQueue {
     /// Queues `then` for position `at`. Nearly all positions belong at the back or near the front,
     /// so an insertion moves few entries.
+    #[inline]
     pub fn push(&mut self, at: Position, then: WaitAction) {
         self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
         match self.list.back() {

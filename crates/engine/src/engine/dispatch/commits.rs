@@ -28,7 +28,9 @@ impl Engine {
         let state = &mut core.lanes[lane_index];
         state.proposals.commit(index);
         state.group.applied(index);
-        done.committed.iter().for_each(|entry| state.cuts.committed(entry));
+        for entry in &done.committed {
+            state.cuts.committed(entry, state.proposals.last_in(entry.index));
+        }
         core.order.set_committed(lane, index);
         if lane == LaneId(0)
             && let Some(configuration) = members::latest_configuration(&done.committed)

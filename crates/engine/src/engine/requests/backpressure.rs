@@ -88,6 +88,9 @@ impl Backpressure {
 
     /// Whether a request must wait. If not, its bytes are charged.
     pub fn holds_back(&mut self, request: &Request, now_ms: u64) -> bool {
+        if self.bytes_per_s.is_none() && self.is_empty() {
+            return false;
+        }
         let bytes = bytes(request);
         bytes > 0 && (!self.share(bytes).waiting.is_empty() || !self.take(bytes, now_ms))
     }

@@ -132,43 +132,43 @@ impl ShardRequests {
         core: &mut Core,
         origin: Origin,
         lane: LaneId,
-        request: Request,
+        mut request: Request,
         fx: &mut Effects,
     ) {
         let index = core.lane_index(lane);
-        if core.is_plain_write(index, &request) {
-            return core.evaluate(index, origin, request, fx);
+        if !core.is_plain(index, &request) {
+            let ranges = ranges_of(&request);
+            let here = core.keep_if_here(index, origin, request, &ranges, fx);
+            let Some(here) = here else { return };
+            request = here;
+            let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
+            let latches = &mut core.lanes[index].latches;
+            // Reads ignore latches, because they see nothing above the watermark.
+            if !matches!(request, Request::Range(_) | Request::Slice(_))
+                && !latches.may_pass(&claim)
+            {
+                probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
+                return latches.wait(claim, LatchWaiter::Request(origin, request));
+            }
         }
-        let ranges = ranges_of(&request);
-        let here = core.keep_if_here(index, origin, request, &ranges, fx);
-        let Some(request) = here else { return };
-        if matches!(request, Request::Range(_) | Request::Slice(_)) {
-            let attempt = core.attempt(index, |core| match &request {
-                Request::Range(range) => self.range(core, index, origin, range),
-                // Permissions were checked when the large range that this slice belongs to started.
-                Request::Slice(slice) => self.slice(core, index, slice),
-                other => unreachable!("{other:?} is not a read"),
-            });
-            let reply = match attempt {
-                Attempt::Done(reply) => reply,
-                // The slices will read the values.
-                Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => {
-                    reply
-                }
-                Attempt::Missing(_, missing) => {
-                    return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
-                }
-                Attempt::Corrupt => Err(Error::Corrupt),
-            };
-            return core.respond(origin, reply, fx);
-        }
-        let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
-        let latches = &mut core.lanes[index].latches;
-        if !latches.may_pass(&claim) {
-            probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
-            return latches.wait(claim, LatchWaiter::Request(origin, request));
-        }
-        core.evaluate(index, origin, request, fx);
+        let attempt = match &request {
+            Request::Range(range) => {
+                core.attempt(index, |core| self.range(core, index, origin, range))
+            }
+            // Permissions were checked when the large range that this slice belongs to started.
+            Request::Slice(slice) => core.attempt(index, |core| self.slice(core, index, slice)),
+            _ => return core.evaluate(index, origin, request, fx),
+        };
+        let reply = match attempt {
+            Attempt::Done(reply) => reply,
+            // The slices will read the values.
+            Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => reply,
+            Attempt::Missing(_, missing) => {
+                return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
+            }
+            Attempt::Corrupt => Err(Error::Corrupt),
+        };
+        core.respond(origin, reply, fx);
     }
 
     /// Reads a range from one shard at the core's position, so that keys, users and the compaction
@@ -183,9 +183,7 @@ impl ShardRequests {
         core.control.auth.admit(origin.id.permit)?;
         let watermark = core.revision();
         let revision = read_revision(request, watermark, core.control.compacted)?;
-        let keys = KeyRange::from_request(&request.key, &request.range_end);
-        let limits = ReadLimits::of(request);
-        let rows = core.lanes[index].shard.range(request, &keys, revision, Coverage::Whole, limits);
+        let rows = core.lanes[index].shard.whole_range(request, revision);
         self.spend_range(&rows);
         match rows {
             Ok(rows) => {

@@ -3,7 +3,7 @@
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::probe::probe;
-use cored_store::txn::{self, Footprint, TxnError};
+use cored_store::txn::{Footprint, TxnError};
 use cored_store::types::KeyRange;
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
@@ -25,20 +25,14 @@ pub enum KeyLocation {
 }
 
 impl Core {
-    /// Whether the request is a put or transaction of one owned key while no latches are held. This
-    /// common case needs no list of ranges.
-    pub fn is_plain_write(&self, index: usize, request: &Request) -> bool {
+    /// Whether the request concerns one key of this shard, while nothing is latched or moving. It
+    /// can then run immediately.
+    pub fn is_plain(&self, index: usize, request: &Request) -> bool {
         let state = &self.lanes[index];
-        let key = match request {
-            Request::Put(put) => Some(&put.key[..]),
-            Request::Txn(txn) => txn::sole_key(txn),
-            _ => None,
-        };
-        key.is_some_and(|key| {
-            state.latches.is_idle()
-                && state.moving.is_none()
-                && self.control.map.lane_of(key) == state.lane()
-        })
+        let is_owned = |key| self.control.map.lane_of(key) == state.lane();
+        state.latches.is_idle()
+            && state.moving.is_none()
+            && request.sole_key().is_some_and(is_owned)
     }
 
     pub fn locate(&self, index: usize, ranges: &[KeyRange]) -> KeyLocation {
@@ -154,12 +148,7 @@ pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
         Request::DeleteRange(delete) => {
             vec![KeyRange::from_request(&delete.key, &delete.range_end)]
         }
-        Request::Txn(txn) => {
-            if let Some(key) = txn::sole_key(txn) {
-                return vec![KeyRange::single(key)];
-            }
-            Footprint::of(txn).ranges
-        }
+        Request::Txn(txn) => Footprint::of(txn).ranges,
         _ => Vec::new(),
     }
 }

@@ -77,7 +77,11 @@ impl NodeKeys {
         // Count the lower hints rather than binary search: the loads are independent, so the CPU
         // fetches the node's cache lines in parallel.
         let mut low = hints.iter().map(|h| u32::from(*h < hint)).sum::<u32>() as usize;
-        let mut high = low + hints[low..].iter().take_while(|h| **h == hint).count();
+        let mut high = match hints[low..] {
+            [_, second, ..] if second == hint => hints.partition_point(|h| *h <= hint),
+            [first, ..] if first == hint => low + 1,
+            _ => low,
+        };
         while low < high {
             let middle = low.midpoint(high);
             match slots.key(self.slots[middle])[skip..].cmp(&key[skip..]) {

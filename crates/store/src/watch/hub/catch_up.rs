@@ -119,7 +119,7 @@ impl Hub {
         due.sort_by_key(Event::id);
         self.send_events(index, &due, w, out);
         for event in later {
-            self.add_pending(event, &[watcher.number]);
+            self.add_pending(event, vec![watcher.number]);
         }
         self.start_reads(out);
     }

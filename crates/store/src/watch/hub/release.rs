@@ -1,6 +1,8 @@
 //! Sends live watchers their events once the watermark reaches them, and sends progress
 //! notifications.
 
+use std::collections::btree_map::Entry;
+
 use bytes::Bytes;
 
 use super::super::response::EncodedHeader;
@@ -41,7 +43,7 @@ impl Hub {
         for MatchedEvent { event, watchers } in events {
             match event.is_overflow() {
                 true => self.overflowed.extend(watchers),
-                false => self.add_pending(event, &watchers),
+                false => self.add_pending(event, watchers),
             }
         }
     }
@@ -51,17 +53,18 @@ impl Hub {
         self.pending_deliveries
     }
 
-    pub(super) fn add_pending(&mut self, event: Event, watchers: &[u64]) {
-        let known = self
-            .pending
-            .entry(event.id())
-            .or_insert_with(|| MatchedEvent { event: event.clone(), watchers: Vec::new() });
-        let is_better = event.has_previous() || event.lacks_previous;
-        if is_better && !known.event.has_previous() {
-            known.event = event;
-        }
-        known.watchers.extend_from_slice(watchers);
+    pub(super) fn add_pending(&mut self, event: Event, watchers: Vec<u64>) {
         self.pending_deliveries += watchers.len();
+        match self.pending.entry(event.id()) {
+            Entry::Vacant(free) => _ = free.insert(MatchedEvent { event, watchers }),
+            Entry::Occupied(mut entry) => {
+                let known = entry.get_mut();
+                known.watchers.extend(watchers);
+                if (event.has_previous() || event.lacks_previous) && !known.event.has_previous() {
+                    known.event = event;
+                }
+            }
+        }
     }
 
     /// Sends all events up to `now.watermark`, which must already have been added, and any due
@@ -158,26 +161,37 @@ impl Hub {
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
         let head = self.head(self.w);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
-        let mut shared = SharedBatch::default();
-        for &index in touched {
-            let watcher = self.watchers.at(index);
-            let stream = self.streams.get_mut(&watcher.stream).expect("its stream is open");
-            if stream.waiting_bytes > self.config.waiting_bytes_max {
-                let first = std::mem::take(&mut watcher.batch)[0];
-                self.stall(index, events[first as usize].revision, out);
-                continue;
+        let (mut shared, mut rest) = (SharedBatch::default(), touched);
+        // Consecutive watchers often belong to one stream, which is then looked up once.
+        while let Some(&first) = rest.first() {
+            let id = self.watchers.get(first).stream;
+            let stream = self.streams.get_mut(&id).expect("its stream is open");
+            while let Some((&index, others)) = rest.split_first()
+                && let watcher = self.watchers.at(index)
+                && watcher.stream == id
+            {
+                rest = others;
+                let is_stalled = stream.waiting_bytes > self.config.waiting_bytes_max;
+                if !is_stalled {
+                    shared.select(watcher, events);
+                }
+                if is_stalled
+                    || shared.needs_history
+                    || !self.shares.has_room(&stream.unread, shared.bytes)
+                {
+                    let next = events[std::mem::take(&mut watcher.batch)[0] as usize].revision;
+                    match is_stalled {
+                        true => self.stall(index, next, out),
+                        false => self.read_again(index, next, out),
+                    }
+                    break;
+                }
+                send_shared(shared.bodies(watcher, &head, fragment_bytes), watcher, stream, out);
+                self.sent_events += watcher.batch.len() as u64;
+                watcher.batch.clear();
+                watcher.quiet = false;
+                watcher.next = self.w.next();
             }
-            shared.select(watcher, events);
-            if !self.shares.has_room(&stream.unread, shared.bytes) || shared.needs_history {
-                let first = std::mem::take(&mut watcher.batch)[0];
-                self.read_again(index, events[first as usize].revision, out);
-                continue;
-            }
-            send_shared(shared.bodies(watcher, &head, fragment_bytes), watcher, stream, out);
-            self.sent_events += watcher.batch.len() as u64;
-            watcher.batch.clear();
-            watcher.quiet = false;
-            watcher.next = self.w.next();
         }
     }
 
@@ -269,7 +283,12 @@ impl Hub {
 impl<'a> SharedBatch<'a> {
     /// Switches to the watcher's batch of `events`, unless it is the current one.
     fn select(&mut self, watcher: &Watcher, events: &'a [Event]) {
-        if self.wants == Some(watcher.wants) && self.batch == watcher.batch {
+        // Most batches have one event, for which a call of `memcmp` would be the main cost.
+        let is_same = match (&self.batch[..], &watcher.batch[..]) {
+            ([own], [other]) => own == other,
+            (own, other) => own == other,
+        };
+        if is_same && self.wants == Some(watcher.wants) {
             return;
         }
         self.wants = Some(watcher.wants);
@@ -300,15 +319,15 @@ impl<'a> SharedBatch<'a> {
 /// Sends `bodies` to the watcher, if possible as part of the stream's latest run. A watcher's
 /// fragments stay adjacent, because only a lone response joins a run.
 fn send_shared(bodies: &[Bytes], watcher: &Watcher, stream: &mut Stream, out: &mut Vec<Action>) {
-    stream.add(bodies.iter().map(|body| body.len() + id_len(watcher.id)).sum());
     if let [body] = bodies
         && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)
         && *to == watcher.stream
         && responses.try_add(body, watcher.id)
     {
-        return;
+        return stream.add(body.len() + id_len(watcher.id));
     }
     for body in bodies {
+        stream.add(body.len() + id_len(watcher.id));
         stream.last_send = out.len();
         let responses = MessageRun::new(body.clone(), watcher.id);
         out.push(Action::Send { stream: watcher.stream, responses });
