@@ -36,7 +36,8 @@ use crate::background::readers::Readers;
 use crate::background::worker::Background;
 
 /// A turn stops taking requests after this long, so that with the remaining work it lasts about a
-/// millisecond. The budget does not apply to messages from other cores (R11).
+/// millisecond. Messages from other cores are always taken: watchers may be sent a revision only
+/// once all its events have left the queue (R11).
 const TURN_BUDGET: Duration = Duration::from_micros(500);
 
 /// The turn's elapsed time is checked once per this many client inputs.
@@ -96,8 +97,9 @@ struct DriveLoop<D> {
     readers: Readers,
     writes: WriteTimes,
     load: LoadTracker,
-    counting: MetricsSampler,
-    finished: Option<EventFd>,
+    sampler: MetricsSampler,
+    /// Signals completed log writes. Without it, the loop polls the log.
+    log_event: Option<EventFd>,
     timer: Timer,
     timer_due_ms: u64,
     /// When the engine last ticked.
@@ -117,7 +119,7 @@ impl<D: Disk> DriveLoop<D> {
             groups_finished: stats.groups_finished,
             ..WriteTimes::default()
         };
-        let finished = parts.log.wake_fd().map(EventFd::new);
+        let log_event = parts.log.wake_fd().map(EventFd::new);
         let (bell, core) = (parts.mesh.bell(), parts.core);
         DriveLoop {
             readers: Readers::new(move || bell.wake(core)),
@@ -125,8 +127,8 @@ impl<D: Disk> DriveLoop<D> {
             backlog: Backlog::default(),
             writes,
             load: LoadTracker::default(),
-            counting: MetricsSampler::default(),
-            finished,
+            sampler: MetricsSampler::default(),
+            log_event,
             timer: Timer::new(),
             timer_due_ms: 0,
             ticked_ms: None,
@@ -156,7 +158,9 @@ impl<D: Disk> DriveLoop<D> {
         Ok(())
     }
 
-    /// Changes the role together with all other cores (R7). The next turn executes the effects.
+    /// Starts leading or following, together with all other cores (R7). After the first barrier no
+    /// core sends messages, and after the second none of the old role is left. The next turn
+    /// executes the effects.
     async fn change_role(&mut self) -> Result<(), Closed> {
         self.wait_for_cores().await?;
         let mut messages = Vec::new();
@@ -213,7 +217,7 @@ impl<D: Disk> DriveLoop<D> {
                 watch.tick(now_ms);
             }
             self.load.adapt(metrics, now_ms);
-            self.counting.tick(engine, metrics, now_ms);
+            self.sampler.tick(engine, metrics, now_ms);
             reserve.set_store_bytes(metrics.allocated_bytes.get());
             links.tick();
             metrics.foreign_handshakes.set(links.foreign_handshakes());
@@ -370,12 +374,13 @@ impl<D: Disk> DriveLoop<D> {
     }
 
     fn wants_turn(&self) -> bool {
-        let polls = self.finished.is_none() && self.parts.log.pending();
+        let polls = self.log_event.is_none() && self.parts.log.pending();
         let Parts { engine, links, .. } = &self.parts;
         let wants_turn = engine.wants_turn() || links.wants_turn();
         polls || wants_turn || !self.backlog.is_empty() || self.is_over()
     }
 
+    /// Lets the other tasks run, and receives what has arrived meanwhile.
     async fn pause(&mut self) {
         runtime::pause().await;
         // Client connections were read during the pause. Now read the peer connections.
@@ -391,8 +396,8 @@ impl<D: Disk> DriveLoop<D> {
     fn arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.arm_timer(cx);
         let mut arrived = self.parts.queue.poll_arrived(cx.waker()).is_ready();
-        if let Some(finished) = self.finished.as_mut().filter(|_| self.parts.log.is_busy()) {
-            arrived |= finished.poll_event(cx).is_ready();
+        if let Some(event) = self.log_event.as_mut().filter(|_| self.parts.log.is_busy()) {
+            arrived |= event.poll_event(cx).is_ready();
         }
         arrived |= self.parts.mesh.poll_arrived(cx.waker()).is_ready();
         // Must follow the mesh poll: the mesh wakes this core when backpressure on peer reads is
@@ -413,7 +418,8 @@ impl<D: Disk> DriveLoop<D> {
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let seal_ms = self.parts.log.next_tick_ms().unwrap_or(u64::MAX);
         let due_ms = self.tick_due_ms().min(seal_ms);
-        // During a write, keep an earlier timer: the log needs one again when the write completes.
+        // Setting the timer is costly, so do not postpone it during a write: when that completes,
+        // the log needs a timer for its seal again.
         if due_ms < self.timer_due_ms || due_ms > self.timer_due_ms && !self.parts.log.pending() {
             self.timer_due_ms = due_ms;
             let wait_ms = due_ms.saturating_sub(self.parts.clock.now_ms());
@@ -460,7 +466,7 @@ impl<D: Disk> DriveLoop<D> {
         queue.set_turn_ended(ended);
         metrics.in_flight.set(queue.in_flight() as u64);
         self.load.note_turn(metrics, engine.order(), log.unpersisted_turns(), ended);
-        self.counting.turn(engine, (began, took, ended), metrics);
+        self.sampler.turn(engine, (began, took, ended), metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {
             metrics.slow_turns.add(1);

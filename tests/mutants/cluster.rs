@@ -385,8 +385,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "entries in the newer format are resent after a downgrade",
         rule: "version",
         file: "crates/engine/src/engine/checkpoint/steps.rs",
-        replace: "kept_for_others.max(state.newer_formats_index)",
-        with: "kept_for_others",
+        replace: "unneeded.max(state.newer_formats_index)",
+        with: "unneeded",
     },
     Mutant {
         name: "a checkpoint keeps the newer format during a downgrade",

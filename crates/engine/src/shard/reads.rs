@@ -110,32 +110,33 @@ impl Shard {
             Coverage::Part { rows_max } => rows_max,
             Coverage::Whole => page_rows(request),
         };
-        // Counting for another shard's page is not load that a range move could spread.
+        // The balancer is told only about reads that return rows. A shard that just counts its keys
+        // for a page would have to do that wherever its range is.
         if rows_max > 0 || coverage == Coverage::Whole {
             self.sampler.record(&keys.start);
         }
         let mut steps = COUNT_STEPS_MAX;
         let Some(found) = self.store.count_within(keys, at, &mut steps) else {
-            // The slices that now count the keys extend this empty range, for the following pages.
+            // The client's core now counts the keys in slices. Start an empty count here, which
+            // each slice extends, so that the following pages need not count again.
             let start = KeyRange { start: keys.start.clone(), end: Some(keys.start.clone()) };
             self.store.remember_count(start, at, 0);
             return Err(RangeTooLarge { count: None });
         };
         let count = found as i64;
         let mut rows = Rows { count, count_steps: COUNT_STEPS_MAX - steps, ..Rows::default() };
-        let (wanted, mut next) = (found.min(rows_max), None);
+        let wanted = found.min(rows_max);
         rows.more = wanted < found && !request.count_only;
-        let fits = if rows_max > 0 && txn::is_sorted_or_filtered(request) {
-            found.min(txn::read_max(request)) <= limits.keys
-                && self.arranged(request, keys, at, coverage, limits, &mut rows)
+        let (fits, next) = if rows_max > 0 && txn::is_sorted_or_filtered(request) {
+            let is_short = found.min(txn::read_max(request)) <= limits.keys;
+            (is_short && self.arranged(request, keys, at, coverage, limits, &mut rows), None)
         } else if (1..=limits.keys).contains(&wanted) {
-            let fits;
-            (fits, next) = self.first(request, keys, at, wanted, limits, &mut rows);
-            fits
+            self.first(request, keys, at, wanted, limits, &mut rows)
         } else {
-            wanted == 0
+            (wanted == 0, None)
         };
         self.sampler.read(rows.rows);
+        // The client will probably ask for the rest of the range, whose count is known now.
         if wanted < found && keys.as_single().is_none() {
             let (start, count) = match next {
                 Some(next) if fits => (next, found - wanted),
@@ -178,7 +179,8 @@ impl Shard {
         };
         // Scan beyond the limit, to allow for keys that are deleted or were created later.
         let next = self.store.scan_some(keys, at, 2 * ReadLimits::RANGE.keys, &mut add);
-        // A corrupt block yields fewer rows than `wanted`. The caller checks for that.
+        // With fewer rows than `wanted`, either the scan has reached its limit, or it has reached the
+        // end of the range because a block is corrupt. The caller detects the latter.
         (fits && (rows.rows == wanted || next.is_none()), next)
     }
 
@@ -233,6 +235,7 @@ impl Shard {
         sliced
     }
 
+    /// Measures the next rows in key order, and with `encodes` also returns them.
     fn slice_by_key(&self, slice: &Slice, encodes: bool) -> SliceReply {
         let mut sliced = SliceReply::default();
         let keys_max = ReadLimits::RANGE.keys;
@@ -254,11 +257,14 @@ impl Shard {
                     }
                 }
             }
-            !encodes || sliced.rows < slice.rows_max && sliced.bytes < SLICE_BYTES as u64
+            let is_full = sliced.rows >= slice.rows_max || sliced.bytes >= SLICE_BYTES as u64;
+            // Without encoding, the scan continues in order to count the remaining rows.
+            !(encodes && is_full)
         });
         SliceReply { next, cost_bytes: sliced.kvs.len(), ..sliced }
     }
 
+    /// Scans the next keys, and returns the rows that sort first among those `between` the bounds.
     fn slice_sorted(&self, slice: &Slice, between: &SortBounds) -> SliceReply {
         let (order, limits) = (RowOrder::of(&slice.request), ReadLimits::RANGE);
         let after = between.after.as_ref().map(txn::version_of);
@@ -311,6 +317,7 @@ impl Shard {
             if std::mem::replace(&mut revision, version.modified) != revision {
                 of_revision = 0;
             }
+            // A full reply ends before the next revision. Only a large revision is split.
             let is_large = of_revision >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
             let is_full = count >= limits.keys || bytes > limits.bytes;
             if is_large || is_full && of_revision == 0 {

@@ -99,26 +99,14 @@ impl FrozenView {
         let mut indexes: Vec<_> = layers.iter().map(|layer| layer.revisions.from(from)).collect();
         let mut head = |at: usize| indexes[at].next().map(|(id, slot)| Reverse((id, slot, at)));
         let mut next: BinaryHeap<_> = (0..layers.len()).filter_map(&mut head).collect();
-        let mut skipped = 0;
-        while let Some(Reverse((id, slot, at))) = next.pop()
-            && id.0 <= through
-        {
-            if skipped == skipped_max {
-                return Some(id);
-            }
+        let merged = std::iter::from_fn(|| {
+            let Reverse((id, slot, at)) = next.pop()?;
             next.extend(head(at));
             let entry = layers[at].slots.get(slot);
             let is_read = self.layer_of(entry.key()).is_some_and(|it| Arc::ptr_eq(it, layers[at]));
-            if !is_read || !range.contains(entry.key()) {
-                skipped += 1;
-                continue;
-            }
-            let version = entry.version_at(id).expect("the revision index is exact");
-            if !each(version.view(entry.key())) {
-                return Some(id);
-            }
-        }
-        None
+            Some((id, (is_read && range.contains(entry.key())).then_some(entry)))
+        });
+        walk(merged, through, skipped_max, each)
     }
 }
 
@@ -148,34 +136,12 @@ impl Layer {
         {
             self.merge_history(range, from, through, each)
         } else {
-            self.walk_history(range, from, through, skipped_max, each)
+            let is_all = *range == KeyRange::all();
+            let in_range = |entry: &&KeyEntry| is_all || range.contains(entry.key());
+            let entry = |slot| Some(self.slots.get(slot)).filter(in_range);
+            let indexed = self.revisions.from(from).map(|(id, slot)| (id, entry(slot)));
+            walk(indexed, through, skipped_max, each)
         }
-    }
-
-    fn walk_history(
-        &self,
-        range: &KeyRange,
-        from: VersionId,
-        through: Revision,
-        skipped_max: usize,
-        each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> Option<VersionId> {
-        let (all, mut skipped) = (*range == KeyRange::all(), 0);
-        for (id, slot) in self.revisions.from(from).take_while(|(at, _)| at.0 <= through) {
-            if skipped == skipped_max {
-                return Some(id);
-            }
-            let entry = self.slots.get(slot);
-            if !all && !range.contains(entry.key()) {
-                skipped += 1;
-                continue;
-            }
-            let version = entry.version_at(id).expect("the revision index is exact");
-            if !each(version.view(entry.key())) {
-                return Some(id);
-            }
-        }
-        None
     }
 
     fn merge_history(
@@ -205,6 +171,31 @@ impl Layer {
         }
         None
     }
+}
+
+/// Visits the versions that a revision index lists, as [`Store::history_some`] does. Those without
+/// an entry are skipped.
+fn walk<'a>(
+    indexed: impl Iterator<Item = (VersionId, Option<&'a KeyEntry>)>,
+    through: Revision,
+    skipped_max: usize,
+    each: &mut dyn FnMut(VersionRef<'_>) -> bool,
+) -> Option<VersionId> {
+    let mut skipped = 0;
+    for (id, entry) in indexed.take_while(|(id, _)| id.0 <= through) {
+        if skipped == skipped_max {
+            return Some(id);
+        }
+        let Some(entry) = entry else {
+            skipped += 1;
+            continue;
+        };
+        let version = entry.version_at(id).expect("the revision index is exact");
+        if !each(version.view(entry.key())) {
+            return Some(id);
+        }
+    }
+    None
 }
 
 fn versions(

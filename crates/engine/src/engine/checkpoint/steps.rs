@@ -1,4 +1,6 @@
 //! What each core does for a checkpoint (see the parent module), and the eviction of Raft entries.
+//!
+//! An evicted entry is no longer in memory, so a member that lacks it must copy a checkpoint.
 
 use std::sync::Arc;
 
@@ -43,9 +45,9 @@ pub fn swap(
         dropped.push(state.shard.swap(Arc::clone(checkpoint)));
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // Advancing this index lets `evict_entries` drop more. Hold it back while a peer is copying
-        // a checkpoint, and after early checkpoints: these are so frequent that a briefly paused
-        // peer would otherwise have to copy one.
+        // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks them.
+        // Unless memory is short, do not advance it while a peer is copying a checkpoint, or after
+        // an early checkpoint. Those are so frequent that a briefly paused peer would have to copy.
         if !(is_copied || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
@@ -54,7 +56,8 @@ pub fn swap(
     core.send(from, Message::Swapped { dropped }, fx);
 }
 
-/// Continues to point a shard's long leased keys into the latest checkpoint.
+/// Frees some copies of long keys in a shard's lease index, which can refer to the keys in the new
+/// checkpoint instead. Takes several turns.
 pub fn share_leased_keys(core: &mut Core) {
     let Some(state) = core.lanes.active_mut().find(|it| it.shard.attached().has_unshared()) else {
         return;
@@ -63,21 +66,23 @@ pub fn share_leased_keys(core: &mut Core) {
     core.want_turn();
 }
 
-/// Evicts entries up to the cuts of this core's position from memory, once all members have them or
-/// they are in the second-latest checkpoint (or an older one that is being copied) (R16).
+/// Evicts the entries that no member needs from memory.
+///
+/// An entry must be at or below its lane's cut, so that this member can always offer a checkpoint
+/// that contains it (R16). In a cluster, all members must also have it, unless it is so old that
+/// the second-latest checkpoint contains it.
 pub fn evict_entries(core: &mut Core) {
     let (at, is_held) = (core.position(), core.order.holds_cuts());
     for state in core.lanes.active_mut() {
+        // A checkpoint that is being frozen still needs the cuts at its own position.
         if !is_held {
             state.cuts.advance(state.group.lane(), &core.control.epoch, at);
         }
         let upto = state.cuts.current().index;
-        // A member that is copying a checkpoint needs the entries after it, even if a newer one
-        // completes meanwhile.
-        let kept_for_others = state.replicated_index.max(state.older_checkpoint_index);
+        let unneeded = state.replicated_index.max(state.older_checkpoint_index);
         // A downgraded member cannot read the newer formats. It gets a checkpoint instead.
-        let kept_for_others = kept_for_others.max(state.newer_formats_index);
-        let upto = if core.members.is_alone { upto } else { upto.min(kept_for_others) };
+        let unneeded = unneeded.max(state.newer_formats_index);
+        let upto = if core.members.is_alone { upto } else { upto.min(unneeded) };
         state.group.evict(upto);
         core.order.set_evicted(state.lane(), state.group.evicted_index());
     }
