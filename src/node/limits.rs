@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 
+use cored_api::shares::Pools;
 use cored_disk::logs;
 use cored_net::runtime::MEMLOCK_BYTES;
 use cored_os::{Resource, kernel, probe_uring, raise};
@@ -100,9 +101,7 @@ pub(crate) fn uring() -> Result<(), Failure> {
 /// bounds that suit the largest requests and responses.
 pub(super) struct ClientPools {
     /// Bytes.
-    pub requests: usize,
-    pub responses: usize,
-    pub buffers: usize,
+    pub connections: Pools<usize>,
     pub watch_responses: usize,
     /// A count. Each takes about a kilobyte.
     pub watchers: usize,
@@ -113,9 +112,11 @@ impl ClientPools {
         let part = |divisor: u64| (memory_bytes / divisor / u64::from(config.cores)) as usize;
         let message_bytes = cored_store::sizes::message_bytes(config.max_request_bytes);
         ClientPools {
-            requests: part(16).min(256 << 20).max(16 * message_bytes),
-            responses: part(16).clamp(64 << 20, 96 << 20),
-            buffers: part(16).max(16 << 20),
+            connections: Pools {
+                requests: part(16).min(256 << 20).max(16 * message_bytes),
+                responses: part(16).clamp(64 << 20, 96 << 20),
+                buffers: part(16).max(16 << 20),
+            },
             watch_responses: part(16).clamp(16 << 20, 128 << 20),
             watchers: (part(16) >> 10).clamp(1 << 15, 1 << 20),
         }

@@ -332,14 +332,11 @@ fn front_limits(
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = cored_os::memory_bytes();
-    let pools = limits::ClientPools::new(config, memory_bytes);
     FrontLimits {
         connections_max: connections_max.min((memory_bytes / CONNECTION_BYTES) as usize),
         streams_max: config.max_concurrent_streams,
         all_streams_max: (memory_bytes / 4 / STREAM_BYTES) as usize,
-        request_bytes_max: pools.requests,
-        response_bytes_max: pools.responses,
-        buffer_bytes_max: pools.buffers,
+        pools: limits::ClientPools::new(config, memory_bytes).connections,
         ping_interval_min: config.keepalive_min_time,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use cored_api::shares::Charge;
 use cored_api::shares::response_memory::Account;
-use cored_api::shares::{Charge, Pool};
 use cored_http2::PREFACE;
 use futures_lite::future::or;
 use hyper::body::Incoming;
@@ -91,7 +91,7 @@ pub(super) async fn serve<C: Service>(
             )
         });
         let mut connection = http1_settings(&front).serve_connection(socket.clone(), service);
-        let mut buffered = super::share(&memory).charge(Pool::Buffers);
+        let mut buffered = super::share(&memory).accounts.buffers.charge();
         let driven = drive(Pin::new(&mut connection), &socket, &mut ticket, &mut buffered);
         let served = or(driven, stalls).await;
         match origin.upgrade.take() {

@@ -63,7 +63,7 @@ use bytes::Bytes;
 pub use cored_api::http::endpoints::Page;
 use cored_api::methods::properties;
 use cored_api::shares::response_memory::{Account, Memory};
-use cored_api::shares::{Share, Shares};
+use cored_api::shares::{Pools, Share, Shares};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
 use cored_api::{Api, Caller, Response};
@@ -85,14 +85,10 @@ pub struct FrontLimits {
     /// Open streams across all connections. No connection may have more than remain available to
     /// all others; its further calls fail.
     pub all_streams_max: usize,
-    /// Bytes of requests per core, from their first byte until their call ends.
-    pub request_bytes_max: usize,
-    /// Bytes per core that connections have buffered because a call or the client does not read.
-    pub buffer_bytes_max: usize,
-    /// At `request_bytes_max`, a request that has stalled this long may be rejected to make room.
+    /// The bytes that the connections of a core share.
+    pub pools: Pools<usize>,
+    /// While the pool of requests is full, one that has stalled this long may be rejected to make room.
     pub partial_pause_max: Duration,
-    /// Bytes of responses being built or sent, per core.
-    pub response_bytes_max: usize,
     /// How long a client may take to receive each quarter of a response while other connections
     /// wait for memory. A slower client is disconnected. The limit is a sixth of this if a waiting
     /// connection holds less memory than the client, and ten times this if none is waiting or the
@@ -121,10 +117,8 @@ impl Default for FrontLimits {
             connections_max: 20_000,
             streams_max: u32::MAX,
             all_streams_max: 100_000,
-            request_bytes_max: 256 << 20,
-            buffer_bytes_max: 256 << 20,
+            pools: Pools { responses: 64 << 20, requests: 256 << 20, buffers: 256 << 20 },
             partial_pause_max: Duration::from_secs(5),
-            response_bytes_max: 64 << 20,
             response_timeout: Duration::from_secs(30),
             keepalive_interval: Duration::from_secs(2 * 3600),
             keepalive_timeout: Duration::from_secs(20),
@@ -280,9 +274,7 @@ impl<C> Front<C> {
 /// connections.
 pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>) {
     let grace = config.limits.grace;
-    let FrontLimits { response_bytes_max, request_bytes_max, buffer_bytes_max, .. } = config.limits;
-    let sizes = [response_bytes_max, request_bytes_max, buffer_bytes_max];
-    let shares = Shares::new(Arc::clone(&incoming.shares), sizes);
+    let shares = Shares::new(Arc::clone(&incoming.shares), config.limits.pools);
     let FrontLimits { response_timeout, partial_pause_max, .. } = config.limits;
     let responses = Memory::new(Rc::clone(&shares), response_timeout, partial_pause_max);
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));

@@ -17,6 +17,7 @@
 //! cluster         member names, URLs and IDs         message_fields  encodings in peer messages
 //! tenants         limits per user and prefix         probe    marks rare branches for tests
 //! work            measures the work of a request     standby  what a standby knows of its source
+//! pool            divides memory between clients
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
@@ -30,6 +31,7 @@ pub mod lease;
 pub mod limits;
 mod message_fields;
 pub mod mvcc;
+pub mod pool;
 pub mod probe;
 pub mod redo;
 pub mod sizes;

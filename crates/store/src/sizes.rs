@@ -17,12 +17,3 @@ pub const REQUEST_BYTES_MAX: usize = 512 << 20;
 pub fn message_bytes(max_request_bytes: usize) -> usize {
     max_request_bytes + (512 << 10)
 }
-
-/// The fairness rule for every pool that clients share. Returns how much must be free if a
-/// connection is to hold `connection`, and all connections of its user or address `owner`.
-///
-/// A connection thus gets at most half of a pool, and an owner at most three quarters, however many
-/// connections it opens. The next owner gets the same parts of the rest.
-pub fn fair_share(connection: usize, owner: usize) -> usize {
-    connection.max(owner / 3)
-}

@@ -4,7 +4,7 @@
 //! *strangers*, with a smaller share.
 //!
 //! ```text
-//! memory, streams   a connection gets half of a pool, an owner three quarters; see `fair_share`
+//! memory, streams   a connection gets half of a pool, an owner three quarters; see `cored_store::pool`
 //! the core's time   owners take turns; see `pacing`
 //! the engine        while several owners are active, each has a window of work in flight
 //! ```
@@ -24,10 +24,12 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cored_net::fair_queue::Source;
-use cored_store::sizes::fair_share;
+use cored_store::pool::{Account, Pool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use pacing::{Contention, Credit, Rounds};
+
+pub use cored_store::pool::Charge;
 
 /// The work that an owner may have in the engine while others are active, in small requests. Another
 /// owner's request thus waits a few milliseconds at most, for the core or for the disk.
@@ -41,19 +43,23 @@ const STRANGERS_WEIGHT: usize = 24;
 const STRANGERS_STREAMS_MAX: usize = 1024;
 const STRANGER_CALLS_MIN: usize = 2;
 
-/// A kind of memory that a core's clients share.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pool {
-    /// Responses being built or sent; see [`memory`](crate::shares::response_memory).
-    Responses,
-    /// Requests, from their first byte until their call ends; see [`budget`](crate::shares::request_memory).
-    Requests,
+/// One `T` for each kind of memory that a core's clients share.
+#[derive(Clone, Copy, Debug)]
+pub struct Pools<T> {
+    /// Responses being built or sent; see [`response_memory`].
+    pub responses: T,
+    /// Requests, from their first byte until their call ends; see [`request_memory`].
+    pub requests: T,
     /// What a connection has received but no call has read, and output that its client does not.
-    Buffers,
+    pub buffers: T,
 }
 
-/// Bytes, indexed by [`Pool`].
-type Held = [Cell<usize>; 3];
+impl<T> Pools<T> {
+    fn map<U>(&self, each: impl Fn(&T) -> U) -> Pools<U> {
+        let Pools { responses, requests, buffers } = self;
+        Pools { responses: each(responses), requests: each(requests), buffers: each(buffers) }
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum OwnerKey {
@@ -73,8 +79,7 @@ pub struct MemberShares {
 /// A core's pools and owners.
 pub struct Shares {
     member: Arc<MemberShares>,
-    sizes: [usize; 3],
-    held: Held,
+    pools: Pools<Pool>,
     owners: RefCell<HashMap<OwnerKey, Weak<Owner>>>,
     rounds: Rounds,
     next: Cell<u64>,
@@ -84,7 +89,6 @@ pub(crate) struct Owner {
     /// The same on all cores.
     id: u64,
     is_strangers: bool,
-    held: Held,
     /// Response bytes set aside for its connections that have waited long.
     pub(crate) kept: Cell<usize>,
     streams: Arc<AtomicUsize>,
@@ -99,42 +103,36 @@ pub struct Share {
     shares: Rc<Shares>,
     owner: RefCell<Rc<Owner>>,
     has_user: Cell<bool>,
-    held: Held,
+    pub accounts: Pools<Rc<Account>>,
     streams: Cell<usize>,
-}
-
-/// Bytes of a pool, released on drop.
-#[must_use]
-pub struct Charge {
-    share: Rc<Share>,
-    pool: Pool,
-    bytes: usize,
 }
 
 /// A part of an owner's window, released on drop. `None` while it is the only active owner.
 pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 
 impl Shares {
-    /// `sizes` has the bytes of each [`Pool`]. [`Shares::run`] must run on the same core.
-    pub fn new(member: Arc<MemberShares>, sizes: [usize; 3]) -> Rc<Shares> {
-        let (held, owners, rounds, next) = Default::default();
-        Rc::new(Shares { member, sizes, held, owners, rounds, next })
+    /// `sizes` are in bytes. [`Shares::run`] must run on the same core.
+    pub fn new(member: Arc<MemberShares>, sizes: Pools<usize>) -> Rc<Shares> {
+        Rc::new(Shares {
+            member,
+            pools: sizes.map(|size| Pool::new(*size)),
+            owners: RefCell::default(),
+            rounds: Rounds::default(),
+            next: Cell::new(0),
+        })
     }
 
     /// The share of a new connection. `client` is `None` for a Unix socket.
     pub fn connect(self: &Rc<Shares>, client: Option<SocketAddr>) -> Rc<Share> {
-        let owner = RefCell::new(self.owner(OwnerKey::Address(client.into())));
-        let (has_user, held, streams) = Default::default();
-        let (number, shares) = (self.number(), Rc::clone(self));
-        Rc::new(Share { number, shares, owner, has_user, held, streams })
-    }
-
-    pub(crate) fn size(&self, pool: Pool) -> usize {
-        self.sizes[pool as usize]
-    }
-
-    pub(crate) fn held(&self, pool: Pool) -> usize {
-        self.held[pool as usize].get()
+        let owner = self.owner(OwnerKey::Address(client.into()));
+        Rc::new(Share {
+            number: self.number(),
+            shares: Rc::clone(self),
+            accounts: self.pools.map(|pool| Rc::new(pool.account(owner.id))),
+            owner: RefCell::new(owner),
+            has_user: Cell::new(false),
+            streams: Cell::new(0),
+        })
     }
 
     /// A number that is unique on this core, and not 0.
@@ -148,20 +146,15 @@ impl Shares {
         owners.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let mut all = self.member.streams.lock().unwrap_or_else(PoisonError::into_inner);
             let streams = all.get(&key).and_then(std::sync::Weak::upgrade).unwrap_or_default();
-            let (id, (held, kept)) = (all.hasher().hash_one(&key), Default::default());
-            let is_strangers = key == OwnerKey::Strangers;
             insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
-            let (credit, window) = (Credit::new(), Arc::new(Semaphore::new(WINDOW as usize)));
-            let keeps_values = Arc::new(Semaphore::new(1));
             let owner = Rc::new(Owner {
-                id,
-                is_strangers,
-                held,
-                kept,
+                id: all.hasher().hash_one(&key),
+                is_strangers: key == OwnerKey::Strangers,
+                kept: Cell::new(0),
                 streams,
-                credit,
-                window,
-                keeps_values,
+                credit: Credit::new(),
+                window: Arc::new(Semaphore::new(WINDOW as usize)),
+                keeps_values: Arc::new(Semaphore::new(1)),
             });
             insert(&mut owners, key, Rc::downgrade(&owner), |it| it.strong_count() > 0);
             owner
@@ -216,10 +209,8 @@ impl Share {
     fn give_to(&self, owner: OwnerKey) {
         let new = self.shares.owner(owner);
         let old = self.owner.replace(Rc::clone(&new));
-        for ((own, old), new) in self.held.iter().zip(&old.held).zip(&new.held) {
-            old.update(|held| held - own.get());
-            new.update(|held| held + own.get());
-        }
+        let weight = if new.is_strangers { STRANGERS_WEIGHT } else { 1 };
+        self.accounts.map(|account| account.give_to(new.id, weight));
         old.streams.fetch_sub(self.streams.get(), Relaxed);
         new.streams.fetch_add(self.streams.get(), Relaxed);
     }
@@ -232,25 +223,6 @@ impl Share {
             owner.streams.fetch_add(open.wrapping_sub(before), Relaxed);
         }
         owner.streams.load(Relaxed)
-    }
-
-    /// The bytes that the connection holds, and those that count against its owner.
-    pub(crate) fn held(&self, pool: Pool) -> (usize, usize) {
-        let owner = self.owner.borrow();
-        let weight = if owner.is_strangers { STRANGERS_WEIGHT } else { 1 };
-        (self.held[pool as usize].get(), weight * owner.held[pool as usize].get())
-    }
-
-    /// Changes what the connection holds from `before` to `now` bytes, regardless of its share.
-    pub(crate) fn change(&self, pool: Pool, before: usize, now: usize) {
-        for held in [&self.held, &self.owner.borrow().held, &self.shares.held] {
-            held[pool as usize].update(|held| held + now - before);
-        }
-    }
-
-    /// An empty charge.
-    pub fn charge(self: &Rc<Share>, pool: Pool) -> Charge {
-        Charge { share: Rc::clone(self), pool, bytes: 0 }
     }
 
     /// Waits until no other write of the owner keeps values that are not charged yet.
@@ -268,32 +240,6 @@ impl Share {
             Ok(ticket) => Some(ticket),
             Err(_) => Box::pin(window.acquire_many_owned(work)).await.ok(),
         }
-    }
-}
-
-impl Charge {
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Changes the charge to `bytes`. Returns false instead if that would exceed the share.
-    pub fn resize(&mut self, bytes: usize) -> bool {
-        let Charge { share, pool, .. } = self;
-        if let Some(more @ 1..) = bytes.checked_sub(self.bytes) {
-            let (own, owner) = share.held(*pool);
-            let free = share.shares.size(*pool).saturating_sub(share.shares.held(*pool));
-            if fair_share(own + more, owner + more) > free {
-                return false;
-            }
-        }
-        share.change(*pool, std::mem::replace(&mut self.bytes, bytes), bytes);
-        true
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.resize(0);
     }
 }
 

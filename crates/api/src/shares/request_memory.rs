@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::shares::{Charge, Pool, Share};
+use crate::shares::{Charge, Share};
 use crate::status::{Code, Status};
 
 /// A request that receives less than this within `pause_max` may be evicted.
@@ -49,7 +49,7 @@ impl PartialRequests {
     /// Grows `charge` by `bytes`, evicting stalled requests as necessary. Empties it on failure.
     pub(crate) fn grow(&self, charge: &mut Charge, bytes: usize) -> Result<(), Status> {
         // A request gets the same share whether it arrives whole or in parts.
-        let bytes = charge.bytes() + bytes;
+        let bytes = charge.amount() + bytes;
         charge.resize(0);
         while !charge.resize(bytes) {
             let mut entries = self.entries.borrow_mut();
@@ -81,16 +81,16 @@ impl PartialRequest {
         let mut entry = match own {
             Some(number) => all.entries.borrow_mut().remove(&number).ok_or(EXHAUSTED)?,
             None => Entry {
-                charge: share.charge(Pool::Requests),
+                charge: share.accounts.requests.charge(),
                 progress: (Instant::now(), 0),
                 waker: None,
             },
         };
         all.grow(&mut entry.charge, bytes)?;
         // Keep the position in the eviction order unless the request has made progress.
-        let own = own.filter(|_| entry.charge.bytes() < entry.progress.1 + PROGRESS_BYTES);
+        let own = own.filter(|_| entry.charge.amount() < entry.progress.1 + PROGRESS_BYTES);
         let number = own.unwrap_or_else(|| {
-            entry.progress = (Instant::now(), entry.charge.bytes());
+            entry.progress = (Instant::now(), entry.charge.amount());
             all.next.replace(all.next.get() + 1)
         });
         all.entries.borrow_mut().insert(number, entry);

@@ -1,11 +1,8 @@
 //! Bounds the response memory that all connections of a core share. A request reserves memory
 //! before it is evaluated, and releases it once the client has received the response.
 //!
-//! **No connection may reserve more than remains free for all others.** A single connection thus
-//! gets almost half of the memory, and ten get a twelfth each. An eighth is set aside for
-//! connections without a reservation, so that a new one finds room even after many others have
-//! taken their share. A request that needs more waits, which delays only its own connection.
-//! The connections of one [owner](crate::shares) are also limited together.
+//! A request that exceeds its connection's share of the [pool](cored_store::pool) waits, which
+//! delays only that connection.
 //!
 //! Stalls are measured in *rounds*, the ticks of a per-connection timer. A client that receives too
 //! slowly is disconnected, and sooner if it keeps other connections waiting for memory; see
@@ -19,11 +16,10 @@ use std::ops::Bound::{self, Excluded, Unbounded};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use cored_store::sizes::fair_share;
 use futures_channel::oneshot;
 
 use crate::shares::request_memory::{PartialRequest, PartialRequests, UNCHARGED_BYTES};
-use crate::shares::{Charge, Owner, Pool, Share, Shares, Ticket};
+use crate::shares::{Charge, Owner, Share, Shares, Ticket};
 use crate::status::Status;
 
 /// While others wait for memory, a client has this many rounds to receive each quarter of a
@@ -40,8 +36,8 @@ const OVERTAKEN_ROUNDS_MAX: u32 = 3;
 /// Maximum connections that a request can overtake. Bounds the cost of scanning the queue.
 const OVERTAKEN_MAX: usize = 100;
 
-/// A connection without a reservation immediately gets up to `1 / SMALL_DIVISOR` of the memory (1
-/// KiB), even if none is free. Health checks and other small responses thus never wait.
+/// A connection may always hold `1 / SMALL_DIVISOR` of the memory (1 KiB), even if none is free.
+/// Health checks and other small responses thus never wait.
 const SMALL_DIVISOR: usize = 1 << 16;
 
 /// A connection that holds more than `1 / LARGE_DIVISOR` of the memory is assumed to be blocked by
@@ -132,7 +128,7 @@ impl Memory {
     /// `timeout`. A partial request may be evicted if it stalls for `pause_max`.
     pub fn new(shares: Rc<Shares>, timeout: Duration, pause_max: Duration) -> Memory {
         Memory(Rc::new(Shared {
-            bytes_max: shares.size(Pool::Responses),
+            bytes_max: shares.pools.responses.size(),
             round_time: timeout / ROUNDS_MAX,
             shares,
             partial: Rc::new(PartialRequests::new(pause_max)),
@@ -163,7 +159,7 @@ impl Memory {
 
 impl Shared {
     fn free(&self) -> usize {
-        self.bytes_max.saturating_sub(self.shares.held(Pool::Responses) + self.kept.get())
+        self.bytes_max.saturating_sub(self.shares.pools.responses.held() + self.kept.get())
     }
 
     /// Grants memory to waiting requests in queue order, skipping those that do not fit.
@@ -225,7 +221,7 @@ impl Account {
         let Some(client) = self.0.as_ref().filter(|_| bytes > UNCHARGED_BYTES) else {
             return Ok(None);
         };
-        let mut charge = client.share.charge(Pool::Requests);
+        let mut charge = client.share.accounts.requests.charge();
         client.memory.partial.grow(&mut charge, bytes).map(|()| Some(charge))
     }
 
@@ -286,22 +282,17 @@ impl Account {
 impl Client {
     /// How many bytes must be free before this connection may reserve `bytes`.
     fn needs(&self, bytes: usize) -> usize {
-        let (own, owner) = self.share.held(Pool::Responses);
-        // What is kept counts in full, although the owner's bytes count only by a third.
-        let needs = fair_share(own + bytes, owner + bytes + 3 * self.share.owner().kept.get());
-        match own {
-            0 if bytes <= self.memory.bytes_max / SMALL_DIVISOR => 0,
-            0 => needs,
-            _ => needs + self.memory.bytes_max / 8,
-        }
+        let kept = self.share.owner.borrow().kept.get();
+        let small = self.memory.bytes_max / SMALL_DIVISOR;
+        self.share.accounts.responses.needs_to_proceed(bytes, kept, small)
     }
 
     fn used(&self) -> usize {
-        self.share.held(Pool::Responses).0
+        self.share.accounts.responses.held()
     }
 
     fn has_large_owner(&self) -> bool {
-        self.share.held(Pool::Responses).1 > self.memory.bytes_max / LARGE_OWNER_DIVISOR
+        self.share.accounts.responses.held_by_owner() > self.memory.bytes_max / LARGE_OWNER_DIVISOR
     }
 
     /// Whether the first waiting request is at least `rounds` rounds old.
@@ -392,15 +383,9 @@ impl Reservation {
     }
 
     fn new(client: &Rc<Client>, bytes: usize) -> Reservation {
-        let (client, round, received) = (Some(Rc::clone(client)), Cell::new(0), Cell::new(0));
-        let mut held = Reservation {
-            account: Account(client.clone()),
-            client,
-            bytes: 0,
-            may_stall: false,
-            round,
-            received,
-        };
+        let mut held = Reservation::default();
+        held.client = Some(Rc::clone(client));
+        held.account = Account(held.client.clone());
         held.resize(bytes);
         held
     }
@@ -410,8 +395,8 @@ impl Reservation {
     fn resize(&mut self, bytes: usize) {
         let Some(client) = &self.client else { return };
         let before = std::mem::replace(&mut self.bytes, bytes);
-        client.share.change(Pool::Responses, before, bytes);
-        if bytes < before {
+        client.share.accounts.responses.change(before, bytes);
+        if bytes < before && !client.memory.queue.borrow().is_empty() {
             // The other connections of the owner need less now.
             client.memory.least.update(|least| least.saturating_sub((before - bytes).div_ceil(3)));
             client.requeue();

@@ -7,7 +7,7 @@ use cored_net::testing::wait::hold_fault;
 use super::*;
 
 fn shares() -> Rc<Shares> {
-    Shares::new(Arc::default(), [1000; 3])
+    Shares::new(Arc::default(), Pools { responses: 1000, requests: 1000, buffers: 1000 })
 }
 
 fn from(shares: &Rc<Shares>, host: u8) -> Rc<Share> {
@@ -16,8 +16,8 @@ fn from(shares: &Rc<Shares>, host: u8) -> Rc<Share> {
 
 /// Charges as much as the connection may hold.
 fn fill(share: &Rc<Share>) -> Charge {
-    let mut charge = share.charge(Pool::Requests);
-    while charge.resize(charge.bytes + 1) {}
+    let mut charge = share.accounts.requests.charge();
+    while charge.resize(charge.amount() + 1) {}
     charge
 }
 
@@ -34,8 +34,8 @@ fn a_user_leaves_a_quarter_however_many_connections_and_addresses_it_has() {
         fill(&share)
     };
     let charges: Vec<_> = (1..50).map(of_user).collect();
-    assert_eq!((charges[0].bytes, shares.held(Pool::Requests)), (500, 751));
-    assert_eq!(fill(&from(&shares, 1)).bytes, 125, "the address holds nothing");
+    assert_eq!((charges[0].amount(), shares.pools.requests.held()), (500, 751));
+    assert_eq!(fill(&from(&shares, 1)).amount(), 125, "the address holds nothing");
 }
 
 #[test]
@@ -44,14 +44,14 @@ fn strangers_share_one_small_allowance_however_many_addresses_they_have() {
     let strangers: Vec<_> = (1..50).map(|host| from(&shares, host)).collect();
     assert!(strangers.iter().all(|it| it.admit_stranger(true)));
     let _charges: Vec<_> = strangers.iter().map(fill).collect();
-    assert_eq!(shares.held(Pool::Requests), 1000_usize.div_ceil(9));
+    assert_eq!(shares.pools.requests.held(), 1000_usize.div_ceil(9));
 
     strangers[0].set_streams(STRANGERS_STREAMS_MAX);
     strangers[1].set_streams(1);
     assert!(!strangers[0].admit_stranger(false) && !strangers[1].admit_stranger(true));
     assert!(strangers[1].admit_stranger(false), "a health check or a login");
     strangers[1].identify(&"ann".into());
-    assert!(strangers[1].admit_stranger(true) && fill(&strangers[1]).bytes > 400);
+    assert!(strangers[1].admit_stranger(true) && fill(&strangers[1]).amount() > 400);
 }
 
 #[test]
@@ -63,13 +63,13 @@ fn a_connection_takes_what_it_holds_to_its_first_user_only() {
     ["ann", "bob"].into_iter().for_each(|user| share.identify(&user.into()));
     let others = ["ann", "bob"].map(|user| {
         let other = from(&shares, 1);
-        assert_eq!((other.held(Pool::Requests), other.set_streams(0)), ((0, 0), 0));
+        assert_eq!((other.accounts.requests.held_by_owner(), other.set_streams(0)), (0, 0));
         other.identify(&user.into());
-        (other.held(Pool::Requests).1, other.set_streams(0))
+        (other.accounts.requests.held_by_owner(), other.set_streams(0))
     });
     assert_eq!(others, [(500, 7), (0, 0)]);
     drop(charge);
-    assert_eq!(shares.held(Pool::Requests), 0);
+    assert_eq!(shares.pools.requests.held(), 0);
 }
 
 #[test]

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::shares::Shares;
 use crate::shares::response_memory::{Account, Memory};
+use crate::shares::{Pools, Shares};
 
 /// A core's memory, whose connections all come from different addresses.
 pub struct TestMemory(pub Memory, std::cell::Cell<u32>);
 
 impl TestMemory {
     pub fn new(response_bytes: usize, timeout: Duration) -> TestMemory {
-        let shares = Shares::new(Arc::default(), [response_bytes, 256 << 20, 0]);
+        let sizes = Pools { responses: response_bytes, requests: 256 << 20, buffers: 0 };
+        let shares = Shares::new(Arc::default(), sizes);
         TestMemory(Memory::new(shares, timeout, Duration::MAX), 0.into())
     }
 

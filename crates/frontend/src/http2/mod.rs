@@ -11,8 +11,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
+use cored_api::shares::Charge;
 use cored_api::shares::response_memory::Reservation;
-use cored_api::shares::{Charge, Pool};
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest};
 
@@ -102,7 +102,7 @@ pub(super) async fn serve<C: Service>(
         last: None,
         quiet,
         unread: None,
-        buffered: share(&origin.memory).charge(Pool::Buffers),
+        buffered: share(&origin.memory).accounts.buffers.charge(),
         streams: 0,
         spare_streams: 0,
         has_rejected: false,

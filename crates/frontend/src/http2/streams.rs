@@ -1,6 +1,6 @@
 //! Limits the member's total number of open streams, since even an idle stream needs memory. No
 //! connection may have more streams than remain available to all others, and the connections
-//! of one owner are limited together; see `fair_share`.
+//! of one owner are limited together, as in a `cored_store::pool::Pool`.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -32,7 +32,14 @@ impl Body for ChunkedRequest {
 }
 
 fn memory(request_bytes: usize, pause_max: Duration) -> Memory {
-    Memory::new(Shares::new(Default::default(), [0, request_bytes, 0]), Duration::MAX, pause_max)
+    Memory::new(
+        Shares::new(
+            Default::default(),
+            cored_api::shares::Pools { responses: 0, requests: request_bytes, buffers: 0 },
+        ),
+        Duration::MAX,
+        pause_max,
+    )
 }
 
 fn account(request_bytes: usize) -> Account {

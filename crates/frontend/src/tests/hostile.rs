@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use cored_api::shares::Pools;
 use cored_net::testing::connect_from;
 use cored_net::testing::wait::wait_until;
 use http::Request;
@@ -153,7 +154,7 @@ fn incomplete_headers_time_out() {
 #[test]
 fn unfinished_requests_do_not_block_others() {
     let limits = FrontLimits {
-        request_bytes_max: 300_000,
+        pools: Pools { requests: 300_000, ..FrontLimits::default().pools },
         partial_pause_max: Duration::from_millis(20),
         ..FrontLimits::default()
     };
@@ -161,7 +162,7 @@ fn unfinished_requests_do_not_block_others() {
     let message = [&b"\0\0\x03\x0d\x40"[..], &[7; 200_000]].concat();
     client(&server, async |client| {
         let mut opened = client.clone().ready().await.expect("open");
-        // Start three requests that together exceed `request_bytes_max`.
+        // Start three requests that together exceed the pool.
         let begun = [1, 2, 3].map(|_| {
             let head = request(PUT).body(()).expect("a request");
             let (response, mut sender) = opened.send_request(head, false).expect("open");
@@ -181,8 +182,10 @@ fn unfinished_requests_do_not_block_others() {
 
 #[test]
 fn http1_connections_are_charged_for_large_headers() {
-    let server =
-        TestServer::with(FrontLimits { buffer_bytes_max: 1 << 20, ..FrontLimits::default() });
+    let server = TestServer::with(FrontLimits {
+        pools: Pools { buffers: 1 << 20, ..FrontLimits::default().pools },
+        ..FrontLimits::default()
+    });
     let head = format!("POST /v3/watch HTTP/1.1\r\nauthorization: {}", "x".repeat(60_000));
     let start = |_| {
         let mut stream = server.connect();

@@ -42,10 +42,10 @@ fn nobody_holds_more_than_is_left_for_others() {
     assert!(poll(&mut more).is_none());
     first.truncate(2);
     let more = poll(&mut more).expect("granted");
-    assert_eq!(memory.0.0.shares.held(Pool::Responses), 55);
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 55);
     // The response is larger than expected.
     let more = more.start_sending(60);
-    assert_eq!(memory.0.0.shares.held(Pool::Responses), 105);
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 105);
     let mut third = must_wait(&memory.account(), 1);
     drop(more);
     assert!(poll(&mut third).is_some());
@@ -79,7 +79,7 @@ fn requests_are_served_in_order_and_leave_nothing_behind() {
     assert!(poll(&mut third).is_none());
     drop((held, all, first));
     drop(third);
-    assert_eq!(memory.0.0.shares.held(Pool::Responses), 0);
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 0);
     assert!(memory.0.0.queue.borrow().is_empty());
     drop(must_reserve(&one, 100));
 }
@@ -157,7 +157,7 @@ fn a_backup_client_may_stall_for_longer() {
     let account = memory.account();
     let backup = must_reserve(&account, 1).start_sending_backup();
     assert!(account.is_sending());
-    assert_eq!(memory.0.0.shares.held(Pool::Responses), 0);
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 0);
     let _made = must_reserve(&account, 90);
     let _waits = must_wait(&memory.account(), 20);
     for _ in 0..3 {
