@@ -35,6 +35,14 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
          auth lease mvcc txn watch message_fields",
     ),
     (
+        "crates/api/src/",
+        "crate::",
+        // The names before `status` are defined in `lib.rs`.
+        "ETCD_CLUSTER_VERSION ProfileFormat ProfileFuture BoxFuture Settings Caller Api encode decode \
+         decode_streamed single_request status stream wire validate upstream shares request_queue auth \
+         call ranges Response services http methods admission",
+    ),
+    (
         "crates/engine/src/",
         "crate::",
         "lane timeouts order request route checkpoint_format control_state shard replay engine codec",

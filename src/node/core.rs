@@ -223,7 +223,6 @@ impl<D: Disk> DriveLoop<D> {
             metrics.foreign_handshakes.set(links.foreign_handshakes());
             *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
         }
-        queue.set_now(now_ms);
         let inbox = queue.take(self.backlog.watch.is_empty());
         links.send_tokens(&inbox.issued_tokens);
         if !inbox.is_empty() {
@@ -299,7 +298,6 @@ impl<D: Disk> DriveLoop<D> {
             Effect::Members(configuration) => {
                 links.configure(&configuration);
                 metrics.note_members(queue.identity().member_id, &configuration.members);
-                queue.set_alone(links.is_alone());
             }
             Effect::Removed => self.exit(Event::Removed),
             Effect::Background(work) => {
@@ -320,15 +318,8 @@ impl<D: Disk> DriveLoop<D> {
 
     /// Sends messages to other cores and peers.
     fn send_messages(&mut self) {
-        let Parts { engine, mesh, links, queue, .. } = &mut self.parts;
+        let Parts { engine, mesh, links, .. } = &mut self.parts;
         let fx = &mut self.effects;
-        // Publish auth changes to this core's clients before telling other cores that this core has
-        // applied them.
-        queue.set_auth(engine.auth());
-        queue.set_tenants(engine.tenants());
-        queue.set_version(engine.version());
-        queue.set_takeover_state(&engine.control().source, engine.control().alarms.is_fenced());
-        queue.set_follows(engine.follows());
         // Send to cores before peers. When a peer's response reaches another local core, that core
         // must already know this turn's changes, for example that this member is now the leader.
         mesh.send(&mut fx.mesh);
@@ -338,7 +329,6 @@ impl<D: Disk> DriveLoop<D> {
             links.note_durable(version);
         }
         links.send(&mut fx.peers);
-        queue.set_alone(links.is_alone());
     }
 
     /// Reacts to a full disk, and lets an idle log write its seal.
@@ -354,9 +344,8 @@ impl<D: Disk> DriveLoop<D> {
 
     /// Delivers replies to this core's client tasks.
     fn deliver(&mut self) {
-        let Parts { engine, queue, metrics, .. } = &mut self.parts;
+        let Parts { queue, metrics, .. } = &mut self.parts;
         let fx = &mut self.effects;
-        queue.set_term(engine.term());
         for (id, reply) in fx.replies.drain(..) {
             match &reply {
                 Ok(reply) => count_done(metrics, &reply.body),
@@ -462,8 +451,13 @@ impl<D: Disk> DriveLoop<D> {
         let ended = Instant::now();
         let took = ended - began;
         self.worked += took;
-        let Parts { engine, log, queue, metrics, .. } = &self.parts;
-        queue.set_turn_ended(ended);
+        let Parts { engine, log, queue, metrics, links, clock, .. } = &self.parts;
+        queue.publish(|view| {
+            view.copy_from(engine);
+            view.has_peers = !links.is_alone();
+            view.now_ms = clock.ms_at(ended);
+            view.turn_ended = Some(ended);
+        });
         metrics.in_flight.set(queue.in_flight() as u64);
         self.load.note_turn(metrics, engine.order(), log.unpersisted_turns(), ended);
         self.sampler.turn(engine, (began, took, ended), metrics);

@@ -363,10 +363,10 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             limits: queue.tenants().report().iter().map(limit_use).collect(),
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),
-            standby: shared.source.as_ref().filter(|_| queue.follows()).map(|it| it.contact()),
-            standby_state: (shared.source.is_some() || queue.follows()).then(|| {
-                let record = queue.source_record();
-                (record.state(queue.follows(), cored_os::unix_ms()), record.caught_up_ms)
+            standby: shared.source.as_ref().filter(|_| queue.view().follows).map(|it| it.contact()),
+            standby_state: (shared.source.is_some() || queue.view().follows).then(|| {
+                let record = queue.view().source_record.clone();
+                (record.state(queue.view().follows, cored_os::unix_ms()), record.caught_up_ms)
             }),
             certificates: super::certificates::expiries(),
             storage: storage_use(&shared),
@@ -429,7 +429,9 @@ fn count_events(core: Arc<cored_metrics::CoreMetrics>) -> Rc<dyn Fn(FrontEvent)>
         FrontEvent::MessageReceived { method } => {
             core.durations.calls[method as usize].received.add(1)
         }
-        FrontEvent::MessageSent { method } => core.durations.calls[method as usize].sent.add(1),
+        FrontEvent::MessagesSent { method, count } => {
+            core.durations.calls[method as usize].sent.add(count as u64)
+        }
         FrontEvent::BytesReceived { count } => core.client_received_bytes.add(count as u64),
         FrontEvent::BytesSent { count } => core.client_sent_bytes.add(count as u64),
     })

@@ -284,9 +284,9 @@ fn start_acceptor(
     tls: Option<Server>,
 ) -> Result<(Acceptor, Vec<Incoming>), Failure> {
     let cores = usize::from(shared.config.cores);
-    let is_busy = Arc::clone(&shared.order.activity().is_spread);
+    let keys = Arc::clone(&shared.order.activity().core_with_keys);
     let is_deferred = shared.has_initial_corrupt_check;
-    Acceptor::start(listeners, tls, cores, is_busy, &shared.limits, is_deferred)
+    Acceptor::start(listeners, tls, cores, keys, &shared.limits, is_deferred)
         .map_err(system("start a thread that accepts connections"))
 }
 

@@ -30,6 +30,7 @@ mod log;
 mod maintenance;
 mod network;
 mod old_data;
+mod parked_calls;
 mod profile;
 mod repair;
 mod restarts;

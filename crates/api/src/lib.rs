@@ -1,7 +1,7 @@
 //! etcd's gRPC services, one per file. Each method decodes and validates its request, calls the
 //! engine, and encodes the response. Framing is left to the frontend.
 //!
-//! **Invariants.** Every call passes the gate. A request is validated and authorized before it
+//! **Invariants.** Every call passes admission. A request is validated and authorized before it
 //! reaches the engine. Clients get etcd's status codes and texts. Memory for a response is reserved
 //! before it is built.
 //!
@@ -15,6 +15,7 @@
 //! http           /health, /version, /debug/…
 //! services       the handlers: kv, lease, watch, auth, cluster, maintenance, lock, election, …
 //! ranges         responses that are read in slices
+//! call           a call and its caller
 //! auth           identifies and authorizes callers: tokens, passwords, permissions
 //! request_queue  passes requests to the engine
 //! shares         divides a core's time and memory between clients
@@ -26,6 +27,7 @@
 
 pub mod admission;
 pub mod auth;
+mod call;
 pub mod http;
 pub mod methods;
 mod ranges;
@@ -43,7 +45,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::order::{Leader, Pins, Usage};
@@ -64,6 +66,8 @@ use shares::response_memory::Account;
 use status::{Code, Status};
 use stream::Requests;
 
+pub use admission::unary::{ParkedCall, Progress};
+pub use call::Call;
 pub use ranges::large::{LargeResponse, Response};
 
 /// The cluster and storage version reported to clients: etcd's, with the patch level zeroed.
@@ -86,9 +90,7 @@ pub struct Caller {
     pub memory: Account,
     /// `None` for a Unix socket.
     pub client: Option<SocketAddr>,
-    /// When the request arrived. Defaults to the time it is passed to the service.
-    pub arrived: Option<Instant>,
-    /// What `token` says, once the gate has verified its signature.
+    /// What `token` says, once admission has verified its signature.
     pub signed: Option<SignedToken>,
 }
 

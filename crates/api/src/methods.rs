@@ -1,5 +1,5 @@
-//! The table of all methods. The gate admits each call by its row, and a method of
-//! the `.proto` files does not compile without one.
+//! The table of all methods. Admission checks each call by its row, and a method of the `.proto`
+//! files does not compile without one.
 
 use std::rc::Rc;
 
@@ -8,12 +8,12 @@ use cored_engine::request::ReadLimits;
 use cored_proto::{Method, etcdserverpb as pb};
 
 use crate::BoxFuture;
-use crate::admission::Call;
+use crate::call::Call;
 use crate::status::Status;
 use crate::stream::{Requests, Responses};
 use crate::{Api, Response, decode, encode, single_request};
 
-/// What the gate knows about a method.
+/// What admission knows about a method.
 #[derive(Clone, Copy)]
 pub struct Properties {
     pub access: Access,
@@ -23,6 +23,14 @@ pub struct Properties {
     pub(crate) handler: Handler,
     /// Its paths in the JSON gateway, below `/v3/`.
     pub routes: &'static [&'static str],
+}
+
+impl Properties {
+    /// Whether the method is Put, Range, DeleteRange or Txn, whose calls can be parked.
+    #[inline]
+    pub fn is_kv(&self) -> bool {
+        matches!(self.handler, Handler::Kv)
+    }
 }
 
 /// Who may call a method while authentication is enabled.
@@ -73,6 +81,8 @@ type Served<'a, T> = BoxFuture<'a, Result<T, Status>>;
 /// How a method runs, and what it costs.
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
+    /// Consists of one engine request, for which it waits without a task; see [`Api::start_kv`].
+    Kv,
     /// Reserves memory and a part of its owner's window itself, by what the request reads and
     /// writes.
     Keys(for<'a> fn(&'a Api, &'a Call, Bytes) -> Served<'a, Response>),
@@ -174,11 +184,11 @@ macro_rules! table {
 }
 
 table! {
-    Range:                Checked Keys  Read  Confirmed keys!(range), "kv/range";
+    Range:                Checked Keys  Read  Confirmed Handler::Kv, "kv/range";
     RangeStream:          Checked Keys  Read  Confirmed server_stream!(range_stream), ;
-    Put:                  Checked Keys  Write Source    keys!(put), "kv/put";
-    DeleteRange:          Checked Keys  Write Source    keys!(serve_delete), "kv/deleterange";
-    Txn:                  Checked Keys  Write Source    keys!(serve_txn), "kv/txn";
+    Put:                  Checked Keys  Write Source    Handler::Kv, "kv/put";
+    DeleteRange:          Checked Keys  Write Source    Handler::Kv, "kv/deleterange";
+    Txn:                  Checked Keys  Write Source    Handler::Kv, "kv/txn";
     Compact:              Root    Small Admin Source    unary!(compact), "kv/compaction";
     Watch:                Checked Keys  Read  Source    stream!(watch), "watch";
 

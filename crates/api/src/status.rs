@@ -62,6 +62,12 @@ pub(crate) const PIN_REVOKED: Status = Status::fixed(
     "the response was aborted: its compacted revision had to be freed to stay within the quota",
 );
 
+/// What a fenced cored says where etcd says [`Status::CORRUPT`].
+pub(crate) const FENCED: Status = Status::fixed(
+    Code::FailedPrecondition,
+    "this cluster is fenced: another one is taking over from it, or has done so",
+);
+
 /// Maximum message length. Some messages echo part of the request, which can be several MiB.
 const TEXT_BYTES_MAX: usize = 1024;
 

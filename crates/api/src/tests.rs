@@ -404,7 +404,7 @@ fn a_forbidden_lease_does_not_block_renewals_in_its_batch() {
     let mut auth = Store::default();
     auth.apply(&Auth { enabled: true, revision: 2, users, roles: Vec::new() });
     world.model.auth = Arc::new(auth);
-    world.queue.set_auth(&world.model.auth);
+    world.queue.publish(|view| view.auth = world.model.auth.clone());
     let caller = Caller { common_name: Some("u".into()), ..Caller::default() };
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", caller);
     // Both requests arrive in one batch.

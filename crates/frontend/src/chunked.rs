@@ -11,7 +11,7 @@ use http::HeaderMap;
 use http_body::Frame;
 
 use super::body::{Chunk, UnsentChunks};
-use super::{Call, grpc, json};
+use super::{CallMeter, grpc, json};
 
 /// The rest of a response could not be read, so its stream is reset.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub(super) struct ChunkedBody {
     /// Chunks not yet sent. Polling `chunks` to its end releases the response's memory reservation,
     /// so that must wait until these are sent.
     unsent: UnsentChunks,
-    call: Option<Call>,
+    call: Option<CallMeter>,
 }
 
 enum Format {
@@ -39,7 +39,7 @@ enum Format {
 }
 
 impl ChunkedBody {
-    pub(super) fn grpc(response: LargeResponse, call: Call) -> ChunkedBody {
+    pub(super) fn grpc(response: LargeResponse, call: CallMeter) -> ChunkedBody {
         let (len_bytes, left_bytes) = (Some(response.len_bytes), response.len_bytes as usize);
         ChunkedBody::new(response, Format::Grpc { len_bytes, left_bytes }, call)
     }
@@ -47,18 +47,18 @@ impl ChunkedBody {
     pub(super) fn json(
         response: LargeResponse,
         json: json::ChunkedJson,
-        call: Call,
+        call: CallMeter,
     ) -> ChunkedBody {
         ChunkedBody::new(response, Format::Json(json), call)
     }
 
     /// Sends a bare value. `response` has no more rows, but keeps its memory reserved until `value`
     /// is sent.
-    pub(super) fn value(response: LargeResponse, value: Bytes, call: Call) -> ChunkedBody {
+    pub(super) fn value(response: LargeResponse, value: Bytes, call: CallMeter) -> ChunkedBody {
         ChunkedBody::new(response, Format::Value(Some(value)), call)
     }
 
-    fn new(response: LargeResponse, form: Format, call: Call) -> ChunkedBody {
+    fn new(response: LargeResponse, form: Format, call: CallMeter) -> ChunkedBody {
         ChunkedBody {
             chunks: response.chunks,
             form,
@@ -105,7 +105,7 @@ impl ChunkedBody {
         };
         if is_last {
             call.finish(Code::Ok);
-            call.message_sent();
+            call.messages_sent(1);
             self.call = None;
         }
         Poll::Ready(Some(Ok(frame.map_data(|chunk| self.unsent.add(chunk)))))
@@ -128,7 +128,7 @@ mod tests {
         let chunks = Box::pin(stream::iter(chunks));
         let on_event = Rc::new(|_: FrontEvent| ());
         let method = cored_proto::Method::Range;
-        let call = Call { on_event, method, code: Code::Canceled, began: None };
+        let call = CallMeter { on_event, method, code: Code::Canceled, began: None };
         let mut response = ChunkedBody::grpc(LargeResponse { len_bytes: 3, chunks }, call);
         let mut next = || match response.poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => Some(frame.expect("a frame").expect("it is all there")),

@@ -13,7 +13,7 @@ use cored_net::runtime;
 use futures_lite::future::or;
 
 /// Deadlines may fire this much late, so that many can share one wakeup.
-const TICK: Duration = Duration::from_millis(50);
+pub(super) const TICK: Duration = Duration::from_millis(50);
 
 /// One core's clock, shared by its clones. The mutex exists only because hyper requires `Send`; it
 /// is never contended.
@@ -140,3 +140,19 @@ impl Drop for Sleep {
 }
 
 impl hyper::rt::Sleep for Sleep {}
+
+/// Wakes a task that is polled often, and whose deadline changes often. It touches the clock only
+/// if the deadline has moved closer, or the last one has passed.
+#[derive(Default)]
+pub(super) struct Alarm(Option<Sleep>);
+
+impl Alarm {
+    /// Makes sure that the task is woken at `due`, or earlier.
+    #[inline]
+    pub(super) fn set(&mut self, clock: &Clock, due: Instant, now: Instant, cx: &mut Context<'_>) {
+        let is_set = self.0.as_ref().is_some_and(|it| now < it.deadline && it.deadline <= due);
+        if !is_set && Pin::new(self.0.insert(clock.sleep_until(due))).poll(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
+    }
+}

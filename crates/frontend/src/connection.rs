@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use cored_api::shares::Charge;
 use cored_api::shares::response_memory::Account;
-use cored_http2::PREFACE;
+use cored_http2::{PREFACE, Suspended};
 use futures_lite::future::or;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -20,6 +20,8 @@ use hyper::service::{HttpService, service_fn};
 
 use super::body::Body;
 use super::clock::Sleep;
+use super::connection_limit::Admission;
+use super::http2::Outcome;
 use super::listen::Connection;
 use super::listener::Protocols;
 use super::shutdown::{Stage, Ticket};
@@ -55,7 +57,7 @@ pub(super) async fn serve<C: Service>(
     connection: Connection,
     memory: Account,
 ) {
-    let Connection { stream, session, offer, admission } = connection;
+    let Connection { stream, session, unread, http2: resumed, offer, admission } = connection;
     let mut ticket = front.stop.join();
     let common_name = session.as_ref().and_then(|session| session.common_name().cloned());
     let origin = Rc::new(ConnectionInfo {
@@ -67,43 +69,33 @@ pub(super) async fn serve<C: Service>(
         memory: memory.clone(),
         upgrade: Default::default(),
     });
-    let socket = match Socket::new(Rc::clone(&front), stream, session) {
+    let socket = match Socket::new(Rc::clone(&front), stream, session, unread) {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
     };
     let admission = admission.watch(socket.fd());
     let head = front.clock.sleep(front.config.limits.head_timeout);
-    let Some(is_http2) = speaks_http2(&socket, &mut ticket, head).await else {
-        return;
+    let is_http2 = match resumed {
+        Some(_) => true,
+        None => match speaks_http2(&socket, &mut ticket, head).await {
+            Some(is_http2) => is_http2,
+            None => return,
+        },
     };
-    let stalls = detect_stall(&front, &memory);
     let served = if is_http2 {
-        or(http2::serve(&front, &origin, &socket, &mut ticket), stalls).await
+        let served = http2::serve(&front, &origin, &socket, resumed, &mut ticket);
+        match or(served, detect_stall(&front, &memory)).await {
+            Ok(Outcome::Moves(core, state)) => {
+                return hand_over(&front, core, socket, admission, offer, Some(state));
+            }
+            served => served.map(drop),
+        }
     } else if offer == Protocols::Grpc {
         Err(CloseReason::NoGrpc)
+    } else if let Some(core) = front.incoming.core_for_http1() {
+        return hand_over(&front, core, socket, admission, offer, None);
     } else {
-        let (of_calls, of_service) = (Rc::clone(&front), Rc::clone(&origin));
-        let service = service_fn(move |request| {
-            let (front, origin) = (Rc::clone(&of_calls), Rc::clone(&of_service));
-            // Boxed, because hyper moves the future several times.
-            Box::pin(
-                async move { Ok::<_, Infallible>(route::serve(&front, &origin, request).await) },
-            )
-        });
-        let mut connection = http1_settings(&front).serve_connection(socket.clone(), service);
-        let mut buffered = super::share(&memory).accounts.buffers.charge();
-        let driven = drive(Pin::new(&mut connection), &socket, &mut ticket, &mut buffered);
-        let served = or(driven, stalls).await;
-        match origin.upgrade.take() {
-            Some(upgrade) if served.is_ok() => {
-                let early = connection.into_parts().read_buf;
-                let websocket =
-                    websocket::serve(&front, &origin, *upgrade, socket.clone(), early, &mut ticket);
-                let websocket = async { websocket.await.map_err(CloseReason::Socket) };
-                or(websocket, detect_stall(&front, &memory)).await
-            }
-            _ => served,
-        }
+        serve_http1(&front, &origin, &socket, &mut ticket).await
     };
     // Keep discarding input while closing. Otherwise a late frame such as a ping would make the OS
     // reset the connection, and the client could lose the last bytes.
@@ -121,9 +113,50 @@ pub(super) async fn serve<C: Service>(
     drop(admission);
 }
 
+/// Passes a connection to another core.
+fn hand_over<C>(
+    front: &Front<C>,
+    core: usize,
+    socket: Socket<Front<C>>,
+    admission: Admission,
+    offer: Protocols,
+    http2: Option<Box<Suspended>>,
+) {
+    let admission = front.incoming.reassign(admission, core);
+    match socket.into_parts() {
+        Ok((stream, session, unread)) => {
+            front
+                .incoming
+                .pass(core, Connection { stream, session, unread, http2, offer, admission });
+        }
+        Err(error) => tracing::warn!(%error, "cannot move a connection"),
+    }
+}
+
+async fn serve_http1<C: Service>(
+    front: &Rc<Front<C>>,
+    origin: &Rc<ConnectionInfo>,
+    socket: &Socket<Front<C>>,
+    ticket: &mut Ticket,
+) -> Result<(), CloseReason> {
+    let service = service_fn(|request| {
+        // Boxed, because hyper moves the future several times.
+        Box::pin(async move { Ok::<_, Infallible>(route::serve(front, origin, request).await) })
+    });
+    let mut connection = http1_settings(front).serve_connection(socket.clone(), service);
+    let mut buffered = super::share(&origin.memory).accounts.buffers.charge();
+    let driven = drive(Pin::new(&mut connection), socket, ticket, &mut buffered);
+    or(driven, detect_stall(front, &origin.memory)).await?;
+    let Some(upgrade) = origin.upgrade.take() else { return Ok(()) };
+    let early = connection.into_parts().read_buf;
+    let websocket = websocket::serve(front, origin, *upgrade, socket.clone(), early, ticket);
+    let websocket = async { websocket.await.map_err(CloseReason::Socket) };
+    or(websocket, detect_stall(front, &origin.memory)).await
+}
+
 /// Completes if the client receives a response too slowly; see [`Account::begin_round`]. Must be
 /// polled whenever the connection is, because nothing wakes it when a response starts sending.
-async fn detect_stall<C>(front: &Front<C>, memory: &Account) -> Result<(), CloseReason> {
+async fn detect_stall<C, T>(front: &Front<C>, memory: &Account) -> Result<T, CloseReason> {
     loop {
         poll_fn(|_| if memory.is_sending() { Poll::Ready(()) } else { Poll::Pending }).await;
         front.clock.sleep(front.responses.round()).await;

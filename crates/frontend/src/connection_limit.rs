@@ -135,6 +135,12 @@ impl Connections {
         short.map_or(self.max, |(fewer, _)| fewer)
     }
 
+    fn unwatch(&mut self, number: u64) {
+        if let Some(ServedConnection { source, since, .. }) = self.served.remove(&number) {
+            self.silent.remove(&[source], Reverse((since, number)));
+        }
+    }
+
     /// Closes the longest-idle connection of the busiest address.
     fn evict_idle(&mut self) {
         for attempt in 1.. {
@@ -194,17 +200,21 @@ impl Admission {
         drop(connections);
         self
     }
+
+    /// Counts the connection for another core, which must watch its socket again.
+    pub(super) fn move_to(mut self, core: &Arc<AtomicUsize>) -> Admission {
+        self.all.connections().unwatch(self.number);
+        core.fetch_add(1, Ordering::Relaxed);
+        std::mem::replace(&mut self.core, Arc::clone(core)).fetch_sub(1, Ordering::Relaxed);
+        self
+    }
 }
 
 impl Drop for Admission {
     fn drop(&mut self) {
         self.core.fetch_sub(1, Ordering::Relaxed);
         let mut connections = self.all.connections();
-        if let Some(ServedConnection { source, since, .. }) =
-            connections.served.remove(&self.number)
-        {
-            connections.silent.remove(&[source], Reverse((since, self.number)));
-        }
+        connections.unwatch(self.number);
         connections.count -= 1;
         drop(connections);
         self.all.closed.notify_one();

@@ -4,20 +4,18 @@
 use std::time::Duration;
 
 use cored_api::status::{Code, Status};
+use cored_http2::TIMEOUT_HEADER;
 use http::header::{HeaderMap, HeaderValue};
 
 /// The status of a call that exceeds its timeout.
 pub(super) const EXCEEDED: Status =
     Status::fixed(Code::DeadlineExceeded, "context deadline exceeded");
 
-pub(super) const NAME: &str = "grpc-timeout";
-
-/// Parses the [`NAME`] header, if present. A malformed value yields grpc-go's status, which is sent
+/// Parses the [`TIMEOUT_HEADER`], if present. A malformed value yields grpc-go's status, which is sent
 /// with HTTP 400.
 pub(super) fn of(value: Option<&[u8]>) -> Result<Option<Duration>, Status> {
     let Some(value) = value else { return Ok(None) };
-    let text = String::from_utf8_lossy(value);
-    parse(&text).map(Some).map_err(|why| {
+    parse(value).map(Some).map_err(|why| {
         let message = format!("malformed grpc-timeout: {why}").into();
         Status { code: Code::Internal, message }
     })
@@ -26,7 +24,7 @@ pub(super) fn of(value: Option<&[u8]>) -> Result<Option<Duration>, Status> {
 /// Like [`of`], but with grpc-gateway's rules and errors. The number may be signed and of any
 /// length: 0 means no timeout, and a negative one has already expired.
 pub(super) fn of_json(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
-    let text = headers.get(NAME).map_or(&b""[..], HeaderValue::as_bytes);
+    let text = headers.get(TIMEOUT_HEADER).map_or(&b""[..], HeaderValue::as_bytes);
     let Some((&last, digits)) = text.split_last() else { return Ok(None) };
     let count = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
     let Some((unit, count)) = unit_of(last).zip(count) else {
@@ -38,23 +36,21 @@ pub(super) fn of_json(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     Ok((count != 0).then_some(Duration::from_nanos(timeout_ns)))
 }
 
-fn parse(text: &str) -> Result<Duration, String> {
-    if text.len() < 2 {
-        return Err(format!("transport: timeout string is too short: {text:?}"));
+fn parse(value: &[u8]) -> Result<Duration, String> {
+    let text = String::from_utf8_lossy;
+    let Some((&letter, digits @ [_, ..])) = value.split_last() else {
+        return Err(format!("transport: timeout string is too short: {:?}", text(value)));
+    };
+    if digits.len() > 8 {
+        return Err(format!("transport: timeout string is too long: {:?}", text(value)));
     }
-    if text.len() > 9 {
-        return Err(format!("transport: timeout string is too long: {text:?}"));
+    let Some(unit) = unit_of(letter) else {
+        return Err(format!("transport: timeout unit is not recognized: {:?}", text(value)));
+    };
+    if !digits.iter().all(u8::is_ascii_digit) {
+        return Err(format!("strconv.ParseUint: parsing {:?}: invalid syntax", text(digits)));
     }
-    let unit = unit_of(text.as_bytes()[text.len() - 1])
-        .ok_or_else(|| format!("transport: timeout unit is not recognized: {text:?}"))?;
-    let digits = &text[..text.len() - 1];
-    let count: u32 = digits
-        .bytes()
-        .all(|byte| byte.is_ascii_digit())
-        .then(|| digits.parse().ok())
-        .flatten()
-        .ok_or_else(|| format!("strconv.ParseUint: parsing {digits:?}: invalid syntax"))?;
-    Ok(unit.saturating_mul(count))
+    Ok(unit * digits.iter().fold(0, |count, digit| 10 * count + u32::from(digit - b'0')))
 }
 
 fn unit_of(letter: u8) -> Option<Duration> {
@@ -75,17 +71,17 @@ mod tests {
 
     #[test]
     fn timeouts_are_parsed_like_grpc_go() {
-        assert_eq!(parse("1S"), Ok(Duration::from_secs(1)));
-        assert_eq!(parse("250m"), Ok(Duration::from_millis(250)));
-        assert_eq!(parse("0n"), Ok(Duration::ZERO));
-        assert_eq!(parse("99999999H"), Ok(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(parse(b"1S"), Ok(Duration::from_secs(1)));
+        assert_eq!(parse(b"250m"), Ok(Duration::from_millis(250)));
+        assert_eq!(parse(b"0n"), Ok(Duration::ZERO));
+        assert_eq!(parse(b"99999999H"), Ok(Duration::from_secs(99_999_999 * 3600)));
         for (text, why) in [
             ("banana", "transport: timeout unit is not recognized: \"banana\""),
             ("123456789S", "transport: timeout string is too long: \"123456789S\""),
             ("S", "transport: timeout string is too short: \"S\""),
             ("+1S", "strconv.ParseUint: parsing \"+1\": invalid syntax"),
         ] {
-            assert_eq!(parse(text), Err(why.to_owned()));
+            assert_eq!(parse(text.as_bytes()), Err(why.to_owned()));
         }
     }
 
@@ -93,7 +89,7 @@ mod tests {
     fn json_timeouts_are_parsed_like_grpc_gateway() {
         let of = |text: &'static str| {
             let mut headers = HeaderMap::new();
-            headers.insert(NAME, HeaderValue::from_static(text));
+            headers.insert(TIMEOUT_HEADER, HeaderValue::from_static(text));
             of_json(&headers).map_err(|status| (status.code, status.message.into_owned()))
         };
         assert_eq!(of("250m"), Ok(Some(Duration::from_millis(250))));

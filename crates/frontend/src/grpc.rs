@@ -2,9 +2,8 @@
 //! messages and codes match grpc-go, which etcd uses.
 
 use std::borrow::Cow;
-use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
 use cored_http2::{End, Head};
@@ -13,23 +12,25 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
 
 pub use super::body::Chunk;
+use cored_api::methods::properties;
 use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
-use cored_api::{Caller, Response as Message};
+use cored_api::{Call, Caller};
 
 use super::body::{Body, FRAME_HEAD_BYTES};
-use super::chunked::ChunkedBody;
-use super::clock::Sleep;
 use super::deadline;
-use super::http2::{Exchange, fields};
+use super::http2::{Exchange, GrpcCall, fields};
 use super::relay::{Frames, Relay};
-use super::{Call, ConnectionInfo, Front, Service, gzip, receiving, spawn};
+use super::{CallMeter, ConnectionInfo, Front, FrontEvent, Service, gzip, receiving, spawn};
 
 const GRPC: &str = "application/grpc";
 
 /// Maximum length of a path or other client value echoed in an error.
 const TEXT_BYTES_MAX: usize = 256;
+
+/// A larger request is decoded in a task, so that its owner can run out of credit before that.
+const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// The header prefix for metadata in the JSON gateway.
 const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
@@ -60,14 +61,14 @@ impl Default for Heads {
     }
 }
 
-#[derive(Clone)]
+/// What a call's request headers mean, apart from its deadline.
 pub(super) struct CallHeaders {
     method: Method,
-    caller: Caller,
-    is_gzip: bool,
-    timeout: Option<Duration>,
-    /// The response headers.
-    opening: Rc<Head>,
+    pub(super) caller: Rc<Caller>,
+    pub(super) is_gzip: bool,
+    /// The response headers, and the trailers of a successful call.
+    pub(super) opening: Rc<Head>,
+    pub(super) success: Rc<Head>,
 }
 
 /// Parses a call's request headers. On failure, returns the complete error response.
@@ -99,9 +100,8 @@ pub(super) fn parse_headers<C>(
         let status = Status { code: Code::Unimplemented, message: text.into() };
         return Err(failed(&opening, &status));
     }
-    let timeout =
-        deadline::of(head.get(deadline::NAME)).map_err(|status| rejected("400", &status))?;
-    Ok(CallHeaders { method, caller, is_gzip, timeout, opening })
+    let success = Rc::clone(&front.heads.success);
+    Ok(CallHeaders { method, caller: caller.into(), is_gzip, opening, success })
 }
 
 /// Returns a header's value, truncated to `TEXT_BYTES_MAX`. Error responses echo the value, so with
@@ -111,99 +111,96 @@ fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
     String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
 }
 
+/// Starts a call. Returns the bytes of its request that it has decoded so far.
+#[inline]
 pub(super) fn call<C: Service>(
     front: &Rc<Front<C>>,
-    mut requested: CallHeaders,
+    headers: Rc<CallHeaders>,
+    timeout: Option<&[u8]>,
+    arrived: Instant,
     exchange: Exchange,
-) {
-    let call = Call::begin(&front.config, requested.method);
-    let timer = requested.timeout.map(|timeout| front.clock.sleep(timeout));
-    let (front, memory) = (Rc::clone(front), requested.caller.memory.clone());
-    let early = exchange.take_whole();
-    let is_unary = requested.method.kind() == Kind::Unary;
-    if is_unary && let Some(message) = early.as_ref().and_then(only_message) {
-        requested.caller.arrived = Some(front.received.get());
-        let receive = async move |len_max| check_size(message.len(), len_max).map(|()| message);
-        return spawn(&memory, || unary(front, call, requested, receive, timer, exchange));
+) -> usize {
+    let due = match deadline::of(timeout) {
+        Ok(timeout) => timeout.map(|timeout| arrived + timeout),
+        Err(status) => {
+            exchange.reply(&rejected("400", &status).into(), None, End::Last);
+            return 0;
+        }
+    };
+    let method = headers.method;
+    let mut call = Call::new(method, Rc::clone(&headers.caller));
+    let early = exchange.take_whole().unwrap_or_default();
+    let client =
+        GrpcCall { meter: CallMeter::begin(&front.config, method), headers, due, exchange };
+    if due == Some(arrived) {
+        client.advance(Err(deadline::EXCEEDED));
+    } else if method.kind() == Kind::Unary && is_one_message(&early) {
+        call.arrived = Some(arrived);
+        return call_with_message(front, call, client, early);
+    } else {
+        call_with_body(front, call, client, early);
     }
-    let body = exchange.body(early.unwrap_or_default());
-    let mut messages = Messages::new(body, memory.partial_request());
-    messages.is_gzip = requested.is_gzip;
-    if is_unary {
+    0
+}
+
+/// Starts a unary call whose only frame has arrived.
+#[inline]
+fn call_with_message<C: Service>(
+    front: &Rc<Front<C>>,
+    call: Call,
+    client: GrpcCall,
+    mut message: Bytes,
+) -> usize {
+    message.advance(FRAME_HEAD_BYTES);
+    let (method, len_bytes) = (call.method, message.len());
+    let on_event = Rc::clone(&front.config.on_event);
+    let receive = async move |len_max| {
+        check_size(len_bytes, len_max)?;
+        on_event(FrontEvent::MessageReceived { method });
+        Ok(message)
+    };
+    let start = || Rc::clone(&front.calls).unary(call, receive);
+    if properties(method).is_kv() && len_bytes <= INLINE_BYTES_MAX {
+        client.run(start);
+        return len_bytes;
+    }
+    client.spawn(Box::pin(start()));
+    0
+}
+
+/// Starts a call that reads its request body, beginning with `early`.
+fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall, early: Bytes) {
+    let (method, memory) = (call.method, call.memory.clone());
+    let mut messages = Messages::new(client.exchange.body(early), memory.partial_request());
+    messages.is_gzip = client.headers.is_gzip;
+    let calls = Rc::clone(&front.calls);
+    if method.kind() == Kind::Unary {
+        let on_event = Rc::clone(&front.config.on_event);
         let receive = async move |len_max| {
             let mut messages = messages;
-            messages.next(len_max).await?.ok_or(Status::fixed(Code::Unknown, "EOF"))
+            let message = messages.next(len_max).await?;
+            let message = message.ok_or(Status::fixed(Code::Unknown, "EOF"))?;
+            on_event(FrontEvent::MessageReceived { method });
+            Ok(message)
         };
-        spawn(&memory, || unary(front, call, requested, receive, timer, exchange));
-    } else {
-        spawn(&memory, || streaming(front, call, requested, messages, timer, exchange));
+        return client.spawn(Box::pin(calls.unary(call, receive)));
     }
-}
-
-/// Returns the message if `body` consists of exactly one uncompressed frame.
-fn only_message(body: &Bytes) -> Option<Bytes> {
-    let head = body.first_chunk::<FRAME_HEAD_BYTES>()?;
-    let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-    (head[0] == 0 && body.len() == FRAME_HEAD_BYTES + len).then(|| body.slice(FRAME_HEAD_BYTES..))
-}
-
-async fn unary<C: Service>(
-    front: Rc<Front<C>>,
-    mut call: Call,
-    requested: CallHeaders,
-    receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-    mut timer: Option<Sleep>,
-    exchange: Exchange,
-) {
-    let CallHeaders { caller, is_gzip, opening, .. } = requested;
-    let response = {
-        let receive = async |len_max| receive(len_max).await.inspect(|_| call.message_received());
-        let response = pin!(Rc::clone(&front.calls).unary(call.method, caller, receive));
-        exchange.wait(&mut timer, response).await
-    };
-    let Some(response) = response else { return };
-    match response {
-        Ok(Message::Whole(message, held)) => {
-            call.finish(Code::Ok);
-            call.message_sent();
-            let success = End::Trailers(Rc::clone(&front.heads.success));
-            if !is_gzip || message.is_empty() {
-                return exchange.reply(&opening, Some(Chunk::message(message, held)), success);
-            }
-            let message = Box::pin(gzip::deflate(message)).await;
-            let held = held.start_sending(message.len());
-            let opening = opening.extended().with("grpc-encoding", gzip::NAME);
-            exchange.reply(&opening.into(), Some(Chunk::compressed(message, held)), success);
-        }
-        Ok(Message::Large(large)) => {
-            let body = Body::Chunked(Box::new(ChunkedBody::grpc(large, call)));
-            Box::pin(exchange.send(&opening, body)).await;
-        }
-        Err(status) => {
-            call.finish(status.code);
-            exchange.reply(&failed(&opening, &status).into(), None, End::Last);
-        }
-    }
-}
-
-/// Serves a call that streams its requests, its responses, or both.
-async fn streaming<C, B>(
-    front: Rc<Front<C>>,
-    call: Call,
-    requested: CallHeaders,
-    mut messages: Messages<B>,
-    timer: Option<Sleep>,
-    exchange: Exchange,
-) where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
+    let GrpcCall { meter, headers, due, exchange } = client;
     let (responses, output) = stream::pair();
     let receive =
         async move |len_max| if len_max == 0 { Ok(None) } else { messages.next(len_max).await };
-    let handler = Rc::clone(&front.calls).stream(call.method, requested.caller, receive, responses);
-    let relay = Relay::new(call, Box::pin(handler), output, Box::new(Frames), &front.stop, timer);
-    exchange.send(&requested.opening, Body::Stream(Box::new(relay))).await;
+    let handler = Box::pin(calls.stream(call, receive, responses));
+    let timer = due.map(|due| front.clock.sleep_until(due));
+    let relay = Box::new(Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer));
+    spawn(&memory, async move { exchange.send(&headers.opening, Body::Stream(relay)).await });
+}
+
+/// Whether `body` consists of exactly one uncompressed frame.
+fn is_one_message(body: &[u8]) -> bool {
+    let Some((&[0, ref len @ ..], message)) = body.split_first_chunk::<FRAME_HEAD_BYTES>() else {
+        return false;
+    };
+    u32::from_be_bytes(*len) as usize == message.len()
 }
 
 pub(super) fn caller(headers: &HeaderMap, origin: &ConnectionInfo) -> Caller {
@@ -285,7 +282,7 @@ fn unknown(path: &str) -> Status {
 }
 
 /// A trailers-only response, for a call that failed before its first message.
-fn failed(opening: &Head, status: &Status) -> Head {
+pub(super) fn failed(opening: &Head, status: &Status) -> Head {
     let mut headers = HeaderMap::with_capacity(2);
     status_headers(Some(status), &mut headers);
     fields(opening.extended(), &headers)

@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! listener          a listening socket
-//! listen            accepts connections and assigns them to cores
+//! listen            accepts connections              placement   picks their cores
 //! connection_limit  limits the number of connections
 //! connection        protocol detection, HTTP/1.1     http2       HTTP/2
 //! socket            a buffered socket                clock       timers
@@ -40,6 +40,7 @@ mod http2;
 mod json;
 mod listen;
 mod listener;
+mod placement;
 mod raw;
 mod receiving;
 mod relay;
@@ -66,7 +67,7 @@ use cored_api::shares::response_memory::{Account, Memory};
 use cored_api::shares::{Pools, Share, Shares};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
-use cored_api::{Api, Caller, Response};
+use cored_api::{Api, Call, Caller, Progress};
 use cored_net::runtime;
 use cored_proto::Method;
 
@@ -150,8 +151,9 @@ pub enum FrontEvent {
     MessageReceived {
         method: Method,
     },
-    MessageSent {
+    MessagesSent {
         method: Method,
+        count: usize,
     },
     BytesReceived {
         count: usize,
@@ -176,18 +178,16 @@ pub struct Config {
 
 /// The service behind the frontend: a core's [`Api`], or a stub in tests.
 pub trait Service: 'static {
-    /// Serves a unary call; see [`Api::unary`].
+    /// Starts a unary call; see [`Api::unary`].
     fn unary(
         self: Rc<Self>,
-        method: Method,
-        caller: Caller,
+        call: Call,
         receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-    ) -> impl Future<Output = Result<Response, Status>>;
+    ) -> impl Future<Output = Result<Progress, Status>>;
 
     fn stream(
         self: Rc<Self>,
-        method: Method,
-        caller: Caller,
+        call: Call,
         receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
         responses: Responses,
     ) -> impl Future<Output = ()> + 'static;
@@ -202,23 +202,22 @@ pub trait Service: 'static {
 }
 
 impl Service for Api {
+    #[inline]
     fn unary(
         self: Rc<Self>,
-        method: Method,
-        caller: Caller,
+        call: Call,
         receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-    ) -> impl Future<Output = Result<Response, Status>> {
-        Api::unary(self, method, caller, receive)
+    ) -> impl Future<Output = Result<Progress, Status>> {
+        Api::unary(self, call, receive)
     }
 
     fn stream(
         self: Rc<Self>,
-        method: Method,
-        caller: Caller,
+        call: Call,
         receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
         responses: Responses,
     ) -> impl Future<Output = ()> + 'static {
-        Api::stream(self, method, caller, receive, responses)
+        Api::stream(self, call, receive, responses)
     }
 
     fn page(
@@ -298,7 +297,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     runtime::spawn(async move { shares.run(runtime::pause).await });
     while let Some(connection) = front.incoming.next().await {
         let memory = front.responses.account(listen::remote_address(&connection.stream));
-        spawn(&memory.clone(), || connection::serve(Rc::clone(&front), connection, memory));
+        spawn(&memory.clone(), connection::serve(Rc::clone(&front), connection, memory));
     }
     front.stop.drain();
     let mut grace_timer = front.clock.sleep(grace);
@@ -322,18 +321,14 @@ fn share(memory: &Account) -> &Rc<Share> {
     memory.share().expect("a connection has an account")
 }
 
-/// Spawns a task of a connection, which runs on its owner's credit. It is boxed, because the
-/// executors move a future several times before they poll it. Allocating first lets the compiler
-/// build it in place, instead of copying kilobytes that are not initialized yet.
-#[inline(always)]
-fn spawn<F: Future<Output = ()> + 'static>(memory: &Account, task: impl FnOnce() -> F) {
-    let task = Box::into_pin(Box::write(Box::new_uninit(), task()));
-    runtime::spawn(share(memory).paced(task));
+/// Spawns a task of a connection, which runs on its owner's credit.
+fn spawn(memory: &Account, task: impl Future<Output = ()> + 'static) {
+    runtime::spawn(share(memory).paced(Box::pin(task)));
 }
 
 /// Tracks an in-flight call for the metrics, reporting its status on drop. If no status was set,
 /// the client must have cancelled it, so it reports `Canceled`.
-struct Call {
+struct CallMeter {
     on_event: Rc<dyn Fn(FrontEvent)>,
     method: Method,
     code: Code,
@@ -341,15 +336,15 @@ struct Call {
     began: Option<Instant>,
 }
 
-impl Call {
-    fn begin(config: &Config, method: Method) -> Call {
+impl CallMeter {
+    fn begin(config: &Config, method: Method) -> CallMeter {
         (config.on_event)(FrontEvent::Started { method });
         let began = config.measures_durations.then(Instant::now);
-        Call { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
+        CallMeter { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
     }
 
     /// Sets the final status code. Assigning the field in a closure or `async move` block would
-    /// capture only a copy of `code`, not the `Call`, which would then be dropped too early.
+    /// capture only a copy of `code`, not the `CallMeter`, which would then be dropped too early.
     fn finish(&mut self, code: Code) {
         self.code = code;
     }
@@ -358,12 +353,12 @@ impl Call {
         (self.on_event)(FrontEvent::MessageReceived { method: self.method });
     }
 
-    fn message_sent(&self) {
-        (self.on_event)(FrontEvent::MessageSent { method: self.method });
+    fn messages_sent(&self, count: usize) {
+        (self.on_event)(FrontEvent::MessagesSent { method: self.method, count });
     }
 }
 
-impl Drop for Call {
+impl Drop for CallMeter {
     fn drop(&mut self) {
         let method = self.method;
         (self.on_event)(FrontEvent::Handled { method, code: self.code });

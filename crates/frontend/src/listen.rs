@@ -1,8 +1,4 @@
-//! Accepts connections and assigns each to a core, where it stays.
-//!
-//! At low load, core 0 has all keys, so it also gets the first few connections: their requests then
-//! wake no other core. Any other connection goes to the core with the fewest, preferring the lowest
-//! core on a tie, because clients often open all their connections before their load starts.
+//! Accepts connections, and passes each to the core that [`Placement`] picks.
 //!
 //! Each listening socket has a thread that calls `accept`. The alternative, SO_REUSEPORT, picks a
 //! core by hash, which with few connections often gives one core several and another none. TLS
@@ -19,23 +15,21 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use atomic_waker::AtomicWaker;
+use bytes::BytesMut;
+use cored_http2::Suspended;
 use cored_net::fair_queue::{ConnectionRate, Source};
 use cored_net::tls::{self, Handshakes, Priority, Session};
 
 use super::FrontLimits;
 use super::connection_limit::{Admission, ConnectionTracker};
 use super::listener::{Listener, Protocols, Security};
+use super::placement::Placement;
 
 /// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
 /// soon as a connection closes.
 const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// At low load, core 0 gets connections until it has this many. If 32 connections later saturate 16
-/// cores, it has 1.5 times its share, and the balancer compensates by giving it fewer keys.
-const FIRST_CORE_CONNECTIONS: usize = 3;
-
 /// Owns the accepting threads, and stops them on drop.
-#[derive(Debug)]
 pub struct Acceptor {
     shared: Arc<Shared>,
     threads: Vec<(Arc<Listener>, JoinHandle<()>)>,
@@ -43,50 +37,50 @@ pub struct Acceptor {
     handshakes: Option<Arc<Handshakes>>,
 }
 
-#[derive(Debug)]
 struct Shared {
     /// True until accepting may start.
     is_deferred: Mutex<bool>,
     opened: Condvar,
     stopping: AtomicBool,
-    cores: Vec<Arc<Handoff>>,
-    is_busy: Arc<AtomicBool>,
+    cores: Vec<Handoff>,
+    placement: Placement,
     open: Arc<ConnectionTracker>,
     /// Connection rates by address, used to prioritize TLS handshakes.
     visits: Mutex<ConnectionRate>,
 }
 
-/// Passes connections from the accepting threads to one core. `connections_max` bounds the queue.
-#[derive(Debug, Default)]
+/// Passes connections from other threads to one core. `connections_max` bounds the queue.
+#[derive(Default)]
 struct Handoff {
     queue: Mutex<VecDeque<Connection>>,
-    /// This core's open connections, including queued ones.
-    open: Arc<AtomicUsize>,
     waker: AtomicWaker,
     ended: AtomicBool,
 }
 
 /// An accepted connection on its way to a core.
-#[derive(Debug)]
 pub struct Connection {
     pub(super) stream: TcpStream,
     /// `None` without TLS.
     pub(super) session: Option<Box<Session>>,
+    /// What another core has received but not processed.
+    pub(super) unread: BytesMut,
+    /// Set if another core has served it.
+    pub(super) http2: Option<Box<Suspended>>,
     pub(super) offer: Protocols,
     pub(super) admission: Admission,
 }
 
 impl Acceptor {
     /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `is_deferred`,
-    /// connections stay in the listen backlog until [`Acceptor::begin`]. The caller sets `is_busy`
-    /// while the load needs several cores.
+    /// connections stay in the listen backlog until [`Acceptor::begin`]. The caller keeps `keys`
+    /// at the number of the core that has all keys, and above all cores while they are spread.
     ///
     /// If a listener uses TLS but `tls` is `None`, its thread panics on the first connection.
     pub fn start(
         listeners: Vec<Listener>,
         tls: Option<tls::Server>,
         cores: usize,
-        is_busy: Arc<AtomicBool>,
+        keys: Arc<AtomicUsize>,
         limits: &FrontLimits,
         is_deferred: bool,
     ) -> io::Result<(Acceptor, Vec<Incoming>)> {
@@ -94,19 +88,19 @@ impl Acceptor {
             is_deferred: Mutex::new(is_deferred),
             opened: Condvar::new(),
             stopping: AtomicBool::new(false),
-            cores: (0..cores).map(|_| Arc::default()).collect(),
-            is_busy,
+            cores: (0..cores).map(|_| Handoff::default()).collect(),
+            placement: Placement::new(cores, keys),
             open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
         });
         let (streams, shares) = (Arc::default(), Arc::default());
         let incoming = |core| Incoming {
-            core: Arc::clone(core),
-            open: Arc::clone(&shared.open),
+            core,
+            shared: Arc::clone(&shared),
             streams: Arc::clone(&streams),
             shares: Arc::clone(&shares),
         };
-        let incoming = shared.cores.iter().map(incoming).collect();
+        let incoming = (0..cores).map(incoming).collect();
         // Connections in a handshake are never evicted, so they must not take all the slots.
         let max = limits.handshakes_max.min(limits.connections_max / 2);
         let timeout = limits.handshake_timeout;
@@ -158,7 +152,7 @@ impl Drop for Acceptor {
 }
 
 impl Shared {
-    fn accept(&self, listener: &Listener, handshakes: Option<&Handshakes>) {
+    fn accept(self: &Arc<Self>, listener: &Listener, handshakes: Option<&Handshakes>) {
         let is_deferred = self.is_deferred.lock().expect("never poisoned");
         drop(
             self.opened
@@ -176,24 +170,25 @@ impl Shared {
         }
     }
 
-    /// The core for the next connection.
-    fn next_core(&self) -> &Arc<Handoff> {
-        let open = |core: &Handoff| core.open.load(Ordering::Relaxed);
-        if open(&self.cores[0]) < FIRST_CORE_CONNECTIONS && !self.is_busy.load(Ordering::Relaxed) {
-            return &self.cores[0];
-        }
-        self.cores.iter().min_by_key(|core| open(core)).expect("there is a core")
+    fn pass(&self, core: usize, connection: Connection) {
+        self.cores[core].queue.lock().expect("never poisoned").push_back(connection);
+        self.cores[core].waker.wake();
     }
 
-    fn admit(&self, stream: TcpStream, listener: &Listener, handshakes: Option<&Handshakes>) {
-        let core = Arc::clone(self.next_core());
+    fn admit(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        listener: &Listener,
+        handshakes: Option<&Handshakes>,
+    ) {
+        let core = self.placement.for_new(Instant::now());
         let source = Source::from(stream.peer_addr().ok());
-        let Some(admission) = self.open.admit(source, &core.open) else { return };
-        let offer = listener.offer;
+        let Some(admission) = self.open.admit(source, &self.placement.open[core]) else { return };
+        let (shared, offer) = (Arc::clone(self), listener.offer);
         let hand_off = move |stream, session| {
-            let connection = Connection { stream, session, offer, admission };
-            core.queue.lock().expect("never poisoned").push_back(connection);
-            core.waker.wake();
+            let unread = BytesMut::new();
+            shared
+                .pass(core, Connection { stream, session, unread, http2: None, offer, admission });
         };
         if listener.security == Security::Plain {
             return hand_off(stream, None);
@@ -245,35 +240,53 @@ fn reject(stream: &TcpStream, error: &io::Error) {
 }
 
 /// One core's queue of new connections.
-#[derive(Debug)]
 pub struct Incoming {
-    core: Arc<Handoff>,
-    open: Arc<ConnectionTracker>,
+    core: usize,
+    shared: Arc<Shared>,
     /// Open streams across all cores.
     pub(super) streams: Arc<AtomicUsize>,
     pub(super) shares: Arc<cored_api::shares::MemberShares>,
 }
 
 impl Incoming {
-    /// Whether this core has exactly one connection.
-    #[cfg(test)]
-    pub(super) fn is_single(&self) -> bool {
-        self.core.open.load(Ordering::Relaxed) == 1
+    /// See [`Placement::for_http1`].
+    pub(super) fn core_for_http1(&self) -> Option<usize> {
+        self.shared.placement.for_http1(self.core).filter(|_| !self.is_stopping())
+    }
+
+    /// See [`Placement::report`].
+    pub(super) fn report(&self, load: Duration, can_move: bool, now: Instant) -> Option<usize> {
+        self.shared.placement.report(self.core, load, can_move && !self.is_stopping(), now)
+    }
+
+    /// A core that has begun to stop takes no further connection.
+    fn is_stopping(&self) -> bool {
+        self.shared.stopping.load(Ordering::SeqCst)
+    }
+
+    /// Counts a connection for the core to which it will be [passed](Incoming::pass).
+    pub(super) fn reassign(&self, admission: Admission, core: usize) -> Admission {
+        admission.move_to(&self.shared.placement.open[core])
+    }
+
+    pub(super) fn pass(&self, core: usize, connection: Connection) {
+        self.shared.pass(core, connection);
     }
 
     /// Returns a callback that closes idle connections to free file descriptors. It is called when
     /// the WAL cannot open its next segment for lack of one.
     pub fn yield_descriptors(&self) -> Box<dyn Fn()> {
-        let open = Arc::clone(&self.open);
+        let open = Arc::clone(&self.shared.open);
         Box::new(move || open.yield_descriptors())
     }
 
     /// Returns the next connection, or `None` once the acceptor has stopped.
     pub async fn next(&self) -> Option<Connection> {
+        let handoff = &self.shared.cores[self.core];
         poll_fn(|cx| {
-            self.core.waker.register(cx.waker());
-            let ended = self.core.ended.load(Ordering::SeqCst);
-            match self.core.queue.lock().expect("never poisoned").pop_front() {
+            handoff.waker.register(cx.waker());
+            let ended = handoff.ended.load(Ordering::SeqCst);
+            match handoff.queue.lock().expect("never poisoned").pop_front() {
                 Some(connection) => Poll::Ready(Some(connection)),
                 None if ended => Poll::Ready(None),
                 None => Poll::Pending,

@@ -20,7 +20,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::status::{Code, Status};
-use cored_api::{LargeResponse, Response as Message, http::endpoints};
+use cored_api::{Call, LargeResponse, Response as Message, http::endpoints};
 use cored_proto::Method;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -40,7 +40,7 @@ use prost::Message as _;
 use super::body::Body;
 use super::chunked::ChunkedBody;
 use super::receiving::{self, UNEXPECTED_EOF};
-use super::{Call, ConnectionInfo, Front, Service, cross_site, grpc, json};
+use super::{CallMeter, ConnectionInfo, Front, Service, cross_site, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
 pub(super) const PATH: &str = "/v3/kv/raw/";
@@ -131,7 +131,7 @@ async fn read<C: Service>(
     *response.body_mut() = match large {
         Ok(held) => {
             call.finish(Code::Ok);
-            call.message_sent();
+            call.messages_sent(1);
             Body::Whole(kv.value, held)
         }
         Err(large) => Body::Chunked(Box::new(ChunkedBody::value(large, kv.value, call))),
@@ -207,7 +207,7 @@ where
     }
     let (mut call, response) = invoked?;
     call.finish(Code::Ok);
-    call.message_sent();
+    call.messages_sent(1);
     let Message::Whole(response, _held) = response else { return Err(json::MALFORMED) };
     let txn: pb::TxnResponse = decode(response)?;
     if !txn.succeeded {
@@ -283,15 +283,16 @@ async fn invoke<C: Service>(
     parts: &Parts,
     method: Method,
     receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-) -> Result<(Call, Message), Status> {
-    let mut call = Call::begin(&front.config, method);
+) -> Result<(CallMeter, Message), Status> {
+    let mut call = CallMeter::begin(&front.config, method);
     let receive = async |bytes_max| {
         let request = receive(bytes_max).await?;
         call.message_received();
         grpc::check_size(request.len(), bytes_max).map(|()| request)
     };
     let caller = grpc::caller(&parts.headers, origin);
-    let response = Rc::clone(&front.calls).unary(method, caller, receive).await;
+    let progress = Rc::clone(&front.calls).unary(Call::new(method, caller), receive);
+    let response = async { progress.await?.response().await }.await;
     match response {
         Ok(response) => Ok((call, response)),
         Err(status) => {

@@ -17,7 +17,7 @@ use super::body::{Chunk, UnsentChunks};
 use super::clock::Sleep;
 use super::frames::{FramedRuns, framed_len};
 use super::shutdown::{Shutdown, Stage, Ticket};
-use super::{Call, deadline, grpc};
+use super::{CallMeter, deadline, grpc};
 
 /// Queued messages are batched up to about this size, the largest HTTP/2 frame that every client
 /// accepts.
@@ -72,12 +72,12 @@ pub(super) struct Relay {
     /// Signals shutdown. Set only for bidirectional streams, which would not finish on their own.
     stop: Option<Ticket>,
     timer: Option<Sleep>,
-    call: Call,
+    call: CallMeter,
 }
 
 impl Relay {
     pub(super) fn new(
-        call: Call,
+        call: CallMeter,
         handler: SubTask,
         output: Requests,
         writing: Box<dyn StreamEncoder>,
@@ -138,7 +138,7 @@ impl Relay {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Some(Ok(()))) => {
                 let (chunk, count) = self.writing.chunk(&mut self.output);
-                (0..count).for_each(|_| self.call.message_sent());
+                self.call.messages_sent(count);
                 Poll::Ready(Some(Frame::data(chunk)))
             }
             Poll::Ready(Some(Err(status))) => Poll::Ready(self.finish(Some(&status))),

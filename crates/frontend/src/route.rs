@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cored_http2::{End, Head};
+use cored_http2::{End, NewRequest};
 use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
 use http_body::Body as HttpBody;
@@ -20,22 +20,20 @@ use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, spawn, w
 /// request could otherwise cause a large response.
 const REDIRECT_BYTES_MAX: usize = 256;
 
-/// Starts serving an HTTP/2 request. If it is a valid gRPC call, returns its parsed headers.
+/// Returns the parsed headers of a valid gRPC call. Starts serving any other HTTP/2 request.
 pub(super) fn of_http2<C: Service>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
-    head: &Rc<Head>,
-    exchange: Exchange,
+    request: &NewRequest,
+    exchange: &Exchange,
 ) -> Option<CallHeaders> {
+    let head = &request.head;
     let path = head.get(":path").and_then(|path| std::str::from_utf8(path).ok());
     let is_method = || path.is_some_and(|path| front.methods.contains_key(path));
     let rejection = match origin.offer {
         Protocols::All | Protocols::Grpc if head.get("content-type").is_some_and(grpc::is_grpc) => {
             match grpc::parse_headers(front, origin, head) {
-                Ok(requested) => {
-                    grpc::call(front, requested.clone(), exchange);
-                    return Some(requested);
-                }
+                Ok(headers) => return Some(headers),
                 Err(rejection) => rejection,
             }
         }
@@ -44,7 +42,7 @@ pub(super) fn of_http2<C: Service>(
         _ => {
             let (front, memory, origin) = (Rc::clone(front), &origin.memory, Rc::clone(origin));
             let response = async move |request| serve(&front, &origin, request).await;
-            spawn(memory, || exchange.respond(Rc::clone(head), response));
+            spawn(memory, exchange.clone().respond(request.clone(), response));
             return None;
         }
     };

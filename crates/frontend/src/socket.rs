@@ -97,13 +97,15 @@ pub(super) trait Owner {
 }
 
 impl<O: Owner> Socket<O> {
+    /// `unread` has the bytes that another core has received, after decryption.
+    ///
     /// Fails if the socket cannot be registered, or the client has sent invalid TLS records.
     pub(super) fn new(
         owner: Rc<O>,
         stream: TcpStream,
         mut session: Option<Box<Session>>,
+        mut unread: BytesMut,
     ) -> io::Result<Socket<O>> {
-        let mut unread = BytesMut::new();
         if let Some(session) = &mut session {
             // Data may have arrived along with the end of the handshake.
             session.open(&[], &mut unread)?;
@@ -122,6 +124,12 @@ impl<O: Owner> Socket<O> {
             closed: false,
         };
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
+    }
+
+    /// Undoes [`Socket::new`]. All output must have been sent, and there must be no clone.
+    pub(super) fn into_parts(self) -> io::Result<(TcpStream, Option<Box<Session>>, BytesMut)> {
+        let state = Rc::into_inner(self.state).expect("there is no clone").into_inner();
+        Ok((state.stream.into_socket()?, state.session, state.unread))
     }
 
     pub(super) fn fd(&self) -> RawFd {
@@ -151,7 +159,7 @@ impl<O: Owner> Socket<O> {
         }
     }
 
-    /// Resets the [`READ_MAX`] budget. Call at the start of each poll of the connection.
+    /// Resets the [`READ_MAX`] budget. CallMeter at the start of each poll of the connection.
     pub(super) fn reset_read_budget(&self) {
         self.state.borrow_mut().read = 0;
     }

@@ -3,6 +3,10 @@
 use std::fmt;
 use std::rc::Rc;
 
+/// The header with gRPC's deadline. It differs in every request of a client, while the others stay
+/// the same, so it is kept apart from them; see [`NewRequest`](crate::NewRequest).
+pub const TIMEOUT_HEADER: &str = "grpc-timeout";
+
 /// An ordered list of headers or trailers. Names are lowercase; pseudo-header names start with a
 /// colon.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -66,6 +70,7 @@ impl Head {
         self
     }
 
+    #[inline]
     pub fn add(&mut self, name: &[u8], value: &[u8]) {
         self.text.extend_from_slice(name);
         let name_end = self.text.len() as u32;
@@ -88,6 +93,27 @@ impl Head {
         self.iter().find(|(own, _)| *own == name.as_bytes()).map(|(_, value)| value)
     }
 
+    pub(crate) fn has_same_fields(&self, other: &Head) -> bool {
+        self.text == other.text && self.ends == other.ends
+    }
+
+    /// Takes the first value for `name`, and leaves an empty one. Fails if the value is invalid.
+    pub(crate) fn take_value(&mut self, name: &str) -> Result<Option<Box<[u8]>>, MalformedHead> {
+        let Some(index) = self.iter().position(|(own, _)| own == name.as_bytes()) else {
+            return Ok(None);
+        };
+        let (start, end) = self.ends[index];
+        let value = Box::from(&self.text[start as usize..end as usize]);
+        check_value(&value)?;
+        self.text.drain(start as usize..end as usize);
+        self.ends[index].1 = start;
+        for (name_end, value_end) in &mut self.ends[index + 1..] {
+            *name_end -= end - start;
+            *value_end -= end - start;
+        }
+        Ok(Some(value))
+    }
+
     /// The size as defined in RFC 9113, 10.5.1.
     pub(crate) fn size(&self) -> usize {
         self.text.len() + 32 * self.ends.len()
@@ -104,9 +130,7 @@ impl Head {
         let mut pseudo = [0_u8; PSEUDO.len()];
         let (mut is_regular, mut length) = (false, None);
         for (name, value) in self.iter() {
-            if value.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n')) {
-                return Err(MalformedHead);
-            }
+            check_value(value)?;
             if name.first() == Some(&b':') {
                 let at =
                     PSEUDO.iter().position(|own| own.as_bytes() == name).ok_or(MalformedHead)?;
@@ -141,6 +165,11 @@ impl Head {
 
 const PSEUDO: [&str; 5] = [":method", ":scheme", ":path", ":authority", ":status"];
 const AUTHORITY: usize = 3;
+
+fn check_value(value: &[u8]) -> Result<(), MalformedHead> {
+    let is_valid = !value.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n'));
+    is_valid.then_some(()).ok_or(MalformedHead)
+}
 
 fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
     let is_token = |byte: &u8| {

@@ -2,7 +2,8 @@
 //! consumes bytes from the peer and produces bytes to send; the caller owns the socket.
 //!
 //! **Invariant.** [`PeerLimits`] and the flood limits bound the memory and work that a peer can
-//! cause. **It must not know** about gRPC, sockets or executors; only `client` does.
+//! cause. **It must not know** about sockets or executors, nor about gRPC beyond the name of
+//! one header; only `client` does.
 //!
 //! - `connection`: the state machine, split into receiving, sending and control frames
 //! - `stream`: per-stream state and flow control
@@ -22,9 +23,9 @@ mod head;
 mod hpack;
 mod stream;
 
-pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits};
+pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits, Suspended};
 pub use frame::Reason;
-pub use head::{Head, RequestHead};
+pub use head::{Head, RequestHead, TIMEOUT_HEADER};
 pub use stream::{End, StreamReset};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -12,8 +12,8 @@ use cored_store::types::{KeyRange, prefix_end};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
-use crate::admission::Call;
 use crate::auth::authorize::Credential;
+use crate::call::Call;
 use crate::methods::{Effect, properties};
 use crate::services::key_queue::KeyQueue;
 use crate::status::{Code, Status};
@@ -106,7 +106,7 @@ impl Api {
             stream: StreamPhase::None,
             failure: Some(Status::fixed(Code::Canceled, "context canceled")),
             max_txn_ops: self.settings.max_txn_ops,
-            users: self.queue.users(),
+            users: self.queue.view().auth.clone(),
         }))
     }
 

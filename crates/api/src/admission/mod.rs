@@ -1,5 +1,5 @@
-//! The gate that every call passes, whatever its transport. It reads the method's
-//! [row](crate::methods), and only the gate has the transport receive a message:
+//! Admits every call, whatever its transport. Admission reads the method's [row](crate::methods),
+//! and is the only code that has the transport receive a message:
 //!
 //! ```text
 //! identify ─▶ authorize the method ─▶ the user's rate ─▶ receive and decompress, up to the largest
@@ -7,13 +7,12 @@
 //! ```
 
 pub mod audit;
-pub(crate) mod proxy;
+mod proxy;
 mod repair;
 pub(crate) mod timing;
+pub(crate) mod unary;
 
 use std::cell::RefCell;
-use std::ops::Deref;
-use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -23,22 +22,19 @@ use cored_store::sizes;
 use futures_lite::future;
 
 use crate::admission::audit::AuditEntry;
-use crate::admission::timing::CallTimer;
 use crate::auth::authorize::Credential;
+use crate::call::Call;
 use crate::methods::{Access, Handler, Place, Size, properties};
 use crate::shares::Charge;
 use crate::shares::request_memory::UNCHARGED_BYTES;
 use crate::status::{Code, Status};
 use crate::stream::{self, Responses};
-use crate::{Api, Caller, Response};
+use crate::{Api, Caller};
 
 const NAMES_BYTES: usize = 64 << 10;
 
 /// A call that waits is charged for this many times its request: it derives keys and ranges from it.
 const WAITING_COPIES: usize = 6;
-
-/// The response bytes that count as much work as a small request.
-const BYTES_PER_WORK: usize = 16 << 10;
 
 /// A stream that requires a leader fails after this many election timeouts without one.
 const LEADERLESS_TIMEOUTS: u32 = 3;
@@ -46,101 +42,27 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 const TOO_MANY_STRANGERS: Status =
     Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
 
-/// A call that has entered the gate.
-pub(crate) struct Call {
-    pub(crate) method: Method,
-    caller: Caller,
-    /// As of its admission. A call that lasts must identify its caller again.
-    pub(crate) who: Credential,
-    /// For which users and roles the method's [`Access`] was checked. `None` before that, and if
-    /// that is left to a standby's source.
-    permit: Option<Permit>,
-    /// Whether a standby's source knows the caller's token.
-    is_known_at_source: bool,
-}
-
-impl Deref for Call {
-    type Target = Caller;
-
-    fn deref(&self) -> &Caller {
-        &self.caller
-    }
-}
-
-impl Call {
-    fn new(method: Method, caller: Caller) -> Call {
-        Call { method, caller, who: Credential::Anonymous, permit: None, is_known_at_source: false }
-    }
-
-    /// Whether the caller has no identity, here or at a standby's source.
-    pub(crate) fn is_stranger(&self) -> bool {
-        self.who.user().is_none() && !self.is_known_at_source
-    }
-
-    fn admit_stranger(&self) -> Result<(), Status> {
-        let is_stream = self.method.kind() != Kind::Unary;
-        match self.who {
-            _ if self.memory.share().is_none_or(|it| it.admit_stranger(is_stream)) => Ok(()),
-            // This makes a client with an expired token log in again.
-            Credential::Invalid if !is_stream => Err(Status::INVALID_AUTH_TOKEN),
-            _ => Err(TOO_MANY_STRANGERS),
-        }
-    }
-
-    /// The permit of a [`Access::User`] or [`Access::Root`] call.
-    pub(crate) fn permit(&self) -> Permit {
-        self.permit.expect("a handler runs after the authorization")
+fn admit_stranger(call: &Call) -> Result<(), Status> {
+    let is_stream = call.method.kind() != Kind::Unary;
+    match call.who {
+        _ if call.memory.share().is_none_or(|it| it.admit_stranger(is_stream)) => Ok(()),
+        // This makes a client with an expired token log in again.
+        Credential::Invalid if !is_stream => Err(Status::INVALID_AUTH_TOKEN),
+        _ => Err(TOO_MANY_STRANGERS),
     }
 }
 
 impl Api {
-    /// Serves a unary call. `receive` must return the encoded request, or fail if it exceeds the
-    /// given number of bytes.
-    pub fn unary(
-        self: Rc<Api>,
-        method: Method,
-        caller: Caller,
-        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
-    ) -> impl Future<Output = Result<Response, Status>> {
-        // An `async fn` would store the caller twice.
-        let mut call = Call::new(method, caller);
-        async move {
-            self.enter(&mut call).await;
-            let mut audit = self.audit(&call);
-            let response = async {
-                self.admit(&mut call).await?;
-                let (bytes_max, unidentified) = self.largest_request(&call, &call.who);
-                let mut receive = pin!(receive(bytes_max));
-                let request = match future::poll_once(&mut receive).await {
-                    Some(request) => request,
-                    None => {
-                        // The client decides how long this takes, so its admission may be outdated.
-                        call.permit = None;
-                        receive.await
-                    }
-                };
-                let request = request.map_err(|status| or_unidentified(status, unidentified))?;
-                self.serve_unary(&mut call, request, &mut audit).await
-            };
-            let response = response.await.map_err(|status| self.or_fenced(status));
-            if let Some(mut audit) = audit {
-                audit.finish(response.as_ref());
-            }
-            response
-        }
-    }
-
     /// Serves a streaming call until it completes or the client disconnects, then closes
     /// `responses` with the final status. `receive` is as for [`Api::unary`], and returns `None`
     /// after the last message. A limit of 0 tells it to discard the rest.
     pub async fn stream(
         self: Rc<Api>,
-        method: Method,
-        caller: Caller,
+        mut call: Call,
         mut receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status>,
         responses: Responses,
     ) {
-        let mut call = Call::new(method, caller);
+        let method = call.method;
         self.enter(&mut call).await;
         let audit = RefCell::new(self.audit(&call));
         let (input, requests) = stream::pair();
@@ -193,7 +115,7 @@ impl Api {
             call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;
         }
         if call.is_stranger() && self.queue.auth().is_enabled() {
-            call.admit_stranger()?;
+            admit_stranger(call)?;
         }
         if !may_proxy {
             self.require_leader(call)?;
@@ -241,70 +163,6 @@ impl Api {
             Err(unidentified) if !call.is_known_at_source => (UNCHARGED_BYTES, Some(unidentified)),
             _ => (bytes_max, None),
         }
-    }
-
-    async fn serve_unary(
-        self: &Rc<Api>,
-        call: &mut Call,
-        request: Bytes,
-        audit: &mut Option<Box<AuditEntry>>,
-    ) -> Result<Response, Status> {
-        let handler = properties(call.method).handler;
-        let copies = if matches!(handler, Handler::Waits(_)) { WAITING_COPIES } else { 1 };
-        let _held = call.memory.hold_request(copies * request.len())?;
-        if let Some(audit) = audit {
-            audit.describe(call, &request)?;
-        }
-        if let Some(source) = self.source_for(call, &request)
-            && let Some(response) = Box::pin(self.proxy_unary(source, call, &request)).await
-        {
-            return response;
-        }
-        self.admit_again(call).await?;
-        let mut timed = CallTimer::begin(self, call, &request);
-        match (call.method, handler) {
-            (method, Handler::Keys(serve)) => {
-                let served = match method {
-                    // These are not boxed, because they are the most frequent by far.
-                    Method::Put => timed.run(pin!(self.put(call, request.clone()))).await,
-                    Method::Range => timed.run(pin!(self.range(call, request.clone()))).await,
-                    _ => timed.run(serve(self, call, request.clone()).as_mut()).await,
-                };
-                if !served.as_ref().is_err_and(|status| *status == Status::CORRUPT) {
-                    return served;
-                }
-                drop(served);
-                Box::pin(self.serve_elsewhere(call, request)).await
-            }
-            (_, Handler::Waits(serve)) if call.method != Method::Authenticate => {
-                timed.skip();
-                serve(self, call, request).await.map(Response::from)
-            }
-            (_, Handler::Waits(serve)) => {
-                let served = async { serve(self, call, request).await.map(Response::from) };
-                timed.run(pin!(served)).await
-            }
-            (_, Handler::Unary(bytes, serve)) => {
-                let served = async {
-                    let held = call.memory.reserve(bytes).await;
-                    let _ticket = held.enter(|| 1 + bytes / BYTES_PER_WORK).await;
-                    self.admit_again(call).await?;
-                    Ok(Response::whole(serve(self, call, request).await?, held))
-                };
-                timed.run(Pin::as_mut(&mut Box::pin(served))).await
-            }
-            (_, Handler::Stream(_)) => Err(Status::unimplemented(call.method.name())),
-        }
-    }
-
-    /// Repeats the admission if it is outdated, or was left to the source.
-    async fn admit_again(&self, call: &mut Call) -> Result<(), Status> {
-        if call.permit != Some(self.queue.auth().permit()) {
-            self.require_leader(call)?;
-            call.who = Box::pin(self.identify_first(&mut call.caller, true)).await;
-            call.permit = Some(self.authorize(call, &call.who).await?);
-        }
-        Ok(())
     }
 
     /// Passes a stream's messages to its handler, with backpressure. Returns the charge for the

@@ -24,12 +24,12 @@ use cored_store::txn::cost;
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
 
-use crate::admission::Call;
 use crate::auth::authorize::Credential;
+use crate::call::Call;
 use crate::methods::{Effect, Handler, Place, properties};
 use crate::ranges::read_txn::is_pinned_read;
 use crate::shares::request_memory::UNCHARGED_BYTES;
-use crate::status::{Code, Status};
+use crate::status::{Code, FENCED, Status};
 use crate::stream::{Requests, Responses};
 use crate::upstream::{STREAM_MESSAGE_BYTES, STREAM_WINDOW_BYTES, StreamEvent, Upstream};
 use crate::{Api, Caller, Response, validate};
@@ -47,12 +47,6 @@ const ATTEMPTS_MAX: usize = 2400;
 const STALLED_STREAM_BYTES: usize = STREAM_WINDOW_BYTES as usize + 3 * STREAM_MESSAGE_BYTES;
 
 const UNREAD: Status = Status::fixed(Code::Unavailable, "the client is not reading its streams");
-
-/// What a fenced cored says where etcd says [`Status::CORRUPT`].
-pub(crate) const FENCED: Status = Status::fixed(
-    Code::FailedPrecondition,
-    "this cluster is fenced: another one is taking over from it, or has done so",
-);
 
 fn is_fenced(status: &Status) -> bool {
     status.message == FENCED.message || status.message == Status::CORRUPT.message
@@ -77,18 +71,18 @@ async fn ask(
 impl Api {
     /// The source, if this cluster is still a standby.
     pub(crate) fn followed(&self) -> Option<&dyn Upstream> {
-        self.settings.source.as_deref().filter(|_| self.queue.follows())
+        self.settings.source.as_deref().filter(|_| self.queue.view().follows)
     }
 
     /// Replaces the error of a call that a fence has rejected.
     pub(crate) fn or_fenced(&self, status: Status) -> Status {
-        if status == Status::CORRUPT && self.queue.is_fenced() { FENCED } else { status }
+        if status == Status::CORRUPT && self.queue.view().is_fenced { FENCED } else { status }
     }
 
     /// Fails if this is a standby without the latest data of its source.
     pub(crate) fn check_standby(&self) -> Result<(), Status> {
-        let record = self.queue.source_record();
-        let state = record.state(self.queue.follows(), cored_os::unix_ms());
+        let record = self.queue.view().source_record.clone();
+        let state = record.state(self.queue.view().follows, cored_os::unix_ms());
         // A leader of release 0.3 writes no record, and a rolling upgrade waits for each member.
         if state.is_healthy() || *record == SourceRecord::default() {
             return Ok(());
@@ -132,7 +126,7 @@ impl Api {
     ) -> Option<Result<Response, Status>> {
         let (method, row) = (caller.method, properties(caller.method));
         let bytes = match row.handler {
-            Handler::Keys(_) if method != Method::Put => ReadLimits::RANGE.bytes,
+            Handler::Kv | Handler::Keys(_) if method != Method::Put => ReadLimits::RANGE.bytes,
             Handler::Unary(bytes, _) => bytes,
             _ => 0,
         };
@@ -160,7 +154,7 @@ impl Api {
             match response {
                 Err(status) if is_fenced(&status) => {
                     or(self.queue.taken_over(), (self.settings.sleep)(RETRY_DELAY)).await;
-                    if !self.queue.follows() {
+                    if !self.queue.view().follows {
                         return None;
                     }
                 }
@@ -200,7 +194,7 @@ impl Api {
     /// Whether the source accepts the caller's token, which this member does not know.
     pub(crate) async fn is_known_at_source(&self, caller: &Caller) -> bool {
         let (Some(source), Some(token)) = (self.followed(), &caller.token) else { return false };
-        if self.tokens.is_known_at_source(token, self.queue.now_ms()) {
+        if self.tokens.is_known_at_source(token, self.queue.view().now_ms) {
             return true;
         }
         let (key, serializable) = (Bytes::from_static(b"\0"), true);
@@ -208,7 +202,7 @@ impl Api {
         let read = source.call(Method::Range, caller, range.encode_to_vec().into(), true).await;
         let is_known = read.map_or_else(|status| status.code == Code::PermissionDenied, |_| true);
         if is_known {
-            self.tokens.set_known_at_source(token, self.queue.now_ms());
+            self.tokens.set_known_at_source(token, self.queue.view().now_ms);
         }
         is_known
     }
@@ -216,7 +210,7 @@ impl Api {
     /// Whether this cluster is still a standby. Another member may have completed a takeover
     /// without this one knowing, so this first catches up with the leader.
     async fn confirm_standby(&self) -> Result<bool, Status> {
-        while self.queue.follows() && !self.queue.is_alone() {
+        while self.queue.view().follows && self.queue.view().has_peers {
             match self.queue.call(Permit::MEMBER, Request::ReadIndex).await {
                 // This member just lost leadership. Retry with the next leader.
                 Err(Error::LeaderChanged) => {}
@@ -226,7 +220,7 @@ impl Api {
                 }
             }
         }
-        Ok(self.queue.follows())
+        Ok(self.queue.view().follows)
     }
 
     /// Proxies a streaming call until this cluster takes over.
@@ -363,8 +357,7 @@ mod tests {
     #[test]
     fn a_deposed_leader_does_not_assume_it_is_still_a_standby() {
         let World { api, queue, .. } = World::new();
-        queue.set_alone(false);
-        queue.set_follows(true);
+        queue.publish(|view| (view.has_peers, view.follows) = (true, true));
         let mut cx = Context::from_waker(Waker::noop());
         let mut confirm_after = |error, follows| {
             let mut confirmation = pin!(api.confirm_standby());
@@ -372,7 +365,7 @@ mod tests {
             for (id, _) in queue.take(true).requests {
                 queue.deliver(id, Err(error));
             }
-            queue.set_follows(follows);
+            queue.publish(|view| view.follows = follows);
             confirmation.as_mut().poll(&mut cx)
         };
         assert_eq!(

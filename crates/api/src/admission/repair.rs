@@ -11,7 +11,8 @@ use bytes::Bytes;
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::txn::cost;
 
-use crate::admission::Call;
+use crate::call::Call;
+use crate::methods::{Handler, properties};
 use crate::ranges::read_txn::is_pinned_read;
 use crate::status::{Code, Status};
 use crate::{Api, Response, decode, encode};
@@ -26,7 +27,7 @@ const REPAIRING: Status =
 impl Api {
     /// Whether another member can serve what is corrupt here.
     async fn has_intact_peer(&self) -> Result<bool, Status> {
-        Ok(!self.queue.is_alone() && !self.alarms().await?.is_raised(pb::AlarmType::Corrupt))
+        Ok(self.queue.view().has_peers && !self.alarms().await?.is_raised(pb::AlarmType::Corrupt))
     }
 
     /// The status for a call that needs corrupt data, and that only its client can retry.
@@ -38,25 +39,30 @@ impl Api {
         }
     }
 
-    /// Retries a call that has failed with [`Status::CORRUPT`], and so has changed nothing.
-    pub(crate) async fn serve_elsewhere(
+    /// Retries a call that reads keys if it has failed with [`Status::CORRUPT`], and so has changed
+    /// nothing.
+    pub(super) async fn or_elsewhere(
         &self,
         call: &Call,
-        request: Bytes,
+        request: &Bytes,
+        served: Result<Response, Status>,
     ) -> Result<Response, Status> {
+        let reads_keys = matches!(properties(call.method).handler, Handler::Kv | Handler::Keys(_));
+        if !reads_keys || served.as_ref().err() != Some(&Status::CORRUPT) {
+            return served;
+        }
         for _ in 0..ATTEMPTS_MAX {
             if !self.has_intact_peer().await? {
                 break;
             }
             let served = match call.method {
-                Method::Put => self.put(call, request.clone()).await,
-                Method::DeleteRange => self.serve_delete(call, request.clone()).await,
+                Method::Put | Method::DeleteRange => self.serve_kv(call, request).await,
                 Method::Range => self.range_at_leader(call, decode(request.clone())?).await,
                 Method::Txn => match decode(request.clone())? {
                     txn if is_pinned_read(&txn) => {
                         self.read_at_leader(call, txn, |it| encode(&it)).await
                     }
-                    _ => self.serve_txn(call, request.clone()).await,
+                    _ => self.serve_kv(call, request).await,
                 },
                 _ => break,
             };
@@ -116,7 +122,7 @@ mod tests {
             (true, false, Status::CORRUPT),
         ] {
             let mut world = World::new();
-            world.queue.set_alone(is_alone);
+            world.queue.publish(|view| view.has_peers = !is_alone);
             world.model.alarms.set(pb::AlarmType::Corrupt as i32, 1, has_alarm);
             world.model.rejects = Some(Error::Corrupt);
             let mut stream = world.open("etcdserverpb.KV/RangeStream", Caller::default());

@@ -7,10 +7,9 @@
 //! [`Progress`](cored_metrics::Progress).
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,16 +17,18 @@ use bytes::Bytes;
 use cored_metrics::progress::ProgressSample;
 use cored_metrics::slow_requests::{self, Parts, SlowRequest};
 use cored_proto::Method;
+use cored_store::types::Revision;
 use futures_lite::Stream;
 
-use crate::admission::Call;
+use super::unary::UnaryCall;
+use crate::call::Call;
+use crate::methods::properties;
 use crate::ranges::large::{LargeResponse, Response};
-use crate::request_queue::RequestTrace;
+use crate::request_queue::{InFlight, RequestQueue, RequestTrace};
 use crate::status::Status;
 use crate::{Api, wire};
 
-/// How much of a request is copied so that its keys can be reported later. Keeping the request
-/// itself would pin the connection's read buffer.
+/// How much of a request is searched for the keys to report.
 const HEAD_BYTES: usize = 256;
 
 /// Maximum slow requests logged per second and core.
@@ -54,136 +55,121 @@ impl Default for SlowFilter {
     }
 }
 
-pub(crate) struct CallTimer<'a> {
-    api: &'a Rc<Api>,
-    method: Method,
+#[derive(Clone, Copy)]
+pub(super) struct Timer {
     arrived: Instant,
-    client: Option<SocketAddr>,
-    user: Option<Arc<str>>,
-    head: [u8; HEAD_BYTES],
-    request_bytes: usize,
-    /// This call's most recent engine request.
+    /// The call's most recent engine request.
     trace: Option<RequestTrace>,
-    is_responded: bool,
 }
 
-impl<'a> CallTimer<'a> {
-    pub(crate) fn begin(api: &'a Rc<Api>, call: &Call, request: &Bytes) -> CallTimer<'a> {
-        let mut head = [0; HEAD_BYTES];
-        let len = request.len().min(HEAD_BYTES);
-        head[..len].copy_from_slice(&request[..len]);
-        CallTimer {
-            api,
-            method: call.method,
-            arrived: call.arrived.unwrap_or_else(Instant::now),
-            client: call.client,
-            user: call.who.user().cloned(),
-            head,
-            request_bytes: request.len(),
-            trace: None,
-            is_responded: false,
-        }
+impl Timer {
+    #[inline]
+    pub(super) fn start(call: &Call) -> Timer {
+        Timer { arrived: call.arrived.unwrap_or_else(Instant::now), trace: None }
     }
 
-    /// For a call that blocks by design.
-    pub(crate) fn skip(mut self) {
-        self.is_responded = true;
-    }
-
-    /// Drives `call` to completion and records its latency.
-    pub(crate) async fn run(
-        &mut self,
-        mut call: Pin<&mut (impl Future<Output = Result<Response, Status>> + ?Sized)>,
-    ) -> Result<Response, Status> {
-        let queue = &self.api.queue;
-        let response = poll_fn(|cx| {
+    /// Runs a part of a call, and notes its last engine request.
+    pub(super) fn trace<T>(
+        timer: &mut Option<Timer>,
+        queue: &RequestQueue,
+        mut part: Pin<&mut impl Future<Output = T>>,
+    ) -> impl Future<Output = T> {
+        poll_fn(move |cx| {
             // Discard another call's trace, so that one found after the poll is this call's.
             queue.take_trace();
-            let polled = call.as_mut().poll(cx);
-            self.trace = queue.take_trace().or(self.trace);
+            let polled = part.as_mut().poll(cx);
+            if let (Some(timer), trace @ Some(_)) = (&mut *timer, queue.take_trace()) {
+                timer.trace = trace;
+            }
             polled
         })
-        .await;
-        self.finish(response)
     }
 
-    fn finish(&mut self, response: Result<Response, Status>) -> Result<Response, Status> {
-        self.is_responded = true;
-        let method = self.method;
+    pub(super) fn note_reply(&mut self, request: &InFlight, revision: Revision) {
+        self.trace = Some(RequestTrace { number: request.number(), revision: Some(revision) });
+    }
+}
+
+impl UnaryCall {
+    /// Records the call's latency, if it is being timed.
+    #[inline]
+    pub(super) fn stop_timer(
+        &mut self,
+        response: Result<Response, Status>,
+    ) -> Result<Response, Status> {
+        let Some(timer) = self.timer.take() else { return response };
+        let method = self.call.method;
         // A KV response is ready when the engine's turn finishes, which saves reading the clock.
         // Other methods may do work after their last engine request, or make none.
-        let turn =
-            self.api.queue.turn_ended().filter(|_| method.service() == Method::Put.service());
-        let ended = turn.unwrap_or_else(Instant::now).max(self.arrived);
-        let took = ended - self.arrived;
+        let turn_ended = self.api.queue.view().turn_ended.filter(|_| properties(method).is_kv());
+        let ended = turn_ended.unwrap_or_else(Instant::now).max(timer.arrived);
+        let took = ended - timer.arrived;
         self.api.metrics.durations.calls[method as usize].latency.observe(took);
         match response {
-            Ok(Response::Large(large)) => {
-                let noted = self.describe(ended, None, None);
-                let api = Rc::clone(self.api);
-                let reply =
-                    TimedChunks { api, noted, ended, bytes: large.len_bytes, chunks: large.chunks };
-                let chunks = Box::pin(reply);
-                Ok(Response::Large(LargeResponse { len_bytes: large.len_bytes, chunks }))
+            Ok(Response::Large(LargeResponse { len_bytes, chunks })) => {
+                let noted = self.describe(timer, ended, None, None);
+                let api = Rc::clone(&self.api);
+                let chunks = Box::pin(TimedChunks { api, noted, ended, bytes: len_bytes, chunks });
+                return Ok(Response::Large(LargeResponse { len_bytes, chunks }));
             }
-            response if !self.api.is_slow(took) => response,
-            response => {
-                let (message, error) = match &response {
-                    Ok(Response::Whole(message, _)) => (Some(message), None),
-                    Err(status) => (None, Some(status.message.to_string())),
-                    Ok(Response::Large(_)) => unreachable!("matched above"),
-                };
-                self.api.record_slow(self.describe(ended, message, error));
-                response
+            _ if !self.api.is_slow(took) => {}
+            Ok(Response::Whole(ref message, _)) => {
+                self.api.record_slow(self.describe(timer, ended, Some(message), None));
+            }
+            Err(ref status) => {
+                let error = Some(status.message.to_string());
+                self.api.record_slow(self.describe(timer, ended, None, error));
             }
         }
+        response
     }
 
     fn describe(
         &self,
+        timer: Timer,
         ended: Instant,
         response: Option<&Bytes>,
         error: Option<String>,
     ) -> SlowRequest {
-        let method = self.method;
-        let head = &self.head[..self.request_bytes.min(HEAD_BYTES)];
+        let method = self.call.method;
+        let head = &self.request[..self.request.len().min(HEAD_BYTES)];
         let (key, range_end) = keys(method, head).unwrap_or_default();
-        let since = SystemTime::now() - self.arrived.elapsed();
+        let since = SystemTime::now() - timer.arrived.elapsed();
         let since_1970 = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         SlowRequest {
             since_1970_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
-            took: ended - self.arrived,
-            parts: self.parts(ended),
+            took: ended - timer.arrived,
+            parts: self.parts(timer, ended),
             method,
-            client: self.client,
-            user: self.user.clone(),
+            client: self.call.client,
+            user: self.call.who.user().cloned(),
             key: key.into(),
             range_end: range_end.into(),
             keys: response.and_then(|response| count(method, response)),
-            request_bytes: self.request_bytes as u64,
+            request_bytes: self.request.len() as u64,
             response_bytes: response.map_or(0, |response| response.len() as u64),
             error,
         }
     }
 
     /// Breaks the latency down by phase.
-    fn parts(&self, ended: Instant) -> Parts {
-        let Api { queue, metrics, settings, .. } = &**self.api;
-        let took = ended - self.arrived;
-        let Some(trace) = self.trace else { return Parts { other: took, ..Parts::default() } };
+    fn parts(&self, timer: Timer, ended: Instant) -> Parts {
+        let Api { queue, metrics, settings, .. } = &*self.api;
+        let took = ended - timer.arrived;
+        let Some(trace) = timer.trace else { return Parts { other: took, ..Parts::default() } };
         let own = metrics.progress.lock().unwrap_or_else(PoisonError::into_inner);
-        if !own.reaches(self.arrived) {
+        if !own.reaches(timer.arrived) {
             return Parts { other: took, ..Parts::default() };
         }
-        let Some(taken) = own.first(self.arrived, |sample| sample.taken >= trace.number) else {
+        let Some(taken) = own.first(timer.arrived, |sample| sample.taken >= trace.number) else {
             return Parts { queue: took, ..Parts::default() };
         };
         if self.api.disk_stall().is_some() {
             // This member's disk is stalled, so attribute all time after queueing to the disk.
-            let queue = taken.at.clamp(self.arrived, ended) - self.arrived;
+            let queue = taken.at.clamp(timer.arrived, ended) - timer.arrived;
             return Parts { queue, disk: took - queue, ..Parts::default() };
         }
-        let method = self.method;
+        let method = self.call.method;
         let reads = matches!(method, Method::Range | Method::Txn);
         let leads = settings.leader.id() == Some(queue.identity().member_id);
         // When the request was processed, became durable and became visible.
@@ -208,10 +194,10 @@ impl<'a> CallTimer<'a> {
             }
             _ => {}
         }
-        let [processed, durable, visible] = times.map(|time| time.clamp(self.arrived, ended));
+        let [processed, durable, visible] = times.map(|time| time.clamp(timer.arrived, ended));
         let rest = ended - visible;
         Parts {
-            queue: processed - self.arrived,
+            queue: processed - timer.arrived,
             disk: durable - processed,
             replication: visible - durable,
             read: if reads { rest } else { Duration::ZERO },
@@ -223,7 +209,7 @@ impl<'a> CallTimer<'a> {
     /// When everything logged by time `from` became durable on this member. `None` in a
     /// single-member cluster, where only the disk can delay a write.
     fn durable(&self, from: Instant) -> Option<Instant> {
-        let Api { metrics, settings, .. } = &**self.api;
+        let Api { metrics, settings, .. } = &*self.api;
         let peers = metrics.peers.lock().unwrap_or_else(PoisonError::into_inner);
         if peers.iter().all(|peer| peer.is_known.get() == 0) {
             return None;
@@ -235,14 +221,12 @@ impl<'a> CallTimer<'a> {
     }
 }
 
-impl Drop for CallTimer<'_> {
+impl Drop for UnaryCall {
     fn drop(&mut self) {
-        if self.is_responded {
-            return;
-        }
-        let ended = Instant::now().max(self.arrived);
-        if self.api.is_slow(ended - self.arrived) {
-            self.api.record_slow(self.describe(ended, None, Some(CANCELLED.to_owned())));
+        let Some(timer) = self.timer else { return };
+        let ended = Instant::now().max(timer.arrived);
+        if self.api.is_slow(ended - timer.arrived) {
+            self.api.record_slow(self.describe(timer, ended, None, Some(CANCELLED.to_owned())));
         }
     }
 }
@@ -251,13 +235,13 @@ impl Api {
     /// Whether a request with this latency must be recorded or logged.
     fn is_slow(&self, took: Duration) -> bool {
         let noted = self.slow_filter.get();
-        let is_current = noted.interval == self.queue.now_ms() / slow_requests::INTERVAL_MS;
+        let is_current = noted.interval == self.queue.view().now_ms / slow_requests::INTERVAL_MS;
         let least = if is_current { noted.least } else { slow_requests::DURATION_MIN };
         took > least.min(self.settings.slow_request)
     }
 
     fn record_slow(&self, request: SlowRequest) {
-        let now_ms = self.queue.now_ms();
+        let now_ms = self.queue.view().now_ms;
         let (interval, second) = (now_ms / slow_requests::INTERVAL_MS, now_ms / 1000);
         let mut noted = self.slow_filter.get();
         if request.took > self.settings.slow_request {

@@ -5,6 +5,7 @@
 //! rejects the request if users or roles change before it is evaluated.
 
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,8 +58,8 @@ impl Api {
         match (&caller.token, &caller.common_name) {
             (Some(token), _) => {
                 let principal = match &caller.signed {
-                    Some(signed) => signed.principal(&auth, self.queue.now_ms()),
-                    None => self.tokens.principal(token, &auth, self.queue.now_ms()),
+                    Some(signed) => signed.principal(&auth, self.queue.view().now_ms),
+                    None => self.tokens.principal(token, &auth, self.queue.view().now_ms),
                 };
                 principal.map_or(Credential::Invalid, Credential::User)
             }
@@ -72,17 +73,21 @@ impl Api {
     /// Like [`Api::identify`], for a call's first use of its token, whose signature it verifies. An
     /// unknown token may have just been issued by another member, so with `waits`, this waits for it
     /// to arrive.
-    pub(crate) async fn identify_first(&self, caller: &mut Caller, waits: bool) -> Credential {
+    pub(crate) async fn identify_first(&self, caller: &mut Rc<Caller>, waits: bool) -> Credential {
         if let Some(token) = &caller.token
             && self.queue.auth().is_enabled()
         {
-            caller.signed = match self.tokens.verified(token, self.queue.now_ms()) {
+            let signed = match self.tokens.verified(token, self.queue.view().now_ms) {
                 Some(signed) => signed,
                 None => Box::pin(self.verify(token, caller.client)).await,
             };
+            // The result is only valid for this call, so it must not change a shared caller.
+            if signed.is_some() || caller.signed.is_some() {
+                Rc::make_mut(caller).signed = signed;
+            }
         }
         match self.identify(caller) {
-            Credential::Invalid if waits && !self.queue.is_alone() => {
+            Credential::Invalid if waits && self.queue.view().has_peers => {
                 Box::pin(self.identify_later(caller)).await
             }
             who => who,
@@ -90,7 +95,7 @@ impl Api {
     }
 
     async fn verify(&self, token: &str, client: Option<SocketAddr>) -> Option<SignedToken> {
-        let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.now_ms());
+        let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.view().now_ms);
         let signed = if issuer.is_slow() {
             // A job that outlives its call does not keep the token.
             let token = Arc::new(token.to_owned());
@@ -143,7 +148,7 @@ impl Api {
         who: &Credential,
         check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
     ) -> Result<Permit, Status> {
-        let can_catch_up = || !self.queue.is_alone() && self.settings.leader.id().is_some();
+        let can_catch_up = || self.queue.view().has_peers && self.settings.leader.id().is_some();
         match self.permit(who, &check) {
             Err(rejected) if rejected != Status::INVALID_AUTH_TOKEN && can_catch_up() => {
                 Box::pin(self.permit_later(who, check, rejected)).await

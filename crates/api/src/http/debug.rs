@@ -83,7 +83,8 @@ impl Api {
     ///
     /// A takeover and a reseeding are always audited. The other endpoints are polled.
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
-        let who = self.identify_first(&mut Caller { json: false, ..caller.clone() }, false).await;
+        let who =
+            self.identify_first(&mut Caller { json: false, ..caller.clone() }.into(), false).await;
         let checked =
             self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await;
         let (method, is_admin) = match name {
@@ -116,7 +117,7 @@ impl Api {
     fn slow_page(&self, query: &str) -> Value {
         let cores = self.settings.cores.iter().map(|core| &core.slow);
         let mut found =
-            slow_requests::report(cores, self.queue.now_ms() / slow_requests::INTERVAL_MS);
+            slow_requests::report(cores, self.queue.view().now_ms / slow_requests::INTERVAL_MS);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let ago = |name| {
             let seconds = values(query, name).next()?.parse().ok()?;

@@ -12,9 +12,8 @@ use cored_store::auth::Permit;
 use cored_store::format_version::Release;
 use cored_store::standby::is_fence;
 
-use crate::admission::proxy::FENCED;
 use crate::services::maintenance::{FULL_DISK, alarm_name, is_raised};
-use crate::status::{Code, Status};
+use crate::status::{Code, FENCED, Status};
 use crate::{Api, Caller, ETCD_CLUSTER_VERSION};
 
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
@@ -68,7 +67,7 @@ impl Api {
     pub async fn page(self: Rc<Api>, path: String, query: String, caller: Caller) -> Option<Page> {
         match path.as_str() {
             "/health" => Some(self.health_page(&query).await),
-            "/version" => Some(version_page(self.queue.version().release)),
+            "/version" => Some(version_page(self.queue.view().version.release)),
             _ => {
                 let (root, check) = match path.strip_prefix('/')?.split_once('/') {
                     None => (&path[1..], None),
@@ -185,7 +184,7 @@ impl Api {
                 None => Ok(()),
             },
             Check::Standby => self.check_standby(),
-            Check::DataCorruption if self.queue.is_fenced() => Err(FENCED),
+            Check::DataCorruption if self.queue.view().is_fenced => Err(FENCED),
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
             Check::DataCorruption => {
@@ -211,7 +210,8 @@ impl Api {
 
     /// Returns an error message if a WAL write has been pending for an election timeout.
     pub(crate) fn disk_stall(&self) -> Option<String> {
-        let took_ms = cored_metrics::unfinished_write_ms(&self.settings.cores, self.queue.now_ms());
+        let took_ms =
+            cored_metrics::unfinished_write_ms(&self.settings.cores, self.queue.view().now_ms);
         let took = Duration::from_millis(took_ms);
         (took >= self.settings.election)
             .then(|| format!("a disk write on this member has been stalled for {took:.1?}"))

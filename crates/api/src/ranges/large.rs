@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use cored_engine::request::{
     Error, LargeRange, RangeReply, ReadLimits, Slice, SliceOutput, SliceReply,
 };
@@ -19,6 +19,8 @@ use cored_store::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};
+use prost::Message as _;
+use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
 use crate::ranges::sorted::{Sorter, WINDOW_BYTES_MIN};
 use crate::request_queue::RequestQueue;
@@ -31,6 +33,16 @@ const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
 
 /// Time limit for receiving a large response, whose pinned revision blocks garbage collection.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// If a range's encoded rows total at least this many bytes, the response header is appended to
+/// them instead of prepended. That avoids copying the rows, which would dominate the cost of a
+/// large response. Protobuf allows any field order.
+pub(crate) const APPEND_BYTES: usize = 16 << 10;
+
+/// Protobuf field keys: field number and wire type in one byte.
+const HEADER: u8 = 1 << 3 | WireType::LengthDelimited as u8;
+const MORE: u8 = 3 << 3 | WireType::Varint as u8;
+const COUNT: u8 = 4 << 3 | WireType::Varint as u8;
 
 /// The encoded response to a unary call.
 #[derive(Debug)]
@@ -265,4 +277,41 @@ impl Reader {
 /// Whether the request can return several rows in an order other than ascending by key.
 fn needs_sorting(request: &pb::RangeRequest) -> bool {
     txn::is_sorted(request) && !request.count_only && !request.range_end.is_empty()
+}
+
+pub(crate) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeReply) -> Bytes {
+    let header_len = header.map_or(0, |header| {
+        let len = header.encoded_len();
+        1 + encoded_len_varint(len as u64) + len
+    });
+    let more_len = if reply.more { 2 } else { 0 };
+    let count = reply.count as u64;
+    let count_len = if count == 0 { 0 } else { 1 + encoded_len_varint(count) };
+    let overhead = header_len + more_len + count_len;
+    let mut buffer = if reply.kvs.len() >= APPEND_BYTES {
+        let mut buffer = reply.kvs;
+        buffer.reserve(overhead);
+        put_header(&mut buffer, header);
+        buffer
+    } else {
+        let mut buffer = BytesMut::with_capacity(overhead + reply.kvs.len());
+        put_header(&mut buffer, header);
+        buffer.extend_from_slice(&reply.kvs);
+        buffer
+    };
+    if reply.more {
+        buffer.extend_from_slice(&[MORE, 1]);
+    }
+    if count != 0 {
+        buffer.put_u8(COUNT);
+        encode_varint(count, &mut buffer);
+    }
+    buffer.freeze()
+}
+
+fn put_header(buffer: &mut BytesMut, header: Option<pb::ResponseHeader>) {
+    if let Some(header) = header {
+        buffer.put_u8(HEADER);
+        header.encode_length_delimited(buffer).expect("a BytesMut grows");
+    }
 }

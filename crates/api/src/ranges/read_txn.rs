@@ -18,9 +18,9 @@ use cored_store::types::Revision;
 use pb::request_op::Request as Op;
 use prost::Message;
 
+use crate::ranges::large::range_response;
 use crate::ranges::large::{Response, Rows};
 use crate::ranges::lazy_response::{Parts, RESPONSE_RANGE};
-use crate::services::kv::range_response;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::{Api, encode};

@@ -1,24 +1,21 @@
-//! Connects a core's client tasks to its engine. A task pushes a request onto the [`RequestQueue`]
-//! and waits. Once per turn, the core's main loop (the *drive loop*) takes all queued requests and
-//! delivers replies, waking the tasks. Each core has its own queue, which no other thread touches.
+//! Connects a core's calls to its engine. A call pushes a request onto the [`RequestQueue`] and
+//! waits. Once per turn, the core's main loop (the *drive loop*) takes all queued requests and
+//! delivers replies. Each core has its own queue, which no other thread touches.
 
+mod in_flight;
 mod renewals;
+mod view;
 mod watch_stream;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
 
 use cored_engine::request::{Error, Reply, Request, RequestId, TypedRequest};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
-use cored_store::format_version::ClusterVersion;
-use cored_store::standby::SourceRecord;
 use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
 use cored_store::watch::{MessageRun, StreamId, WatchInput};
@@ -27,7 +24,10 @@ use crate::shares::Ticket;
 use crate::shares::response_memory::{Account, Reservation};
 use renewals::{Batch, OpenBatch};
 
+pub use in_flight::Completions;
+pub(crate) use in_flight::{InFlight, Replied};
 pub(crate) use renewals::KEEP_ALIVE_BATCH_MAX;
+pub use view::EngineView;
 pub use watch_stream::WatchStream;
 
 /// Maximum in-flight requests per core. Further ones fail with "too many requests", as in etcd.
@@ -75,8 +75,7 @@ pub struct RequestTrace {
     pub revision: Option<Revision>,
 }
 
-/// An in-flight request, or one whose task has not read the reply yet.
-#[derive(Debug)]
+/// An in-flight request, or one whose call has not read the reply yet.
 struct Slot {
     state: State,
     /// Memory for the response. It stays reserved until the engine replies, even if the caller is
@@ -86,9 +85,10 @@ struct Slot {
     _ticket: Ticket,
 }
 
-#[derive(Debug)]
 enum State {
     Waiting(Option<Waker>),
+    /// A connection is waiting, and knows the call by this token.
+    Parked(Rc<Completions>, u32),
     /// Several calls are waiting.
     Batched(Weak<Batch>),
     Replied(Result<Reply, Error>),
@@ -105,7 +105,6 @@ struct ResponseQueue {
 }
 
 /// The future returned by [`RequestQueue::taken_over`].
-#[derive(Debug)]
 pub struct TakeoverFuture<'a> {
     queue: &'a RequestQueue,
     number: u64,
@@ -115,7 +114,7 @@ impl Future for TakeoverFuture<'_> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.queue.follows() {
+        if !self.queue.view().follows {
             return Poll::Ready(());
         }
         self.queue.takeover_wakers.borrow_mut().insert(self.number, cx.waker().clone());
@@ -129,29 +128,20 @@ impl Drop for TakeoverFuture<'_> {
     }
 }
 
-/// One core's queue of requests to its engine. It also holds the engine state that handlers need
-/// (users, term, time), which the drive loop keeps up to date.
-#[derive(Debug)]
+/// One core's queue of requests to its engine.
+#[derive(Default)]
 pub struct RequestQueue {
+    this: Weak<RequestQueue>,
     identity: Identity,
-    term: Cell<u64>,
-    now_ms: Cell<u64>,
-    turn_ended: Cell<Option<Instant>>,
+    view: RefCell<Rc<EngineView>>,
     trace: Cell<Option<RequestTrace>>,
-    is_alone: Cell<bool>,
-    /// Users and roles, as seen by this core's engine.
-    auth: RefCell<Arc<Store>>,
-    tenants: RefCell<Arc<Tenants>>,
-    version: Cell<ClusterVersion>,
-    source_record: RefCell<Arc<SourceRecord>>,
-    is_fenced: Cell<bool>,
-    /// Whether this cluster is a standby, and the wakers of calls waiting for the takeover.
-    follows: Cell<bool>,
+    /// The calls that wait for a standby to take over.
     takeover_wakers: RefCell<HashMap<u64, Waker>>,
     next: Cell<u64>,
     inbox: RefCell<Inbox>,
     drive: RefCell<Option<Waker>>,
-    slots: RefCell<foldhash::HashMap<RequestId, Slot>>,
+    /// By [`RequestId::number`].
+    slots: RefCell<foldhash::HashMap<u64, Slot>>,
     open_batch: RefCell<OpenBatch>,
     /// Calls in flight that share another call's slot.
     joined: Cell<usize>,
@@ -170,33 +160,11 @@ pub struct RequestQueue {
 
 impl RequestQueue {
     pub fn new(identity: Identity) -> Rc<RequestQueue> {
-        Rc::new(RequestQueue {
+        Rc::new_cyclic(|this| RequestQueue {
+            this: this.clone(),
             identity,
-            term: Cell::new(0),
-            now_ms: Cell::new(0),
-            turn_ended: Cell::new(None),
-            trace: Cell::new(None),
-            is_alone: Cell::new(true),
-            auth: RefCell::default(),
-            tenants: RefCell::default(),
-            version: Cell::default(),
-            follows: Cell::new(false),
-            source_record: RefCell::default(),
-            is_fenced: Cell::new(false),
-            takeover_wakers: RefCell::default(),
             next: Cell::new(1),
-            inbox: RefCell::default(),
-            drive: RefCell::default(),
-            slots: RefCell::default(),
-            open_batch: RefCell::default(),
-            joined: Cell::new(0),
-            streams: RefCell::default(),
-            watch_batch: Cell::new(0),
-            blocked_streams: RefCell::default(),
-            unreported: RefCell::default(),
-            unreported_bytes: Cell::new(0),
-            is_open: Cell::new(false),
-            closed: Cell::new(None),
+            ..RequestQueue::default()
         })
     }
 
@@ -205,7 +173,7 @@ impl RequestQueue {
             cluster_id: self.identity.cluster_id,
             member_id: self.identity.member_id,
             revision,
-            raft_term: self.term.get(),
+            raft_term: self.view.borrow().term,
         }
     }
 
@@ -213,39 +181,26 @@ impl RequestQueue {
         self.identity
     }
 
-    /// Like [`RequestQueue::auth`], but returns an owned snapshot.
-    pub fn users(&self) -> Arc<Store> {
-        Arc::clone(&self.auth.borrow())
+    #[inline]
+    pub fn view(&self) -> Rc<EngineView> {
+        Rc::clone(&self.view.borrow())
     }
 
+    #[inline]
     pub fn auth(&self) -> Ref<'_, Store> {
-        Ref::map(self.auth.borrow(), |auth| &**auth)
+        Ref::map(self.view.borrow(), |view| &*view.auth)
     }
 
     pub fn tenants(&self) -> Ref<'_, Tenants> {
-        Ref::map(self.tenants.borrow(), |tenants| &**tenants)
+        Ref::map(self.view.borrow(), |view| &*view.tenants)
     }
 
-    /// For the drive loop: publishes the engine's limits. Call before delivering replies.
-    pub fn set_tenants(&self, tenants: &Arc<Tenants>) {
-        if !Arc::ptr_eq(&self.tenants.borrow(), tenants) {
-            self.tenants.replace(Arc::clone(tenants));
+    /// For the drive loop: updates the view, at the end of each turn.
+    pub fn publish(&self, update: impl FnOnce(&mut EngineView)) {
+        update(Rc::make_mut(&mut self.view.borrow_mut()));
+        if !self.view.borrow().follows && !self.takeover_wakers.borrow().is_empty() {
+            self.takeover_wakers.take().into_values().for_each(Waker::wake);
         }
-    }
-
-    /// The cluster version, as seen by this core's engine.
-    pub fn version(&self) -> ClusterVersion {
-        self.version.get()
-    }
-
-    /// Monotonic time in milliseconds. May be up to 100 ms stale.
-    pub fn now_ms(&self) -> u64 {
-        self.now_ms.get()
-    }
-
-    /// Whether this member has been the cluster's only member ever since it started.
-    pub fn is_alone(&self) -> bool {
-        self.is_alone.get()
     }
 
     /// Sends a request to the engine and waits for the reply. Dropping the future abandons the
@@ -286,34 +241,44 @@ impl RequestQueue {
         held: Reservation,
     ) -> Result<(Reply<R::Reply>, Reservation), Error> {
         let request = request.into_request();
-        let _ticket = held.enter(|| request.work()).await;
+        let ticket = held.enter(|| request.work()).await;
+        let (reply, held) = self.submit(permit, request, held, ticket)?.reply().await?;
+        Ok((reply.typed(), held))
+    }
+
+    /// Queues a request for the next turn. `held` and `ticket` are kept until the engine replies.
+    #[inline]
+    pub(crate) fn submit(
+        &self,
+        permit: Permit,
+        request: Request,
+        held: Reservation,
+        ticket: Ticket,
+    ) -> Result<InFlight, Error> {
         self.check_capacity()?;
         let id = RequestId { number: self.number(), permit };
-        // Don't trace slices: one slice's timing says nothing about the whole large range.
-        let is_slice = matches!(request, Request::Slice(_));
-        if !is_slice {
+        // One slice's timing says nothing about the whole large range.
+        let is_traced = !matches!(request, Request::Slice(_));
+        if is_traced {
             self.trace.set(Some(RequestTrace { number: id.number, revision: None }));
         }
-        self.slots.borrow_mut().insert(id, Slot { state: State::Waiting(None), held, _ticket });
+        let slot = Slot { state: State::Waiting(None), held, _ticket: ticket };
+        self.slots.borrow_mut().insert(id.number, slot);
         self.push(|inbox| inbox.requests.push((id, request)));
-        let _abandon = AbandonGuard { queue: self, id };
-        poll_fn(|cx| {
-            let mut slots = self.slots.borrow_mut();
-            let slot = slots.get_mut(&id).expect("a slot stays until it is read or abandoned");
-            if let State::Waiting(waker) = &mut slot.state {
-                *waker = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            let Some(Slot { state: State::Replied(reply), held, .. }) = slots.remove(&id) else {
-                unreachable!("the caller polls, so the request is not abandoned")
-            };
-            if !is_slice {
-                let revision = reply.as_ref().ok().map(|reply| reply.revision);
-                self.trace.set(Some(RequestTrace { number: id.number, revision }));
-            }
-            Poll::Ready(reply.map(|reply| (reply.typed(), held)))
-        })
-        .await
+        let queue = self.this.upgrade().expect("it is being used");
+        Ok(InFlight { queue, id, is_traced, is_read: false })
+    }
+
+    /// Tells the engine that nobody waits for a request any more.
+    fn abandon(&self, id: RequestId) {
+        let mut slots = self.slots.borrow_mut();
+        let Some(slot) = slots.get_mut(&id.number) else { return };
+        if let State::Replied(_) = slot.state {
+            slots.remove(&id.number);
+        } else {
+            slot.state = State::Abandoned;
+            self.push(|inbox| inbox.abandoned.push(id));
+        }
     }
 
     fn check_capacity(&self) -> Result<(), Error> {
@@ -371,30 +336,34 @@ impl RequestQueue {
     }
 
     /// For the drive loop: delivers a reply, if the caller is still waiting.
+    #[inline]
     pub fn deliver(&self, id: RequestId, reply: Result<Reply, Error>) {
+        self.complete(id.number, reply);
+    }
+
+    #[inline]
+    fn complete(&self, number: u64, reply: Result<Reply, Error>) {
         let mut slots = self.slots.borrow_mut();
-        let Some(slot) = slots.get_mut(&id) else { return };
+        let Some(slot) = slots.get_mut(&number) else { return };
         match &mut slot.state {
-            State::Waiting(waker) => {
-                let waker = waker.take();
-                slot.state = State::Replied(reply);
-                waker.into_iter().for_each(Waker::wake);
-            }
+            State::Waiting(waker) => waker.take().into_iter().for_each(Waker::wake),
+            State::Parked(completions, token) => completions.push(*token),
             State::Batched(batch) => {
                 batch.upgrade().expect("the last call abandons its batch").complete(reply);
-                slots.remove(&id);
+                return drop(slots.remove(&number));
             }
             // The first reply wins.
-            State::Replied(_) => {}
-            State::Abandoned => drop(slots.remove(&id)),
+            State::Replied(_) => return,
+            State::Abandoned => return drop(slots.remove(&number)),
         }
+        slot.state = State::Replied(reply);
     }
 
     /// For the drive loop: fails all in-flight requests up to and including `upto`.
     pub fn fail(&self, upto: RequestId, error: Error) {
-        let mut waiting: Vec<RequestId> = self.slots.borrow().keys().copied().collect();
-        waiting.retain(|id| *id <= upto);
-        waiting.into_iter().for_each(|id| self.deliver(id, Err(error)));
+        let mut waiting: Vec<u64> = self.slots.borrow().keys().copied().collect();
+        waiting.retain(|number| *number <= upto.number);
+        waiting.into_iter().for_each(|number| self.complete(number, Err(error)));
     }
 
     /// For the drive loop: queues encoded `WatchResponse`s for a stream.
@@ -408,19 +377,12 @@ impl RequestQueue {
     /// For the drive loop: fails a stream that needs corrupt data, if another member could serve
     /// it. Later responses are dropped, so its client resumes before the missing events.
     pub fn fail_corrupt_watch(&self, id: StreamId) {
-        if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|_| !self.is_alone()) {
+        if let Some(queue) =
+            self.streams.borrow_mut().get_mut(&id).filter(|_| self.view().has_peers)
+        {
             queue.is_corrupt = true;
             queue.waker.take().into_iter().for_each(Waker::wake);
         }
-    }
-
-    /// For the drive loop: records when the latest turn finished and its replies became ready.
-    pub fn set_turn_ended(&self, at: Instant) {
-        self.turn_ended.set(Some(at));
-    }
-
-    pub fn turn_ended(&self) -> Option<Instant> {
-        self.turn_ended.get()
     }
 
     /// Takes the trace of the engine request that was most recently sent or completed. Call timers
@@ -429,78 +391,15 @@ impl RequestQueue {
         self.trace.take()
     }
 
-    /// For the drive loop: updates [`RequestQueue::now_ms`], once per turn.
-    pub fn set_now(&self, now_ms: u64) {
-        self.now_ms.set(now_ms);
-    }
-
-    pub fn set_alone(&self, is_alone: bool) {
-        self.is_alone.set(is_alone);
-    }
-
-    /// For the drive loop: publishes the engine's users and roles. Call before delivering replies.
-    pub fn set_auth(&self, auth: &Arc<Store>) {
-        let mut known = self.auth.borrow_mut();
-        if !Arc::ptr_eq(&known, auth) {
-            known.clone_from(auth);
-        }
-    }
-
-    pub fn set_version(&self, version: ClusterVersion) {
-        self.version.set(version);
-    }
-
-    /// Whether this cluster is a standby, which proxies calls to its source.
-    pub fn follows(&self) -> bool {
-        self.follows.get()
-    }
-
-    pub fn source_record(&self) -> Arc<SourceRecord> {
-        Arc::clone(&self.source_record.borrow())
-    }
-
-    /// Whether another cluster has stopped this one's writes, in order to take over.
-    pub fn is_fenced(&self) -> bool {
-        self.is_fenced.get()
-    }
-
-    /// For the drive loop.
-    pub fn set_takeover_state(&self, record: &Arc<SourceRecord>, is_fenced: bool) {
-        if !Arc::ptr_eq(&self.source_record.borrow(), record) {
-            self.source_record.replace(Arc::clone(record));
-        }
-        self.is_fenced.set(is_fenced);
-    }
-
-    /// For the drive loop: sets [`RequestQueue::follows`]. Call before delivering replies.
-    pub fn set_follows(&self, follows: bool) {
-        if self.follows.replace(follows) != follows && !follows {
-            self.takeover_wakers.take().into_values().for_each(Waker::wake);
-        }
-    }
-
     /// Completes once this cluster is not a standby.
     pub fn taken_over(&self) -> TakeoverFuture<'_> {
-        let number = self.next.get();
-        self.next.set(number + 1);
-        TakeoverFuture { queue: self, number }
-    }
-
-    /// The Raft term of lane 0.
-    pub fn term(&self) -> u64 {
-        self.term.get()
-    }
-
-    /// For the drive loop: sets the term for response headers.
-    pub fn set_term(&self, term: u64) {
-        self.term.set(term);
+        TakeoverFuture { queue: self, number: self.number() }
     }
 
     /// For the drive loop: fails all in-flight and future requests with `error`.
     pub fn close(&self, error: Error) {
         self.closed.set(Some(error));
-        let waiting: Vec<RequestId> = self.slots.borrow().keys().copied().collect();
-        waiting.into_iter().for_each(|id| self.deliver(id, Err(error)));
+        self.fail(RequestId::of_member(u64::MAX), error);
         self.wake_streams();
     }
 
@@ -530,25 +429,6 @@ impl RequestQueue {
         add(&mut self.inbox.borrow_mut());
         if let Some(waker) = self.drive.borrow_mut().take() {
             waker.wake();
-        }
-    }
-}
-
-/// Abandons a request if its future is dropped before the reply.
-struct AbandonGuard<'a> {
-    queue: &'a RequestQueue,
-    id: RequestId,
-}
-
-impl Drop for AbandonGuard<'_> {
-    fn drop(&mut self) {
-        let mut slots = self.queue.slots.borrow_mut();
-        let Some(slot) = slots.get_mut(&self.id) else { return };
-        if let State::Waiting(_) | State::Batched(_) = slot.state {
-            slot.state = State::Abandoned;
-            self.queue.push(|inbox| inbox.abandoned.push(self.id));
-        } else {
-            slots.remove(&self.id);
         }
     }
 }

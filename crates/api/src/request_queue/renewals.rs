@@ -10,7 +10,7 @@ use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_store::auth::Permit;
 use cored_store::types::{LeaseId, Revision};
 
-use super::{AbandonGuard, RequestQueue, Reservation, Slot, State};
+use super::{RequestQueue, Reservation, Slot, State};
 
 /// Maximum leases renewed per engine request. A full batch takes about half a millisecond.
 pub(crate) const KEEP_ALIVE_BATCH_MAX: usize = 500;
@@ -46,7 +46,7 @@ impl Drop for BatchCall<'_> {
         if Rc::strong_count(batch) > 1 {
             queue.joined.update(|joined| joined - 1);
         } else {
-            drop(AbandonGuard { queue, id: batch.id });
+            queue.abandon(batch.id);
         }
     }
 }
@@ -103,7 +103,7 @@ impl RequestQueue {
         let state = State::Batched(Rc::downgrade(&batch));
         self.slots
             .borrow_mut()
-            .insert(id, Slot { state, held: Reservation::default(), _ticket: None });
+            .insert(id.number, Slot { state, held: Reservation::default(), _ticket: None });
         let request = Request::LeaseKeepAlive { ids: leases.to_vec() };
         self.push(|inbox| inbox.requests.push((id, request)));
         (batch, 0)

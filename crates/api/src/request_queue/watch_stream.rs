@@ -14,7 +14,6 @@ use crate::status::Status;
 use crate::stream::register;
 
 /// A client's watch stream. Dropping it cancels its watches.
-#[derive(Debug)]
 pub struct WatchStream {
     pub(super) queue: Rc<RequestQueue>,
     pub(super) id: StreamId,

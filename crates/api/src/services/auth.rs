@@ -12,8 +12,8 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{AuthError, Command, Hash, Permit, ROOT, Store};
 
 use crate::Api;
-use crate::admission::Call;
 use crate::auth::passwords::truncate_password;
+use crate::call::Call;
 use crate::status::Status;
 
 impl Api {
@@ -68,7 +68,7 @@ impl Api {
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
             if self.queue.auth().is_token_valid(&name, checked) {
-                let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.now_ms());
+                let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.view().now_ms);
                 let is_slow = issuer.is_slow();
                 let issue = move || issuer.issue(&name, auth_revision, revision.0, now_ms);
                 let (token, credentials) = match is_slow {

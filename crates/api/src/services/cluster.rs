@@ -8,7 +8,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::cluster;
 
 use crate::Api;
-use crate::admission::Call;
+use crate::call::Call;
 use crate::status::Status;
 
 impl Api {

@@ -10,7 +10,7 @@ use cored_store::txn::cost;
 use cored_store::types::{LeaseId, Revision};
 use pb::request_op::Request as Op;
 
-use crate::admission::Call;
+use crate::call::Call;
 use crate::services::key_queue::{Head, KeyQueue, created_at, delete_if, op};
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;

@@ -139,7 +139,7 @@ impl Api {
     ) -> Result<pb::TxnResponse, Status> {
         let (who, len_bytes) = (self.identify(caller), txn.encoded_len());
         if !self.has_space_for_keys(cost::txn(&txn)) {
-            return Err(self.out_of_space(&who, Request::Txn(txn), len_bytes).await);
+            return Err(self.out_of_space(&who, &Request::Txn(txn), len_bytes).await);
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
         validate::size(len_bytes, self.settings.max_request_bytes)?;

@@ -1,30 +1,26 @@
-//! The KV service. Put, Range and Txn are the hot path, so they do the minimum: decode, validate, call
-//! the engine, and encode the response into an exactly sized buffer. The engine returns a range's
-//! rows already encoded.
+//! The KV service. Put, Range, DeleteRange and Txn are the hot path, so they do the minimum: decode,
+//! validate, submit one engine request, and encode its reply into an exactly sized buffer. The engine
+//! returns a range's rows already encoded.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use cored_engine::request::{RangeReply, RangeResult, ReadLimits, Reply, Request};
-use cored_proto::etcdserverpb as pb;
+use cored_engine::request::{RangeReply, RangeResult, ReadLimits, Reply, ReplyBody, Request};
+use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
 use cored_store::tenants::Kind;
 use cored_store::txn::cost;
 use cored_store::types::Revision;
-use prost::Message;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
-use crate::admission::Call;
 use crate::auth::authorize::Credential;
-use crate::ranges::large::{RangeSummary, Response, Rows};
+use crate::call::Call;
+use crate::ranges::large::{RangeSummary, Response, Rows, range_response};
 use crate::ranges::read_txn::is_pinned_read;
+use crate::request_queue::{InFlight, Replied};
+use crate::shares::Charge;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::stream::Responses;
 use crate::{Api, Caller, decode, encode, validate};
-
-/// If a range's encoded rows total at least this many bytes, the response header is appended to
-/// them instead of prepended. That avoids copying the rows, which would dominate the cost of a
-/// large response. Protobuf allows any field order.
-const APPEND_BYTES: usize = 16 << 10;
 
 /// The memory of a decoded operation of a transaction, without its key and value.
 const OPERATION_BYTES: usize = size_of::<pb::RequestOp>();
@@ -33,112 +29,140 @@ const OPERATION_BYTES: usize = size_of::<pb::RequestOp>();
 /// first, so that its error is the same as etcd's.
 const ANALYZED_UNCHECKED_MAX: usize = 512;
 
-/// Protobuf field keys: field number and wire type in one byte.
-const HEADER: u8 = 1 << 3 | WireType::LengthDelimited as u8;
-const MORE: u8 = 3 << 3 | WireType::Varint as u8;
-const COUNT: u8 = 4 << 3 | WireType::Varint as u8;
+/// The key of the only field of a `RangeStreamResponse`.
 const RANGE_RESPONSE: u8 = 1 << 3 | WireType::LengthDelimited as u8;
 
+/// How far a call has come without waiting for the engine.
+pub(crate) enum Step {
+    Submitted(InFlight),
+    /// It has taken several engine requests, which it has waited for.
+    Done(Response),
+}
+
 impl Api {
-    pub(crate) async fn put(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
-        let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
-        let put: pb::PutRequest = decode(request)?;
-        if !self.has_space_for_keys(cost::put(&put)) {
-            // Boxed to keep the put future small.
-            return Err(Box::pin(self.out_of_space(who, Request::Put(put), len_bytes)).await);
-        }
-        validate::put(&put)?;
-        // An invalid token takes precedence over an oversized request.
-        who.principal()?;
-        validate::size(len_bytes, self.settings.max_request_bytes)?;
-        let bytes = cost::put_response(&put)
-            + cost::write_reservation(len_bytes)
-            + cost::kept_reservation(put.ignore_value.into());
-        let held = memory.reserve(bytes).await;
-        let put = Request::Put(put);
-        let permit = self.permit_write(who, &put).await?;
-        let (reply, held) = self.call_write(who, permit, put, held).await?;
-        let Reply { revision, body: mut response } = reply.typed::<pb::PutResponse>();
-        response.header = Some(self.queue.header(revision.0));
-        Ok(Response::whole(encode(&response), held))
-    }
-
-    pub(crate) async fn range(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
-        let (who, memory) = (&call.who, &call.memory);
-        let range: pb::RangeRequest = decode(request)?;
-        validate::range(&range)?;
-        let held = memory.reserve(ReadLimits::of(&range).bytes).await;
-        let permit = self.permit_latest(who, |auth, by| auth.check_range(by, &range)).await?;
-        let (reply, held) = self.queue.call_with_reservation(permit, range, held).await?;
-        let header = Some(self.queue.header(reply.revision.0));
-        match reply.body {
-            RangeResult::Whole(reply) => Ok(Response::whole(range_response(header, reply), held)),
-            RangeResult::Large(range) => {
-                drop(held);
-                let head = move |reply| range_response(header, reply);
-                Box::pin(async { Rows::new(&self.queue, range, memory).await?.respond(head).await })
-                    .await
-            }
-        }
-    }
-
-    pub(crate) async fn serve_txn(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
-        let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
-        let operations = validate::encoded_txn(&request, self.settings.max_txn_ops)?;
-        let _decoded = memory.hold_request(operations * OPERATION_BYTES)?;
-        let txn: pb::TxnRequest = decode(request.clone())?;
-        if !self.has_space_for_keys(cost::txn(&txn)) {
-            return Err(Box::pin(self.out_of_space(who, Request::Txn(txn), len_bytes)).await);
-        }
-        if operations > ANALYZED_UNCHECKED_MAX {
-            Box::pin(self.permit_latest(who, |auth, by| auth.check_txn(by, &txn))).await?;
-        }
-        validate::txn(&txn, self.settings.max_txn_ops)?;
-        // An invalid token takes precedence over an oversized request.
-        who.principal()?;
-        if !cost::is_read_only(&txn) {
-            validate::size(len_bytes, self.settings.max_request_bytes)?;
-        }
-        let bytes = cost::txn_response(&txn);
-        if is_pinned_read(&txn) {
-            let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
-            let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, &txn)).await?;
-            return Box::pin(self.read_txn(permit, &txn, held)).await;
-        }
-        let bytes = bytes
-            + cost::write_reservation(len_bytes)
-            + cost::kept_reservation(cost::kept_puts(&txn).len());
-        match self.txn(who, txn, memory.reserve(bytes).await).await {
-            Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
-            Err(status) if status == Status::RESPONSE_TOO_LARGE => {
-                let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
-                Box::pin(self.txn_deferred(who, decode(request)?, held)).await.map_err(after_write)
-            }
-            Err(status) => Err(status),
-        }
-    }
-
-    pub(crate) async fn serve_delete(
+    /// Checks a Put, Range, DeleteRange or Txn in etcd's order, and submits it to the engine. Its
+    /// reply goes to [`Api::finish_kv`]. `decoded` receives the charge for a transaction's operations.
+    ///
+    /// The rare paths are boxed, to keep this future small.
+    pub(crate) async fn start_kv(
         &self,
         call: &Call,
-        request: Bytes,
-    ) -> Result<Response, Status> {
-        let (who, memory, len_bytes) = (&call.who, &call.memory, request.len());
-        let delete: pb::DeleteRangeRequest = decode(request.clone())?;
-        validate::delete_range(&delete)?;
+        message: &Bytes,
+        decoded: &mut Option<Charge>,
+    ) -> Result<Step, Status> {
+        let who = &call.who;
+        let mut operations = 0;
+        if call.method == Method::Txn {
+            operations = validate::encoded_txn(message, self.settings.max_txn_ops)?;
+            *decoded = call.memory.hold_request(operations * OPERATION_BYTES)?;
+        }
+        let request = decode_kv(call.method, message)?;
+        let growth_bytes = match &request {
+            Request::Put(put) => cost::put(put),
+            Request::Txn(txn) => cost::txn(txn),
+            _ => 0,
+        };
+        if growth_bytes > 0 && !self.has_space_for_keys(growth_bytes) {
+            return Err(Box::pin(self.out_of_space(who, &request, message.len())).await);
+        }
+        if let (Request::Txn(txn), true) = (&request, operations > ANALYZED_UNCHECKED_MAX) {
+            Box::pin(self.permit_latest(who, |auth, by| auth.check_txn(by, txn))).await?;
+        }
+        self.validate_kv(who, &request, message.len())?;
+        let held = call.memory.reserve(reservation_bytes(&request, message.len())).await;
+        let permit = match &request {
+            Request::Range(range) => {
+                self.permit_latest(who, |auth, by| auth.check_range(by, range)).await?
+            }
+            Request::Txn(txn) if is_pinned_read(txn) => {
+                let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, txn)).await?;
+                return Box::pin(self.read_txn(permit, txn, held)).await.map(Step::Done);
+            }
+            write => self.permit_write(who, write).await?,
+        };
+        if growth_bytes > 0 && self.limit_of(who, Kind::WriteBytes).is_some() {
+            let replied = Box::pin(self.call_limited(who, permit, request, held)).await?;
+            return Box::pin(self.finish_kv(call, message, replied)).await.map(Step::Done);
+        }
+        let ticket = held.enter(|| request.work()).await;
+        Ok(Step::Submitted(self.queue.submit(permit, request, held, ticket)?))
+    }
+
+    /// The checks that need no state. `len_bytes` is the size of the encoded request.
+    #[inline]
+    pub(crate) fn validate_kv(
+        &self,
+        who: &Credential,
+        request: &Request,
+        len_bytes: usize,
+    ) -> Result<(), Status> {
+        match request {
+            Request::Put(put) => validate::put(put)?,
+            Request::DeleteRange(delete) => validate::delete_range(delete)?,
+            Request::Txn(txn) => validate::txn(txn, self.settings.max_txn_ops)?,
+            Request::Range(range) => return Ok(validate::range(range)?),
+            _ => {}
+        }
         // An invalid token takes precedence over an oversized request.
         who.principal()?;
-        validate::size(len_bytes, self.settings.max_request_bytes)?;
-        let bytes = cost::delete_response(&delete) + cost::write_reservation(len_bytes);
-        match self.delete_range(who, delete, memory.reserve(bytes).await).await {
-            Ok((response, held)) => Ok(Response::whole(encode(&response), held)),
-            Err(status) if status == Status::RESPONSE_TOO_LARGE => {
-                let held = memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
-                Box::pin(self.delete_range_deferred(who, decode(request)?, held))
-                    .await
-                    .map_err(after_write)
+        let sized = validate::size(len_bytes, self.settings.max_request_bytes);
+        sized.or_else(|too_large| match request {
+            Request::Txn(txn) if cost::is_read_only(txn) => Ok(()),
+            _ => Err(too_large),
+        })
+    }
+
+    /// Turns the engine's reply into the response.
+    pub(crate) async fn finish_kv(
+        &self,
+        call: &Call,
+        message: &Bytes,
+        replied: Replied,
+    ) -> Result<Response, Status> {
+        let status = match replied {
+            Ok((Reply { revision, body: ReplyBody::LargeRange(range) }, held)) => {
+                drop(held);
+                let header = Some(self.queue.header(revision.0));
+                let rows = Rows::new(&self.queue, range, &call.memory).await?;
+                return rows.respond(|reply| range_response(header, reply)).await;
             }
-            Err(status) => Err(status),
+            Ok((reply, held)) => return Ok(self.whole_response(reply, held)),
+            Err(error) => self.write_error(error).await,
+        };
+        if status != Status::RESPONSE_TOO_LARGE {
+            return Err(status);
+        }
+        let request = decode_kv(call.method, message)?;
+        let bytes = reservation_bytes(&request, message.len()).max(ReadLimits::RANGE.bytes);
+        let held = call.memory.reserve(bytes).await;
+        let deferred = match request {
+            Request::Txn(txn) => self.txn_deferred(&call.who, txn, held).await,
+            Request::DeleteRange(it) => self.delete_range_deferred(&call.who, it, held).await,
+            _ => Err(status),
+        };
+        deferred.map_err(after_write)
+    }
+
+    /// Encodes a reply that has all of its rows.
+    #[inline]
+    pub(crate) fn whole_response(&self, reply: Reply, held: Reservation) -> Response {
+        let header = Some(self.queue.header(reply.revision.0));
+        let message = match reply.body {
+            ReplyBody::Range(reply) => range_response(header, reply),
+            ReplyBody::Put(put) => encode(&pb::PutResponse { header, ..put }),
+            ReplyBody::DeleteRange(delete) => encode(&pb::DeleteRangeResponse { header, ..delete }),
+            ReplyBody::Txn(txn) => encode(&pb::TxnResponse { header, ..txn }),
+            other => unreachable!("{other:?} is not a response of the KV service"),
+        };
+        Response::whole(message, held)
+    }
+
+    /// [`Api::start_kv`] and [`Api::finish_kv`], for a call that has a task anyway.
+    pub(crate) async fn serve_kv(&self, call: &Call, message: &Bytes) -> Result<Response, Status> {
+        let mut decoded = None;
+        match self.start_kv(call, message, &mut decoded).await? {
+            Step::Submitted(request) => self.finish_kv(call, message, request.reply().await).await,
+            Step::Done(response) => Ok(response),
         }
     }
 
@@ -153,7 +177,7 @@ impl Api {
         })
     }
 
-    /// Streams a range in chunks that merge into the response of [`Api::range`]. The last chunk
+    /// Streams a range in chunks that merge into the response of `Range`. The last chunk
     /// carries the header, `more` and `count`.
     pub(crate) async fn range_stream(
         &self,
@@ -282,46 +306,38 @@ impl Api {
     }
 }
 
+#[inline]
+fn decode_kv(method: Method, message: &Bytes) -> Result<Request, Status> {
+    let message = message.clone();
+    match method {
+        Method::Range => decode(message).map(Request::Range),
+        Method::Put => decode(message).map(Request::Put),
+        Method::DeleteRange => decode(message).map(Request::DeleteRange),
+        Method::Txn => decode(message).map(Request::Txn),
+        other => Err(Status::unimplemented(other.name())),
+    }
+}
+
+/// The memory to reserve for a request's response, and for the copies that a write makes on its way
+/// to the log. `len_bytes` is the size of the encoded request.
+#[inline]
+fn reservation_bytes(request: &Request, len_bytes: usize) -> usize {
+    let (response_bytes, kept_values) = match request {
+        Request::Range(range) => return ReadLimits::of(range).bytes,
+        Request::Txn(txn) if is_pinned_read(txn) => {
+            return cost::txn_response(txn).max(ReadLimits::RANGE.bytes);
+        }
+        Request::Txn(txn) => (cost::txn_response(txn), cost::kept_puts(txn).len()),
+        Request::Put(put) => (cost::put_response(put), put.ignore_value.into()),
+        Request::DeleteRange(delete) => (cost::delete_response(delete), 0),
+        _ => (0, 0),
+    };
+    response_bytes + cost::write_reservation(len_bytes) + cost::kept_reservation(kept_values)
+}
+
 /// Deferred rows are read after their write, so a corrupt one must not suggest that nothing changed.
 fn after_write(status: Status) -> Status {
     if status == Status::CORRUPT { Status::TIMEOUT } else { status }
-}
-
-pub(crate) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeReply) -> Bytes {
-    let header_len = header.map_or(0, |header| {
-        let len = header.encoded_len();
-        1 + encoded_len_varint(len as u64) + len
-    });
-    let more_len = if reply.more { 2 } else { 0 };
-    let count = reply.count as u64;
-    let count_len = if count == 0 { 0 } else { 1 + encoded_len_varint(count) };
-    let overhead = header_len + more_len + count_len;
-    let mut buffer = if reply.kvs.len() >= APPEND_BYTES {
-        let mut buffer = reply.kvs;
-        buffer.reserve(overhead);
-        put_header(&mut buffer, header);
-        buffer
-    } else {
-        let mut buffer = BytesMut::with_capacity(overhead + reply.kvs.len());
-        put_header(&mut buffer, header);
-        buffer.extend_from_slice(&reply.kvs);
-        buffer
-    };
-    if reply.more {
-        buffer.extend_from_slice(&[MORE, 1]);
-    }
-    if count != 0 {
-        buffer.put_u8(COUNT);
-        encode_varint(count, &mut buffer);
-    }
-    buffer.freeze()
-}
-
-fn put_header(buffer: &mut BytesMut, header: Option<pb::ResponseHeader>) {
-    if let Some(header) = header {
-        buffer.put_u8(HEADER);
-        header.encode_length_delimited(buffer).expect("a BytesMut grows");
-    }
 }
 
 fn stream_response(chunk: Bytes) -> Bytes {

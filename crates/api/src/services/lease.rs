@@ -10,8 +10,8 @@ use cored_store::tenants::Kind;
 use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
-use crate::admission::Call;
 use crate::auth::authorize::Credential;
+use crate::call::Call;
 use crate::request_queue::KEEP_ALIVE_BATCH_MAX;
 use crate::status::Status;
 use crate::stream::{Requests, Responses};

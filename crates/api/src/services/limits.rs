@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_engine::request::{Error, Reply, Request};
+use cored_engine::request::{Error, Request};
 use cored_proto::{Method, coredpb, etcdserverpb as pb};
 use cored_store::auth::{AuthError, Permit};
 use cored_store::tenants::{self, Kind, PREFIX_KINDS, Tenant};
@@ -13,8 +13,9 @@ use cored_store::types::Revision;
 use prost::Message as _;
 
 use crate::Api;
-use crate::admission::Call;
 use crate::auth::authorize::Credential;
+use crate::call::Call;
+use crate::request_queue::Replied;
 use crate::shares::Ticket;
 use crate::shares::response_memory::Reservation;
 use crate::status::{Code, Status};
@@ -186,7 +187,7 @@ impl Api {
         permit: Permit,
         write: Request,
         held: Reservation,
-    ) -> Result<Result<(Reply, Reservation), Error>, Status> {
+    ) -> Result<Replied, Status> {
         let (bytes, kept) = match &write {
             Request::Put(put) => {
                 (cost::put_bytes(put), Vec::from_iter(put.ignore_value.then_some(put)))

@@ -14,7 +14,7 @@ use cored_store::redo::is_internal_alarm;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 
-use crate::admission::Call;
+use crate::call::Call;
 use crate::status::{Code, Status};
 use crate::{Api, ETCD_CLUSTER_VERSION, Settings};
 
@@ -121,7 +121,7 @@ impl Api {
             return Err(Status::WRONG_DOWNGRADE_VERSION_FORMAT);
         }
         let revision = self.read_index().await?;
-        let ClusterVersion { mut release, downgrade } = self.queue.version();
+        let ClusterVersion { mut release, downgrade } = self.queue.view().version;
         let change = if action == DowngradeAction::Cancel {
             (downgrade != Downgrade::No).then_some(Request::Downgrade { to: None })
         } else if downgrade != Downgrade::No {
@@ -156,7 +156,7 @@ impl Api {
             errors.push(FULL_DISK.to_owned());
         }
         errors.extend(status.alarms.iter().map(format_alarm));
-        let ClusterVersion { release, downgrade } = self.queue.version();
+        let ClusterVersion { release, downgrade } = self.queue.view().version;
         let is_enabled = downgrade != Downgrade::No;
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
         Ok(pb::StatusResponse {
@@ -240,7 +240,7 @@ pub(crate) fn is_raised(alarms: &[pb::AlarmMember], kind: pb::AlarmType) -> bool
 /// Formats an alarm as Go does, omitting a member ID or type of 0.
 fn format_alarm(alarm: &pb::AlarmMember) -> String {
     if cored_store::standby::is_fence(alarm) {
-        return crate::admission::proxy::FENCED.message.into_owned();
+        return crate::status::FENCED.message.into_owned();
     }
     let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
     let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));

@@ -14,7 +14,6 @@ use crate::Api;
 use crate::auth::authorize::Credential;
 use crate::services::alarm::{self, AlarmAction};
 use crate::status::{Code, Status};
-use crate::validate;
 
 const INDEX_FULL: Status = Status::fixed(
     Code::ResourceExhausted,
@@ -40,21 +39,15 @@ impl Api {
     pub(crate) async fn out_of_space(
         &self,
         who: &Credential,
-        write: Request,
+        write: &Request,
         len_bytes: usize,
     ) -> Status {
         if self.has_space(write.cost_bytes().unwrap_or(0)) {
             return INDEX_FULL;
         }
-        let checked = match &write {
-            Request::Put(put) => validate::put(put),
-            Request::Txn(txn) => validate::txn(txn, self.settings.max_txn_ops),
-            other => unreachable!("{other:?} has no cost"),
-        };
-        let sized = checked
-            .map_err(Status::from)
-            .and_then(|()| validate::size(len_bytes, self.settings.max_request_bytes));
-        if sized.is_ok() && self.permit_write(who, &write).await.is_ok() {
+        if self.validate_kv(who, write, len_bytes).is_ok()
+            && self.permit_write(who, write).await.is_ok()
+        {
             self.raise_no_space().await;
         }
         Status::NO_SPACE

@@ -6,7 +6,7 @@
 //! ```text
 //! memory, streams   a connection gets half of a pool, an owner three quarters; see `cored_store::pool`
 //! the core's time   owners take turns; see `pacing`
-//! the engine        while several owners are active, each has a window of work in flight
+//! the engine        while there are several owners, each has a window of work in flight
 //! ```
 
 mod pacing;
@@ -27,13 +27,17 @@ use cored_net::fair_queue::Source;
 use cored_store::pool::{Account, Pool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use pacing::{Contention, Credit, Rounds};
+use pacing::{Contention, Credit, Others, Rounds};
 
 pub use cored_store::pool::Charge;
 
 /// The work that an owner may have in the engine while others are active, in small requests. Another
 /// owner's request thus waits a few milliseconds at most, for the core or for the disk.
 const WINDOW: u32 = 512;
+
+/// The window is this many times larger while the others are idle, but have been active recently. It
+/// then restricts few loads, and still bounds what their next request waits for.
+const IDLE_WINDOWS: u32 = 4;
 
 /// What the strangers hold counts this many times, which leaves them a ninth of each pool.
 const STRANGERS_WEIGHT: usize = 24;
@@ -104,6 +108,8 @@ pub struct Share {
     owner: RefCell<Rc<Owner>>,
     has_user: Cell<bool>,
     pub accounts: Pools<Rc<Account>>,
+    /// The time that its tasks have run; see [`Share::take_spent`].
+    spent_ns: Cell<i64>,
     streams: Cell<usize>,
 }
 
@@ -131,6 +137,7 @@ impl Shares {
             accounts: self.pools.map(|pool| Rc::new(pool.account(owner.id))),
             owner: RefCell::new(owner),
             has_user: Cell::new(false),
+            spent_ns: Cell::new(0),
             streams: Cell::new(0),
         })
     }
@@ -153,7 +160,7 @@ impl Shares {
                 kept: Cell::new(0),
                 streams,
                 credit: Credit::new(),
-                window: Arc::new(Semaphore::new(WINDOW as usize)),
+                window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
                 keeps_values: Arc::new(Semaphore::new(1)),
             });
             insert(&mut owners, key, Rc::downgrade(&owner), |it| it.strong_count() > 0);
@@ -232,13 +239,16 @@ impl Share {
 
     /// Waits until the owner's window has room for `work`, which is counted in small requests.
     pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
-        if !self.shares.must_yield(&self.owner.borrow()) {
-            return None;
-        }
-        let (window, work) = (self.owner().window.clone(), work().min(WINDOW as usize) as u32);
-        match Arc::clone(&window).try_acquire_many_owned(work) {
+        let weight = match self.shares.others(&self.owner.borrow()) {
+            Others::None => return None,
+            Others::Idle => 1,
+            Others::Active => IDLE_WINDOWS,
+        };
+        let work = weight * work().min(WINDOW as usize) as u32;
+        let window = || Arc::clone(&self.owner.borrow().window);
+        match window().try_acquire_many_owned(work) {
             Ok(ticket) => Some(ticket),
-            Err(_) => Box::pin(window.acquire_many_owned(work)).await.ok(),
+            Err(_) => Box::pin(window().acquire_many_owned(work)).await.ok(),
         }
     }
 }

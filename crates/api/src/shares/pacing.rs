@@ -7,22 +7,24 @@
 //! rounds take no time on a core that has nothing else to do.
 //!
 //! Short turns make for small batches, which cost throughput. So an owner takes them only for the
-//! sake of others who could notice: not while it is alone, or all others are *throttled*.
+//! sake of others who could notice: while one that is not *throttled* has run in the last few
+//! milliseconds. The first request after a pause can therefore wait for one long turn.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use cored_net::fair_queue::FairQueue;
 use cored_os::monotonic_ns;
 
 use super::{Owner, Share, Shares};
 
-/// An owner's credit per round, while others are active and while it is alone. The longer one lets
+/// An owner's credit per round, while others are active and otherwise. The longer one lets
 /// requests form large batches, and is still far below the election timeout.
 const QUANTUM_NS: i64 = 300_000;
 const LONE_QUANTUM_NS: i64 = 10_000_000;
@@ -33,32 +35,45 @@ const PAUSE_NS_MIN: i64 = 100_000;
 /// How many of an owner's tasks a round wakes.
 const WOKEN_MAX: usize = 64;
 
-/// How often an active owner reports to [`Contention`], and how long it then counts as active.
-const REPORT_INTERVAL_NS: i64 = 100_000_000;
-const ACTIVE_NS: i64 = 2_000_000_000;
+/// How often a running owner reports to [`Contention`].
+const REPORT_INTERVAL_NS: i64 = 10_000_000;
+
+/// For how long after its last report an owner counts as active, and until when as idle. The first
+/// covers a request's wait for the disk, and a client's pause between two requests.
+const ACTIVE_NS: i64 = 30_000_000;
+const IDLE_NS: i64 = 2_000_000_000;
 
 /// How long an owner counts as throttled.
 const THROTTLED_NS: i64 = 1_000_000_000;
 
-/// Whether several owners are active on the member, not counting the throttled ones.
+/// What the other owners on the member do, not counting the throttled ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Others {
+    None,
+    Idle,
+    Active,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Contention {
     /// The IDs of the two owners that have reported last, the latest first.
     latest: Mutex<[Option<(u64, i64)>; 2]>,
-    is_contended: AtomicBool,
+    /// [`Others`], as of the last report.
+    others: AtomicU8,
 }
 
 impl Contention {
-    fn is_contended(&self) -> bool {
-        self.is_contended.load(Relaxed)
-    }
-
-    fn report(&self, owner: u64, is_throttled: bool, now_ns: i64) {
+    pub(super) fn report(&self, owner: u64, is_throttled: bool, now_ns: i64) {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let others = latest.iter().flatten().filter(|(id, _)| *id != owner).copied();
         let mut active = (!is_throttled).then_some((owner, now_ns)).into_iter().chain(others);
         *latest = [active.next(), active.next()];
-        self.is_contended.store(latest[1].is_some_and(|(_, at)| now_ns < at + ACTIVE_NS), Relaxed);
+        let others = match latest[1].map(|(_, at_ns)| now_ns - at_ns) {
+            Some(..ACTIVE_NS) => Others::Active,
+            Some(ACTIVE_NS..IDLE_NS) => Others::Idle,
+            _ => Others::None,
+        };
+        self.others.store(others as u8, Relaxed);
     }
 }
 
@@ -134,13 +149,18 @@ impl Shares {
         });
     }
 
-    /// Whether the owner must take short turns, and keep within its window.
-    pub(super) fn must_yield(&self, owner: &Owner) -> bool {
-        self.member.contention.is_contended() || owner.credit.is_throttled()
+    /// The others for whose sake the owner must restrain itself. A throttled one always must.
+    #[inline]
+    pub(super) fn others(&self, owner: &Owner) -> Others {
+        if owner.credit.is_throttled() {
+            return Others::Active;
+        }
+        let others = self.member.contention.others.load(Relaxed);
+        [Others::None, Others::Idle, Others::Active][usize::from(others)]
     }
 
     fn quantum_ns(&self, owner: &Owner) -> i64 {
-        if self.must_yield(owner) { QUANTUM_NS } else { LONE_QUANTUM_NS }
+        if self.others(owner) == Others::Active { QUANTUM_NS } else { LONE_QUANTUM_NS }
     }
 }
 
@@ -150,6 +170,12 @@ impl Share {
     pub(crate) fn throttle(&self) {
         let credit = &self.owner.borrow().credit;
         credit.throttle_until(credit.ran_ns.get() + THROTTLED_NS);
+    }
+
+    /// Returns the time that this connection's tasks have run since the last call. It is mostly
+    /// measured with the coarse clock, so it is exact only on average.
+    pub fn take_spent(&self) -> Duration {
+        Duration::from_nanos(self.spent_ns.take() as u64)
     }
 
     /// Runs a task of this connection on its owner's credit.
@@ -184,8 +210,8 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
         let key = self.leave_queue();
         let PacedTask { share, task, place } = &mut *self;
         let (owner, shares) = (share.owner(), &share.shares);
-        // A lone owner's quantum is long enough for the coarse clock.
-        let is_precise = shares.must_yield(&owner);
+        // The coarse clock suffices for long turns.
+        let is_precise = shares.others(&owner) == Others::Active;
         let (credit, now_ns) = (&owner.credit, monotonic_ns(is_precise));
         let paused_ns = now_ns - credit.ran_ns.replace(now_ns);
         if now_ns >= credit.report_due_ns.get() {
@@ -207,7 +233,9 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
         }
         let polled = Pin::new(task).poll(cx);
         credit.ran_ns.set(monotonic_ns(is_precise));
-        credit.left_ns.update(|left_ns| left_ns - (credit.ran_ns.get() - now_ns));
+        let took_ns = credit.ran_ns.get() - now_ns;
+        credit.left_ns.update(|left_ns| left_ns - took_ns);
+        share.spent_ns.update(|spent_ns| spent_ns + took_ns);
         polled
     }
 }

@@ -117,7 +117,7 @@ impl PartialRequest {
         .await
     }
 
-    /// Releases the charge of a complete message, which the gate then charges to its call.
+    /// Releases the charge of a complete message, which admission then charges to its call.
     pub fn release(&mut self) {
         if let (Some((all, _)), Some(number)) = (&self.of, self.number.take()) {
             all.entries.borrow_mut().remove(&number);

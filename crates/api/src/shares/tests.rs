@@ -95,13 +95,25 @@ fn the_window_applies_only_while_several_owners_are_active() {
     let shares = shares();
     let (ann, bob) = (from(&shares, 1), from(&shares, 2));
     let enter = |share: &Share| futures_lite::future::block_on(share.enter(|| usize::MAX));
-    assert!(is_ready(pin!(ann.paced(std::future::ready(())))) && enter(&ann).is_none());
-    assert!(is_ready(pin!(bob.paced(std::future::ready(())))));
+    shares.member.contention.report(ann.owner_id(), false, 0);
+    assert!(enter(&ann).is_none());
+    shares.member.contention.report(bob.owner_id(), false, 0);
     let all = enter(&ann);
     let mut waits = pin!(ann.enter(|| 1));
     assert!(all.is_some() && !is_ready(waits.as_mut()) && enter(&bob).is_some());
     drop(all);
     assert!(is_ready(waits));
+}
+
+#[test]
+fn an_idle_owner_does_not_shorten_the_turns_of_another() {
+    let shares = shares();
+    let (ann, bob) = (from(&shares, 1), from(&shares, 2));
+    shares.member.contention.report(bob.owner_id(), false, 0);
+    for (at_ms, others) in [(1, Others::Active), (100, Others::Idle), (5000, Others::None)] {
+        shares.member.contention.report(ann.owner_id(), false, at_ms * 1_000_000);
+        assert_eq!(shares.others(&ann.owner()), others);
+    }
 }
 
 #[test]

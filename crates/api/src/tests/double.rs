@@ -125,7 +125,7 @@ impl World {
 
     fn make(settings: Settings, source: Option<Rc<dyn Source>>) -> World {
         let queue = RequestQueue::new(IDENTITY);
-        queue.set_term(TERM);
+        queue.publish(|view| view.term = TERM);
         queue.open();
         settings.leader.set(Some(IDENTITY.member_id));
         let metrics = settings.cores.first().cloned().unwrap_or_default();
@@ -157,9 +157,14 @@ impl World {
 
     /// Like [`World::start`], with a specific caller and an encoded request.
     pub fn start_as(&mut self, caller: Caller, path: &str, request: Bytes) -> Call {
+        self.start_call(crate::Call::new(method(path), caller), request)
+    }
+
+    pub fn start_call(&mut self, call: crate::Call, request: Bytes) -> Call {
         let outcome = Rc::new(RefCell::new(None));
         let set = Rc::clone(&outcome);
-        let response = Rc::clone(&self.api).unary(method(path), caller, async move |_| Ok(request));
+        let progress = Rc::clone(&self.api).unary(call, async move |_| Ok(request));
+        let response = async { progress.await?.response().await };
         let task = self.spawn(async move {
             let response = match response.await {
                 Ok(response) => Ok(whole(response).await),
@@ -185,7 +190,11 @@ impl World {
         let (requests, mut handler_requests) = pair();
         let receive = async move |_| handler_requests.next().await.transpose();
         let (handler_responses, responses) = pair();
-        let serve = Rc::clone(&self.api).stream(method(path), caller, receive, handler_responses);
+        let serve = Rc::clone(&self.api).stream(
+            crate::Call::new(method(path), caller),
+            receive,
+            handler_responses,
+        );
         let task = self.spawn(serve);
         self.run();
         Stream { task, requests: Some(requests), responses: Some(responses), end: None }
@@ -279,7 +288,7 @@ impl World {
                 self.model.requests.push(request.clone());
                 let admitted = self.model.auth.admit(id.permit).map_err(Error::from);
                 let reply = admitted.and_then(|()| self.model.request(request));
-                self.queue.set_auth(&self.model.auth);
+                self.queue.publish(|view| view.auth = self.model.auth.clone());
                 self.queue.deliver(id, reply);
             }
             for (id, input) in inbox.watch {

@@ -2,7 +2,7 @@
 //! so all accesses are relaxed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use cored_store::types::CoreId;
 
@@ -10,14 +10,14 @@ use cored_store::types::CoreId;
 pub struct Activity {
     /// For each core, whether it has ticked since the coordinator last checked.
     has_ticked: Box<[AtomicBool]>,
-    /// Whether several lanes hold keys, which means that the load is or recently was high.
-    pub is_spread: Arc<AtomicBool>,
+    /// The core that has all keys, or `usize::MAX` while high load has spread them over several.
+    pub core_with_keys: Arc<AtomicUsize>,
 }
 
 impl Activity {
     pub fn new(cores: u16) -> Activity {
         let has_ticked = (0..cores).map(|_| AtomicBool::new(false)).collect();
-        Activity { has_ticked, is_spread: Arc::default() }
+        Activity { has_ticked, core_with_keys: Arc::default() }
     }
 
     pub fn note_tick(&self, core: CoreId) {

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use cored_api::shares::Charge;
 use cored_api::status::Status;
-use cored_http2::{End, Head, Reason, StreamReset};
+use cored_http2::{End, Head, NewRequest, Reason, StreamReset, TIMEOUT_HEADER};
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, Uri, Version};
 use http_body::{Body as HttpBody, Frame};
@@ -21,8 +21,8 @@ use crate::deadline;
 /// A handle to one stream of a connection. Clones refer to the same stream.
 #[derive(Clone)]
 pub(crate) struct Exchange {
-    wire: Rc<Wire>,
-    id: u32,
+    pub(super) wire: Rc<Wire>,
+    pub(super) id: u32,
     /// Covers the request's headers, if they are large.
     _held: Option<Rc<Charge>>,
 }
@@ -54,7 +54,7 @@ impl Exchange {
     pub(crate) async fn wait<T>(
         &self,
         due: &mut Option<Sleep>,
-        mut work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+        mut work: Pin<&mut (impl Future<Output = Result<T, Status>> + ?Sized)>,
     ) -> Option<Result<T, Status>> {
         poll_fn(|cx| {
             if let Poll::Ready(done) = work.as_mut().poll(cx) {
@@ -116,10 +116,10 @@ impl Exchange {
     /// Serves a non-gRPC request.
     pub(crate) async fn respond(
         self,
-        head: Rc<Head>,
+        opened: NewRequest,
         reply: impl AsyncFnOnce(Request<RequestBody>) -> Response<Body>,
     ) {
-        let Some(request) = request(&head, self.body(Bytes::new())) else {
+        let Some(request) = request(&opened, self.body(Bytes::new())) else {
             return self.wire.with(|it| it.reset(self.id, Reason::PROTOCOL_ERROR));
         };
         let is_head = request.method() == Verb::HEAD;
@@ -142,7 +142,8 @@ pub(crate) fn fields(mut head: Head, headers: &HeaderMap) -> Head {
 
 /// Builds an `http::Request` for the endpoints and the JSON gateway. Returns `None` if it contains
 /// characters that HTTP forbids.
-fn request(head: &Head, body: RequestBody) -> Option<Request<RequestBody>> {
+fn request(opened: &NewRequest, body: RequestBody) -> Option<Request<RequestBody>> {
+    let head = &opened.head;
     let mut request = Request::new(body);
     *request.version_mut() = Version::HTTP_2;
     *request.method_mut() = Verb::from_bytes(head.get(":method")?).ok()?;
@@ -156,6 +157,9 @@ fn request(head: &Head, body: RequestBody) -> Option<Request<RequestBody>> {
             name => HeaderName::from_bytes(name).ok()?,
         };
         request.headers_mut().append(name, HeaderValue::from_bytes(value).ok()?);
+    }
+    if let Some(timeout) = &opened.timeout {
+        request.headers_mut().insert(TIMEOUT_HEADER, HeaderValue::from_bytes(timeout).ok()?);
     }
     Some(request)
 }

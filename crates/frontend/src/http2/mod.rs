@@ -1,31 +1,49 @@
-//! Serves an HTTP/2 connection: moves bytes between the socket and [`cored_http2`], and spawns a
-//! task per request. Responses that are ready together are sent in one write.
+//! Serves an HTTP/2 connection: moves bytes between the socket and [`cored_http2`], and starts the
+//! requests. Responses that are ready together are sent in one write.
 
 mod exchange;
 mod streams;
+mod unary;
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cored_api::shares::Charge;
 use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
-use cored_http2::{Connection, End, Head, NewRequest};
+use cored_http2::{Connection, End, Head, NewRequest, PeerLimits, Suspended};
 
 use super::body::Chunk;
-use super::clock::Sleep;
+use super::clock::{Alarm, Clock, TICK};
 use super::connection::{CloseReason, HEAD_BYTES_MAX};
 use super::grpc::{self, CallHeaders};
+use super::placement::PERIOD;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
 use super::{ConnectionInfo, Front, FrontLimits, Service, route, share};
+use unary::ParkedCalls;
 
 pub(super) use exchange::{Exchange, fields};
 pub(super) use streams::Streams;
+pub(super) use unary::GrpcCall;
+
+/// One poll starts or finishes at most this many small calls, in about 0.2 ms. Its owner's credit is
+/// checked between polls.
+const CALLS_PER_POLL: usize = 64;
+
+/// The bytes of a message that count as much as a small call.
+const BYTES_PER_CALL: usize = 1 << 10;
+
+/// How many parsed request headers a connection keeps, and the largest.
+const KNOWN_HEADERS_MAX: usize = 4;
+const KNOWN_HEADERS_BYTES_MAX: usize = 4 << 10;
+
+/// A connection that is about to move is not read for at most this long, while its calls finish.
+const MOVE_TIMEOUT: Duration = Duration::from_millis(50);
 
 const STREAM_BYTES_MAX: u32 = 256 << 10;
 
@@ -48,19 +66,30 @@ pub(super) struct Wire {
     buffers: Rc<Buffers>,
     /// Wakes the connection's task, which sends the output.
     sender: Cell<Option<Waker>>,
+    parked: ParkedCalls,
+    clock: Clock,
 }
 
 impl Wire {
-    fn new(limits: &FrontLimits, buffers: &Rc<Buffers>) -> Rc<Wire> {
-        let connection = Connection::server(cored_http2::PeerLimits {
-            streams_max: limits.streams_max,
+    fn new<C>(front: &Front<C>, resumed: Option<Box<Suspended>>) -> Rc<Wire> {
+        let limits = PeerLimits {
+            streams_max: front.config.limits.streams_max,
             head_bytes_max: HEAD_BYTES_MAX,
             stream_bytes_max: STREAM_BYTES_MAX,
             connection_bytes_max: CONNECTION_BYTES_MAX,
-            ping_interval_min: limits.ping_interval_min,
-        });
-        let (connection, sender) = (RefCell::new(connection), Cell::default());
-        Rc::new(Wire { connection, buffers: Rc::clone(buffers), sender })
+            ping_interval_min: front.config.limits.ping_interval_min,
+        };
+        let connection = match resumed {
+            Some(state) => Connection::resume(*state),
+            None => Connection::server(limits),
+        };
+        Rc::new(Wire {
+            connection: RefCell::new(connection),
+            buffers: Rc::clone(&front.buffers),
+            sender: Cell::new(None),
+            parked: ParkedCalls::default(),
+            clock: front.clock.clone(),
+        })
     }
 
     /// Runs `work`, and wakes the connection's task if there is output to send.
@@ -86,21 +115,35 @@ impl Wire {
     }
 }
 
+/// Why a connection's task has ended without an error.
+pub(super) enum Outcome {
+    Closed,
+    /// The connection must continue on this core.
+    Moves(usize, Box<Suspended>),
+}
+
 pub(super) async fn serve<C: Service>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
     socket: &Socket<Front<C>>,
+    resumed: Option<Box<Suspended>>,
     ticket: &mut Ticket,
-) -> Result<(), CloseReason> {
-    let wire = Wire::new(&front.config.limits, &front.buffers);
-    let quiet = Keepalive::new(&front.config.limits);
+) -> Result<Outcome, CloseReason> {
+    let (wire, now) = (Wire::new(front, resumed), Instant::now());
     let mut driver = Driver {
         front,
         origin,
         socket,
         wire: &wire,
-        last: None,
-        quiet,
+        unstarted: VecDeque::new(),
+        arrived: now,
+        known_headers: VecDeque::new(),
+        calls_left: 0,
+        keepalive: Keepalive::new(&front.config.limits, now),
+        alarm: Alarm::default(),
+        expired: now,
+        reported: now,
+        moving: None,
         unread: None,
         buffered: share(&origin.memory).accounts.buffers.charge(),
         streams: 0,
@@ -115,9 +158,22 @@ struct Driver<'a, C> {
     origin: &'a Rc<ConnectionInfo>,
     socket: &'a Socket<Front<C>>,
     wire: &'a Rc<Wire>,
-    /// The last gRPC request headers and their parsed form. Most clients send the same ones again.
-    last: Option<(Rc<Head>, CallHeaders)>,
-    quiet: Option<Keepalive>,
+    /// The requests of the last read that have not been started, and when that was. The next read
+    /// waits for them.
+    unstarted: VecDeque<(NewRequest, Exchange)>,
+    arrived: Instant,
+    /// Recent gRPC request headers and their parsed form. Most clients send the same ones again.
+    known_headers: VecDeque<(Rc<Head>, Rc<CallHeaders>)>,
+    /// What this poll has left of [`CALLS_PER_POLL`].
+    calls_left: usize,
+    keepalive: Option<Keepalive>,
+    alarm: Alarm,
+    /// When the deadlines of the parked calls were last checked.
+    expired: Instant,
+    /// When the connection last reported its load.
+    reported: Instant,
+    /// The core to which the connection moves once its calls have finished.
+    moving: Option<usize>,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
     /// Covers the data that no call has read, and the output that the client has not.
@@ -133,6 +189,7 @@ struct Driver<'a, C> {
 /// Aborts the connection's calls, whose tasks would otherwise wait forever.
 impl<C> Drop for Driver<'_, C> {
     fn drop(&mut self) {
+        self.wire.parked.clear();
         let mut connection = self.wire.connection.borrow_mut();
         self.socket.add_output(connection.output());
         connection.lose();
@@ -148,57 +205,118 @@ enum ReadOutcome {
 }
 
 impl<C: Service> Driver<'_, C> {
-    fn poll(&mut self, cx: &mut Context<'_>, ticket: &mut Ticket) -> Poll<Result<(), CloseReason>> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        ticket: &mut Ticket,
+    ) -> Poll<Result<Outcome, CloseReason>> {
         match ticket.stage(cx) {
             Stage::Serving => {}
             Stage::Draining => self.wire.with(Connection::leave),
             Stage::Closing => return Poll::Ready(Err(CloseReason::Shutdown)),
         }
+        // This poll sends what it writes, so that must not wake it again.
+        let waker = self.wire.sender.take();
         self.socket.reset_read_budget();
+        self.calls_left = CALLS_PER_POLL;
+        while self.calls_left > 0
+            && let Poll::Ready(bytes) = self.wire.parked.poll_finish(cx)
+        {
+            self.spend(bytes);
+        }
         let mut has_received = false;
         loop {
+            self.start_requests();
             let is_sent = self.send(cx)?;
-            let (waiting_bytes, has_left) = {
-                let mut connection = self.wire.connection.borrow_mut();
-                let waiting_bytes = connection.output().len() + self.socket.output_bytes();
-                let before = std::mem::replace(&mut self.streams, connection.open_streams());
-                let streams_max = self.front.streams.change(
-                    before,
-                    self.streams,
-                    share(&self.origin.memory).set_streams(self.streams),
-                );
-                self.spare_streams = streams_max - self.streams;
-                (waiting_bytes, connection.is_shut_down())
-            };
-            if has_left && is_sent {
-                return Poll::Ready(Ok(()));
+            if is_sent && self.wire.connection.borrow().is_shut_down() {
+                return Poll::Ready(Ok(Outcome::Closed));
             }
-            self.track_backlog(waiting_bytes);
-            // The calls have had no chance to read what this poll has received.
-            let unread_bytes = self.wire.connection.borrow().unread_bytes();
-            let bytes = (unread_bytes + waiting_bytes).saturating_sub(UNCHARGED_BUFFER_BYTES);
-            if !has_received && !self.buffered.resize(bytes) {
-                tracing::warn!(
-                    remote_addr = self.origin.client.map(|client| client.to_string()),
-                    "closing a connection: its buffers exceed its share of memory"
-                );
-                return Poll::Ready(Err(CloseReason::Buffers));
+            if let Some(moves) = self.try_move(is_sent) {
+                return Poll::Ready(Ok(moves));
             }
-            if waiting_bytes >= WAITING_BYTES_MAX {
+            // The calls have had no chance to read what has just been received.
+            let may_read = self.account(!has_received && self.unstarted.is_empty())?;
+            if !may_read || !self.unstarted.is_empty() || self.moving.is_some() {
                 break;
             }
             match self.receive(cx)? {
                 ReadOutcome::Nothing => break,
                 ReadOutcome::Something => has_received = true,
-                ReadOutcome::End => return Poll::Ready(Ok(())),
+                ReadOutcome::End => return Poll::Ready(Ok(Outcome::Closed)),
             }
         }
-        if let Some(quiet) = &mut self.quiet {
-            quiet.poll(self.front, self.wire, has_received, cx)?;
-            self.send(cx)?;
+        if self.calls_left == 0 {
+            cx.waker().wake_by_ref();
         }
-        self.wire.sender.set(Some(cx.waker().clone()));
+        self.wire.sender.set(waker.or_else(|| Some(cx.waker().clone())));
+        self.check_time(has_received, cx)?;
         Poll::Pending
+    }
+
+    /// Counts a call with a message of `bytes` against this poll.
+    fn spend(&mut self, bytes: usize) {
+        self.calls_left = self.calls_left.saturating_sub(1 + bytes / BYTES_PER_CALL);
+    }
+
+    /// Updates what the connection holds of the streams and, with `checks_buffers`, of the memory.
+    /// Returns false if its output is backed up.
+    fn account(&mut self, checks_buffers: bool) -> Result<bool, CloseReason> {
+        let mut connection = self.wire.connection.borrow_mut();
+        let before = std::mem::replace(&mut self.streams, connection.open_streams());
+        let owned = share(&self.origin.memory).set_streams(self.streams);
+        self.spare_streams = self.front.streams.change(before, self.streams, owned) - self.streams;
+        let waiting_bytes = connection.output().len() + self.socket.output_bytes();
+        let bytes = connection.unread_bytes() + waiting_bytes;
+        drop(connection);
+        self.track_backlog(waiting_bytes);
+        if checks_buffers && !self.buffered.resize(bytes.saturating_sub(UNCHARGED_BUFFER_BYTES)) {
+            tracing::warn!(
+                remote_addr = self.origin.client.map(|client| client.to_string()),
+                "closing a connection: its buffers exceed its share of memory"
+            );
+            return Err(CloseReason::Buffers);
+        }
+        Ok(waiting_bytes < WAITING_BYTES_MAX)
+    }
+
+    /// Does what is due, and sets the alarm for the rest. Any output wakes the task.
+    fn check_time(&mut self, has_received: bool, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        let now = Instant::now();
+        if let Some(keepalive) = &mut self.keepalive {
+            keepalive.check(&self.front.config.limits, self.wire, has_received, now)?;
+        }
+        // Checking the deadlines visits all calls, so it happens at most once per tick.
+        let (parked, expired) = (&self.wire.parked, &mut self.expired);
+        let calls_due = |expired: Instant| Some(parked.first_due.get()?.max(expired + TICK));
+        if calls_due(*expired).is_some_and(|due| due <= now) {
+            parked.expire(now);
+            *expired = now;
+        }
+        let since_report = now - self.reported;
+        if since_report >= PERIOD {
+            self.reported = now;
+            let open = self.wire.connection.borrow().open_streams();
+            let can_move = open == parked.len() + self.unstarted.len();
+            let load = share(&self.origin.memory).take_spent();
+            self.moving = self.front.incoming.report(load, can_move, now);
+            self.moving.inspect(|_| cx.waker().wake_by_ref());
+        } else if self.moving.take_if(|_| since_report >= MOVE_TIMEOUT).is_some() {
+            cx.waker().wake_by_ref();
+        }
+        let move_due = self.moving.map(|_| self.reported + MOVE_TIMEOUT);
+        let ping_due = self.keepalive.as_ref().map(|keepalive| keepalive.due);
+        if let Some(due) = [calls_due(*expired), move_due, ping_due].into_iter().flatten().min() {
+            self.alarm.set(&self.front.clock, due, now, cx);
+        }
+        Ok(())
+    }
+
+    /// Ends a move once the calls have finished. It is given up if anything else is in progress,
+    /// because that may need the client's input.
+    fn try_move(&mut self, is_sent: bool) -> Option<Outcome> {
+        let is_drained = || self.wire.parked.len() == 0 && self.unstarted.is_empty();
+        let core = self.moving.take_if(|_| is_drained()).filter(|_| is_sent)?;
+        Some(Outcome::Moves(core, Box::new(self.wire.connection.borrow_mut().suspend()?)))
     }
 
     /// Tracks backed-up output. As with a large response, a client that stalls for minutes is
@@ -227,42 +345,65 @@ impl<C: Service> Driver<'_, C> {
         }
     }
 
-    /// Reads from the socket once and starts any new requests.
+    /// Reads from the socket once, and accepts or rejects the new requests.
     fn receive(&mut self, cx: &mut Context<'_>) -> Result<ReadOutcome, CloseReason> {
         let mut inbox = self.front.inbox.borrow_mut();
         let read = self.socket.poll_read_with(cx, |bytes| {
-            let now = self.front.received.get();
-            self.wire.connection.borrow_mut().receive(now, bytes, &mut inbox)
+            self.arrived = self.front.received.get();
+            self.wire.connection.borrow_mut().receive(self.arrived, bytes, &mut inbox)
         });
         match read.map_err(CloseReason::Socket)? {
             Poll::Pending => return Ok(ReadOutcome::Nothing),
             Poll::Ready(None) => return Ok(ReadOutcome::End),
             Poll::Ready(Some(received)) => received.map_err(CloseReason::Http2)?,
         }
-        for opened in inbox.opened.drain(..) {
-            self.begin(opened);
+        inbox.reset.drain(..).for_each(|stream| drop(self.wire.parked.take(stream)));
+        for request in inbox.opened.drain(..) {
+            // A call keeps its headers, and copies some of them.
+            let timeout_bytes = request.timeout.as_ref().map_or(0, |timeout| timeout.len());
+            let held =
+                self.origin.memory.hold_request(2 * request.head.len_bytes() + timeout_bytes);
+            let is_rejected = held.is_err() || self.spare_streams == 0;
+            let exchange = Exchange::new(self.wire, request.stream, held.ok().flatten());
+            if is_rejected {
+                self.reject(&request.head, &exchange);
+                continue;
+            }
+            self.spare_streams -= 1;
+            self.unstarted.push_back((request, exchange));
         }
         Ok(ReadOutcome::Something)
     }
 
-    fn begin(&mut self, opened: NewRequest) {
-        // A call keeps its headers, and copies some of them.
-        let held = self.origin.memory.hold_request(2 * opened.head.len_bytes());
-        let is_rejected = held.is_err() || self.spare_streams == 0;
-        let exchange = Exchange::new(self.wire, opened.stream, held.ok().flatten());
-        if is_rejected {
-            return self.reject(&opened.head, &exchange);
+    fn start_requests(&mut self) {
+        while self.calls_left > 0 {
+            let Some((request, exchange)) = self.unstarted.pop_front() else {
+                return self.unstarted.shrink_to(CALLS_PER_POLL);
+            };
+            let decoded_bytes = self.call_headers(&request, &exchange).map_or(0, |headers| {
+                grpc::call(self.front, headers, request.timeout.as_deref(), self.arrived, exchange)
+            });
+            self.spend(decoded_bytes + request.head.len_bytes());
         }
-        self.spare_streams -= 1;
-        if let Some((head, requested)) = &self.last
-            && Rc::ptr_eq(head, &opened.head)
-        {
-            return grpc::call(self.front, requested.clone(), exchange);
+    }
+
+    /// Like [`route::of_http2`], but parses repeated headers only once.
+    #[inline]
+    fn call_headers(
+        &mut self,
+        request: &NewRequest,
+        exchange: &Exchange,
+    ) -> Option<Rc<CallHeaders>> {
+        let known = self.known_headers.iter().find(|(head, _)| Rc::ptr_eq(head, &request.head));
+        if let Some((_, headers)) = known {
+            return Some(Rc::clone(headers));
         }
-        let requested = route::of_http2(self.front, self.origin, &opened.head, exchange);
-        if let Some(requested) = requested {
-            self.last = Some((opened.head, requested));
+        let headers = Rc::new(route::of_http2(self.front, self.origin, request, exchange)?);
+        if request.head.len_bytes() <= KNOWN_HEADERS_BYTES_MAX {
+            self.known_headers.truncate(KNOWN_HEADERS_MAX - 1);
+            self.known_headers.push_front((Rc::clone(&request.head), Rc::clone(&headers)));
         }
+        Some(headers)
     }
 
     /// Rejects a request that exceeds the stream limit. Sends an error response rather than
@@ -287,48 +428,32 @@ struct Keepalive {
     /// When to send a ping or, if one is outstanding, when it times out.
     due: Instant,
     is_ping_outstanding: bool,
-    /// Wakes the connection's task at `ends`, which may be before `due`. `None` before the first
-    /// poll.
-    timer: Option<Sleep>,
-    ends: Instant,
 }
 
 impl Keepalive {
     /// Returns `None` if keepalive pings are disabled.
-    fn new(limits: &FrontLimits) -> Option<Keepalive> {
-        let due = Instant::now() + limits.keepalive_interval;
-        let quiet = Keepalive { due, is_ping_outstanding: false, timer: None, ends: due };
-        (!limits.keepalive_interval.is_zero()).then_some(quiet)
+    fn new(limits: &FrontLimits, now: Instant) -> Option<Keepalive> {
+        let keepalive =
+            Keepalive { due: now + limits.keepalive_interval, is_ping_outstanding: false };
+        (!limits.keepalive_interval.is_zero()).then_some(keepalive)
     }
 
-    fn poll<C>(
+    fn check(
         &mut self,
-        front: &Front<C>,
+        limits: &FrontLimits,
         wire: &Wire,
         has_received: bool,
-        cx: &mut Context<'_>,
+        now: Instant,
     ) -> Result<(), CloseReason> {
-        let FrontLimits { keepalive_interval, keepalive_timeout, .. } = front.config.limits;
-        let now = if has_received { front.received.get() } else { Instant::now() };
         if has_received {
             self.is_ping_outstanding = false;
-            self.due = now + keepalive_interval;
-        }
-        if self.timer.is_some() && now < self.ends {
-            return Ok(());
-        }
-        if now >= self.due {
-            if self.is_ping_outstanding {
+            self.due = now + limits.keepalive_interval;
+        } else if now >= self.due {
+            if std::mem::replace(&mut self.is_ping_outstanding, true) {
                 return Err(CloseReason::PingTimeout);
             }
-            self.is_ping_outstanding = true;
-            self.due = now + keepalive_timeout;
-            wire.connection.borrow_mut().ping();
-        }
-        self.ends = self.due;
-        let timer = self.timer.insert(front.clock.sleep_until(self.ends));
-        if Pin::new(timer).poll(cx).is_ready() {
-            cx.waker().wake_by_ref();
+            self.due = now + limits.keepalive_timeout;
+            wire.with(Connection::ping);
         }
         Ok(())
     }

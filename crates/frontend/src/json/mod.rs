@@ -19,7 +19,7 @@ use cored_api::shares::request_memory::PartialRequest;
 use cored_api::shares::response_memory;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
-use cored_api::{Caller, Response as Message};
+use cored_api::{Call, Caller, Response as Message};
 use cored_proto::Kind;
 use cored_proto::shape::{self, Shape};
 use futures_lite::future::or;
@@ -33,7 +33,7 @@ use super::chunked::ChunkedBody;
 use super::clock::Sleep;
 use super::receiving::{self, UNEXPECTED_EOF};
 use super::relay::{FirstEvent, Relay, StreamEncoder};
-use super::{Call, ConnectionInfo, Front, Service, deadline, grpc};
+use super::{CallMeter, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
 use split::Splitter;
 
@@ -76,7 +76,7 @@ where
         Ok(timeout) => timeout.map(|timeout| front.clock.sleep(timeout)),
         Err(status) => return failed(&status),
     };
-    let call = Call::begin(&front.config, method);
+    let call = CallMeter::begin(&front.config, method);
     let shape = |name| shape::find(name).expect("messages of the API have shapes");
     let forms =
         JsonSchema { input: shape(method.input()), output: shape(method.output()), encoding };
@@ -109,7 +109,7 @@ struct JsonSchema {
 
 async fn unary<C, B>(
     front: &Rc<Front<C>>,
-    mut call: Call,
+    mut call: CallMeter,
     caller: Caller,
     mut values: ValueReader<B>,
     forms: JsonSchema,
@@ -126,11 +126,11 @@ where
             call.message_received();
             Ok(message)
         };
-        let response = Rc::clone(&front.calls).unary(call.method, caller, receive).await;
-        if response.is_err() && values.is_unread {
+        let progress = Rc::clone(&front.calls).unary(Call::new(call.method, caller), receive).await;
+        if progress.is_err() && values.is_unread {
             values.skip_rest().await;
         }
-        let (response, held) = match response? {
+        let (response, held) = match progress?.response().await? {
             Message::Whole(response, held) => (response, held),
             Message::Large(large) => return Ok(Err(large)),
         };
@@ -150,7 +150,7 @@ where
     match or(timeout, result).await {
         Ok(Ok((json, held))) => {
             call.finish(Code::Ok);
-            call.message_sent();
+            call.messages_sent(1);
             let held = held.start_sending(json.len());
             succeeded(Body::Whole(json, held))
         }
@@ -167,7 +167,7 @@ where
 
 async fn streaming<C, B>(
     front: &Rc<Front<C>>,
-    call: Call,
+    call: CallMeter,
     caller: Caller,
     mut values: ValueReader<B>,
     forms: JsonSchema,
@@ -189,7 +189,8 @@ where
             ..status
         })
     };
-    let handler = Rc::clone(&front.calls).stream(call.method, caller, receive, responses);
+    let handler =
+        Rc::clone(&front.calls).stream(Call::new(call.method, caller), receive, responses);
     let lines = Box::new(Lines(forms));
     let mut relay = Relay::new(call, Box::pin(handler), replies, lines, &front.stop, due);
     // Delay the status line until the first message, so that a stream that fails before then gets

@@ -52,7 +52,7 @@ fn a_unary_call_returns_a_frame_and_a_status() {
     let expected = [
         FrontEvent::Started { method },
         FrontEvent::MessageReceived { method },
-        FrontEvent::MessageSent { method },
+        FrontEvent::MessagesSent { method, count: 1 },
         FrontEvent::Handled { method, code: Code::Ok },
     ];
     assert!(calls.eq(&expected), "{events:?}");
@@ -423,16 +423,15 @@ fn pipelined_requests_are_all_served() {
 }
 
 #[test]
-fn the_first_connections_share_a_core_unless_the_server_is_busy() {
-    assert_eq!(connections_per_core(3, false), [3, 0, 0]);
-    assert_eq!(connections_per_core(6, false), [3, 2, 1]);
-    assert_eq!(connections_per_core(15, false), [5, 5, 5]);
-    assert_eq!(connections_per_core(5, true), [2, 2, 1]);
+fn new_connections_go_to_the_keys_unless_those_are_spread() {
+    assert_eq!(connections_per_core(6, 1), [0, 6, 0]);
+    assert_eq!(connections_per_core(5, usize::MAX), [2, 2, 1]);
 }
 
-fn connections_per_core(connections_max: usize, is_busy: bool) -> Vec<usize> {
+fn connections_per_core(connections_max: usize, keys: usize) -> Vec<usize> {
     let limits = FrontLimits { connections_max, ..FrontLimits::default() };
-    let (address, mut acceptor, incoming) = test_server::accept(None, 3, is_busy, &limits);
+    let keys = std::sync::Arc::new(keys.into());
+    let (address, mut acceptor, incoming) = test_server::accept(None, 3, keys, &limits);
     let connect = |_| std::net::TcpStream::connect(address).expect("listening");
     let clients: Vec<_> = (0..connections_max + 2).map(connect).collect();
     wait_until("the limit is reached", || acceptor.open() == connections_max);
@@ -451,21 +450,24 @@ fn connections_per_core(connections_max: usize, is_busy: bool) -> Vec<usize> {
 }
 
 #[test]
-fn sequential_clients_get_the_same_core() {
-    let (address, acceptor, incoming) = test_server::accept(None, 2, true, &FrontLimits::default());
-    let [first, second] = [0, 1].map(|core: usize| &incoming[core]);
-    let connect = || std::net::TcpStream::connect(address).expect("listening");
-    let next =
-        |core: &super::Incoming| futures_lite::future::block_on(core.next()).expect("a connection");
-    for _ in 0..3 {
-        let client = connect();
-        let served = next(first);
-        assert!(first.is_single() && !second.is_single());
-        drop((client, served));
-        assert_eq!(acceptor.open(), 0);
-    }
-    let clients = [connect(), connect()];
-    let served = [next(first), next(second)];
-    assert!(first.is_single() && second.is_single());
-    drop((clients, served));
+fn a_connection_moves_to_the_keys_without_its_client_noticing() {
+    let server = TestServer::build(FrontLimits::default(), None, 2);
+    test_server::client(&server, async |client| {
+        // The response names the thread. Its headers come from the HPACK tables, which must move too.
+        let thread = async || {
+            let hash = request("/etcdserverpb.Maintenance/Hash").header("grpc-timeout", "1H");
+            let response = call(&client, hash, &[&[0; 5]]).await.expect("a response");
+            assert_eq!(response.end().0, "0");
+            response.body
+        };
+        let first = thread().await;
+        for core in [1, 0] {
+            server.keys.store(core, std::sync::atomic::Ordering::Relaxed);
+            let deadline = cored_net::testing::wait::Deadline::start();
+            while (thread().await == first) != (core == 0) {
+                deadline.check("the connection moves");
+            }
+        }
+    });
+    assert!(server.open_connections() <= 1);
 }

@@ -6,6 +6,7 @@ use std::future::{pending, ready};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::rc::Rc;
+use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use cored_api::http::endpoints::Page;
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
-use cored_api::{Caller, LargeResponse, Response};
+use cored_api::{Call, Caller, LargeResponse, Progress, Response};
 use cored_net::runtime;
 use cored_net::testing::wait::{Deadline, TIMEOUT};
 use cored_net::tls;
@@ -47,14 +48,13 @@ impl Drop for DropRecorder {
     }
 }
 
-impl Service for Echo {
-    async fn unary(
-        self: Rc<Self>,
+impl Echo {
+    async fn respond(
+        &self,
         method: Method,
-        caller: Caller,
-        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+        caller: &Caller,
+        request: Bytes,
     ) -> Result<Response, Status> {
-        let request = receive(MESSAGE_BYTES_MAX).await?;
         self.heard.lock().expect("not poisoned").push(format!("{} {caller:?}", method.name()));
         match method.name() {
             "DeleteRange" => Err(Status::fixed(Code::NotFound, "no such k\u{e9}y: 100%")),
@@ -71,6 +71,7 @@ impl Service for Echo {
                 let chunks = Box::pin(chunks);
                 Ok(Response::Large(LargeResponse { len_bytes: 2_000_000, chunks }))
             }
+            "Hash" => Ok(Bytes::from(format!("{:?}", std::thread::current().id())).into()),
             "Range" => Ok(raw::range(request)),
             "Txn" => Ok(raw::txn(request, &self.heard)),
             "Status" => {
@@ -86,11 +87,21 @@ impl Service for Echo {
             _ => Ok(request.into()),
         }
     }
+}
+
+impl Service for Echo {
+    async fn unary(
+        self: Rc<Self>,
+        call: Call,
+        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+    ) -> Result<Progress, Status> {
+        let request = receive(MESSAGE_BYTES_MAX).await?;
+        self.respond(call.method, &call, request).await.map(Progress::Done)
+    }
 
     async fn stream(
         self: Rc<Self>,
-        method: Method,
-        _caller: Caller,
+        Call { method, .. }: Call,
         mut receive: impl AsyncFnMut(usize) -> Result<Option<Bytes>, Status> + 'static,
         responses: Responses,
     ) {
@@ -138,7 +149,7 @@ impl Service for Echo {
 pub(super) fn accept(
     tls: Option<tls::Server>,
     cores: usize,
-    is_busy: bool,
+    keys: Arc<AtomicUsize>,
     limits: &FrontLimits,
 ) -> (SocketAddr, Acceptor, Vec<Incoming>) {
     let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
@@ -146,13 +157,14 @@ pub(super) fn accept(
     let security = if tls.is_some() { Security::Tls } else { Security::Plain };
     let listener = Listener::tcp(socket, Protocols::All, security).expect("it listens");
     let (acceptor, incoming) =
-        Acceptor::start(vec![listener], tls, cores, Arc::new(is_busy.into()), limits, false)
-            .expect("threads");
+        Acceptor::start(vec![listener], tls, cores, keys, limits, false).expect("threads");
     (address, acceptor, incoming)
 }
 
 pub(super) struct TestServer {
     pub(super) address: SocketAddr,
+    /// The core that has all keys.
+    pub(super) keys: Arc<AtomicUsize>,
     pub(super) heard: EventLog,
     pub(super) events: Arc<Mutex<Vec<FrontEvent>>>,
     acceptor: RefCell<Option<Acceptor>>,
@@ -165,38 +177,42 @@ impl TestServer {
     }
 
     pub(super) fn with(limits: FrontLimits) -> TestServer {
-        TestServer::build(limits, None)
+        TestServer::build(limits, None, 1)
     }
 
     pub(super) fn secure(limits: FrontLimits, tls: tls::Server) -> TestServer {
-        TestServer::build(limits, Some(tls))
+        TestServer::build(limits, Some(tls), 1)
     }
 
-    fn build(limits: FrontLimits, tls: Option<tls::Server>) -> TestServer {
-        let (address, acceptor, mut incoming) = accept(tls, 1, false, &limits);
+    pub(super) fn build(limits: FrontLimits, tls: Option<tls::Server>, cores: usize) -> TestServer {
+        let keys = Arc::default();
+        let (address, acceptor, incoming) = accept(tls, cores, Arc::clone(&keys), &limits);
         let (heard, events) = (EventLog::default(), Arc::new(Mutex::new(Vec::new())));
         let (finished, done) = mpsc::channel();
-        let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
-        let incoming = incoming.remove(0);
-        std::thread::spawn(move || {
-            let served =
-                runtime::run(cored_net::testing::driver(), None, Duration::ZERO, async move {
-                    let config = Config {
-                        limits,
-                        access: Access::default(),
-                        metrics: Box::new(|| "up 1\n".into()),
-                        vars: Box::new(|| "{}\n".into()),
-                        on_event: Rc::new(move |event| {
-                            of_config.lock().expect("not poisoned").push(event)
-                        }),
-                        measures_durations: false,
-                    };
-                    serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
-                });
-            served.expect("an executor");
-            finished.send(()).expect("the test waits");
-        });
-        TestServer { address, heard, events, acceptor: RefCell::new(Some(acceptor)), done }
+        for incoming in incoming {
+            let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
+            let (limits, finished) = (limits.clone(), finished.clone());
+            std::thread::spawn(move || {
+                let served =
+                    runtime::run(cored_net::testing::driver(), None, Duration::ZERO, async move {
+                        let config = Config {
+                            limits,
+                            access: Access::default(),
+                            metrics: Box::new(|| "up 1\n".into()),
+                            vars: Box::new(|| "{}\n".into()),
+                            on_event: Rc::new(move |event| {
+                                of_config.lock().expect("not poisoned").push(event)
+                            }),
+                            measures_durations: false,
+                        };
+                        serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
+                    });
+                served.expect("an executor");
+                // Not every test waits for this.
+                let _ = finished.send(());
+            });
+        }
+        TestServer { address, keys, heard, events, acceptor: RefCell::new(Some(acceptor)), done }
     }
 
     pub(super) fn stop(&self) {

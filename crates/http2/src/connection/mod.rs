@@ -3,6 +3,7 @@
 mod control;
 mod receiving;
 mod sending;
+mod suspend;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::marker::PhantomData;
@@ -16,8 +17,10 @@ use crate::PREFACE;
 use crate::flood_limit::FloodLimit;
 use crate::frame::{self, Fault, FrameHead, HEAD_BYTES, PAYLOAD_MAX, Reason};
 use crate::head::Head;
-use crate::hpack::{Decoder, Encoder};
+use crate::hpack::{Decoder, EncodedHeads, Encoder, HeadCache};
 use crate::stream::{Credit, Streams};
+
+pub use suspend::Suspended;
 
 /// Limits imposed on the peer.
 #[derive(Clone, Debug)]
@@ -47,6 +50,8 @@ pub struct ConnectionError {
 #[derive(Debug, Default)]
 pub struct Inbox {
     pub opened: Vec<NewRequest>,
+    /// The streams of a server that its client has reset, or has caused to be reset.
+    pub reset: Vec<u32>,
     /// Scratch buffer for decoding headers.
     head: Head,
 }
@@ -55,8 +60,11 @@ pub struct Inbox {
 #[derive(Clone, Debug)]
 pub struct NewRequest {
     pub stream: u32,
-    /// Shared between requests on a connection that have identical headers.
+    /// Shared between requests on a connection that have identical headers, except for the
+    /// value of the first [`TIMEOUT_HEADER`](crate::TIMEOUT_HEADER), which is empty here.
     pub head: Rc<Head>,
+    /// That value.
+    pub timeout: Option<Box<[u8]>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +97,9 @@ pub struct Connection<D> {
     partial: Vec<u8>,
     block: Option<Block>,
     decoder: Decoder,
+    received_heads: HeadCache,
     encoder: Encoder,
+    sent_heads: EncodedHeads,
     streams: Streams<D>,
     flood_limit: FloodLimit,
 
@@ -146,7 +156,9 @@ impl<D: Buf> Connection<D> {
             partial: Vec::new(),
             block: None,
             decoder: Decoder::default(),
+            received_heads: HeadCache::default(),
             encoder: Encoder::default(),
+            sent_heads: EncodedHeads::default(),
             streams: Streams::default(),
             flood_limit: FloodLimit::default(),
             last: 0,
@@ -190,6 +202,7 @@ impl<D: Buf> Connection<D> {
         if received.is_err() {
             // Otherwise the next connection to use this inbox would run these requests.
             inbox.opened.clear();
+            inbox.reset.clear();
         }
         received
     }
@@ -251,7 +264,15 @@ impl<D: Buf> Connection<D> {
                 return Err(self.end(Reason::FRAME_SIZE_ERROR, ""));
             }
             let Some((payload, rest)) = rest.split_at_checked(head.len) else { break };
-            match self.frame(head, payload, inbox) {
+            let result = self.frame(head, payload, inbox);
+            let is_reset = head.kind == frame::RST_STREAM || result.is_err();
+            if is_reset && self.side == Side::Server {
+                inbox.reset.push(match result {
+                    Err(Fault::Stream(stream, _)) => stream,
+                    _ => head.stream,
+                });
+            }
+            match result {
                 Ok(()) => {}
                 // A stream that was never opened cannot be reset, so close the connection.
                 Err(Fault::Stream(stream, reason)) if self.is_idle(stream) => {
@@ -308,6 +329,10 @@ impl<D: Buf> Connection<D> {
             return Ok(());
         }
         self.flood_limit.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
+    }
+
+    pub fn is_open(&self, stream: u32) -> bool {
+        self.streams.contains_key(&stream)
     }
 
     pub fn open_streams(&self) -> usize {

@@ -7,11 +7,14 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::{Block, Connection, ENDED_MAX, Inbox, NewRequest, Side};
 use crate::frame::{self, Fault, FrameHead, Reason, number};
-use crate::head::{Head, HeadRole};
+use crate::head::{HeadRole, MalformedHead, TIMEOUT_HEADER};
 use crate::stream::{Stream, StreamReset};
 
 /// Header lists larger than this count against the flood limit.
 const LARGE_HEAD_BYTES: usize = 4 << 10;
+
+/// A larger block is decoded every time.
+const CACHED_BLOCK_BYTES_MAX: usize = 256;
 
 impl<D: Buf> Connection<D> {
     pub(super) fn headers(
@@ -90,7 +93,7 @@ impl<D: Buf> Connection<D> {
         if stream.is_received {
             return Err(Fault::Stream(id, Reason::STREAM_CLOSED));
         }
-        let head = head?;
+        let head = head?.head;
         if awaits_response {
             let is_informational = head.get(":status").is_some_and(|status| status[0] == b'1');
             if !is_informational {
@@ -117,18 +120,18 @@ impl<D: Buf> Connection<D> {
         inbox: &mut Inbox,
     ) -> Result<(), Fault> {
         self.last = id;
-        let head = self.decode(id, HeadRole::Request, block, inbox)?;
+        let request = self.decode(id, HeadRole::Request, block, inbox)?;
         if self.streams.len() >= self.limits.streams_max as usize || self.goaway_acked == Some(true)
         {
             return Err(Fault::Stream(id, Reason::REFUSED_STREAM));
         }
         let credit = self.limits.stream_bytes_max;
-        let stream = Stream::new(credit, head.content_length);
+        let stream = Stream::new(credit, request.head.content_length);
         self.streams.insert(id, stream);
         if is_last {
             self.receive_end(id)?;
         }
-        inbox.opened.push(NewRequest { stream: id, head });
+        inbox.opened.push(request);
         Ok(())
     }
 
@@ -140,28 +143,43 @@ impl<D: Buf> Connection<D> {
         place: HeadRole,
         block: &[u8],
         inbox: &mut Inbox,
-    ) -> Result<Rc<Head>, Fault> {
-        if let Some(head) = self.decoder.known(place, block) {
-            return Ok(Rc::clone(head));
+    ) -> Result<NewRequest, Fault> {
+        if let Some(head) = self.received_heads.by_block(place, block) {
+            return Ok(NewRequest { stream, head: Rc::clone(head), timeout: None });
         }
-        let (head, size_max) = (&mut inbox.head, self.limits.head_bytes_max);
-        head.clear();
-        let decoded = self.decoder.decode(block, head, size_max);
-        let is_stable = decoded.map_err(|_| Fault::Connection(Reason::COMPRESSION_ERROR))?;
-        if head.size() > size_max {
+        let (decoded, size_max) = (&mut inbox.head, self.limits.head_bytes_max);
+        decoded.clear();
+        let is_stable = self.decoder.decode(block, decoded, size_max);
+        let is_stable = is_stable.map_err(|_| Fault::Connection(Reason::COMPRESSION_ERROR))?;
+        if !is_stable {
+            self.received_heads.forget_blocks();
+        }
+        let size = decoded.size();
+        if size > size_max {
             return Err(Fault::Stream(stream, Reason::ENHANCE_YOUR_CALM));
         }
-        head.check(place).map_err(|_| Fault::Stream(stream, Reason::PROTOCOL_ERROR))?;
-        if head.size() > LARGE_HEAD_BYTES {
+        let malformed = |MalformedHead| Fault::Stream(stream, Reason::PROTOCOL_ERROR);
+        let timeout = match place {
+            HeadRole::Request => decoded.take_value(TIMEOUT_HEADER).map_err(malformed)?,
+            HeadRole::Response | HeadRole::Trailers => None,
+        };
+        let head = match self.received_heads.by_fields(place, decoded) {
+            Some(head) => head,
+            None => {
+                decoded.check(place).map_err(malformed)?;
+                Rc::new(decoded.clone())
+            }
+        };
+        let is_reusable = is_stable && timeout.is_none() && block.len() <= CACHED_BLOCK_BYTES_MAX;
+        if size > LARGE_HEAD_BYTES {
             // A few received bytes can expand to large HPACK table entries, which we copy for each
             // request. Charge the flood limit by the decoded size.
-            self.spend((inbox.head.size() / LARGE_HEAD_BYTES * 4) as u32)?;
+            self.spend((size / LARGE_HEAD_BYTES * 4) as u32)?;
         }
-        let head = Rc::new(inbox.head.clone());
-        if is_stable {
-            self.decoder.keep(place, block, &head);
+        if is_reusable || size <= LARGE_HEAD_BYTES {
+            self.received_heads.keep(place, &head, is_reusable.then_some(block));
         }
-        Ok(head)
+        Ok(NewRequest { stream, head, timeout })
     }
 
     pub(super) fn data(&mut self, head: FrameHead, payload: &[u8]) -> Result<(), Fault> {

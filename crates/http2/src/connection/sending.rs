@@ -137,7 +137,7 @@ impl<D: Buf> Connection<D> {
     }
 
     pub(super) fn put_head(&mut self, id: u32, head: &Rc<Head>, is_last: bool) {
-        self.put_block(id, is_last, |it| it.encoder.encode(head, &mut it.out));
+        self.put_block(id, is_last, |it| it.encoder.encode(head, &mut it.sent_heads, &mut it.out));
     }
 
     /// Frames the header block that `encode` appends to the output.

@@ -1,16 +1,9 @@
 //! The HPACK decoder.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 
 use super::{DecodeError, FIELD_OVERHEAD, TABLE_BYTES_MAX, huffman, static_table};
-use crate::head::{Head, HeadRole};
-
-/// Number of recent header blocks whose decoded form is cached.
-const KNOWN_MAX: usize = 4;
-
-/// Larger blocks are not cached.
-const KNOWN_BYTES_MAX: usize = 256;
+use crate::head::Head;
 
 /// Limit on the name bytes copied from the table per block, as a multiple of the maximum header
 /// list size.
@@ -22,47 +15,19 @@ pub(crate) struct Decoder {
     fields: VecDeque<Field>,
     size: usize,
     size_max: usize,
-    /// Blocks that do not modify the table, with their decoded form. Cleared when the table
-    /// changes.
-    known: Vec<(HeadRole, Box<[u8]>, Rc<Head>)>,
-    /// The next slot in `known` to overwrite.
-    next: usize,
 }
 
 /// The concatenated name and value, and the name's length.
 #[derive(Debug)]
-struct Field(Box<[u8]>, usize);
+struct Field(Vec<u8>, usize);
 
 impl Default for Decoder {
     fn default() -> Self {
-        let (fields, known) = (VecDeque::new(), Vec::new());
-        Decoder { fields, size: 0, size_max: TABLE_BYTES_MAX, known, next: 0 }
+        Decoder { fields: VecDeque::new(), size: 0, size_max: TABLE_BYTES_MAX }
     }
 }
 
 impl Decoder {
-    /// Returns the cached, already validated header list for `block`.
-    pub(crate) fn known(&self, place: HeadRole, block: &[u8]) -> Option<&Rc<Head>> {
-        let same = |(own_place, own, _): &&(HeadRole, Box<[u8]>, _)| {
-            **own == *block && *own_place == place
-        };
-        self.known.iter().find(same).map(|(_, _, head)| head)
-    }
-
-    /// Caches a header list for [`Decoder::known`]. It must just have been decoded from `block`
-    /// without changing the table, and have passed validation.
-    pub(crate) fn keep(&mut self, place: HeadRole, block: &[u8], head: &Rc<Head>) {
-        if block.len() > KNOWN_BYTES_MAX {
-            return;
-        }
-        let known = (place, block.into(), Rc::clone(head));
-        match self.known.get_mut(self.next) {
-            Some(place) => *place = known,
-            None => self.known.push(known),
-        }
-        self.next = (self.next + 1) % KNOWN_MAX;
-    }
-
     /// Decodes `block` into `head` and returns whether the table is unchanged. Fields beyond
     /// `size_max` bytes are dropped; the caller detects this by `head`'s size exceeding `size_max`.
     pub(crate) fn decode(
@@ -94,7 +59,8 @@ impl Decoder {
             }
             let is_indexed = first & 0x40 != 0;
             let index = integer(&mut block, if is_indexed { 6 } else { 4 })?;
-            let mut text = Vec::new();
+            // Most fields fit. A larger one is shrunk if it stays in the table.
+            let mut text = Vec::with_capacity(FIELD_OVERHEAD);
             match index {
                 0 => string(&mut block, &mut text)?,
                 _ => text.extend_from_slice(self.field(index)?.0),
@@ -110,13 +76,15 @@ impl Decoder {
                 head.add(&text[..name_len], &text[name_len..]);
             }
             if is_indexed {
-                self.insert(Field(text.into(), name_len));
+                text.shrink_to(FIELD_OVERHEAD);
+                self.insert(Field(text, name_len));
                 is_stable = false;
             }
         }
         Ok(is_stable)
     }
 
+    #[inline]
     fn field(&self, index: usize) -> Result<(&[u8], &[u8]), DecodeError> {
         let index = index.checked_sub(1).ok_or(DecodeError)?;
         if let Some((name, value)) = static_table::FIELDS.get(index) {
@@ -143,12 +111,11 @@ impl Decoder {
         {
             self.size -= field.0.len() + FIELD_OVERHEAD;
         }
-        self.known.clear();
-        self.next = 0;
     }
 }
 
 /// Reads an integer with a `bits`-bit prefix. Rejects more than five continuation bytes.
+#[inline]
 fn integer(block: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
     let (&first, mut rest) = block.split_first().ok_or(DecodeError)?;
     let prefix_max = (1 << bits) - 1;

@@ -1,6 +1,7 @@
 //! The HPACK encoder. It adds only `Head::repeated` header lists to the dynamic table and never
 //! evicts, so such a list encodes to a few bytes once it has been sent.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::{FIELD_OVERHEAD, TABLE_BYTES_MAX, static_table};
@@ -20,16 +21,15 @@ pub(crate) struct Encoder {
     size_max: usize,
     /// The next block must empty the peer's table and announce the new `size_max`.
     needs_size_update: bool,
-    /// Fully indexed header lists and their encoding.
-    known: Vec<(Rc<Head>, Box<[u8]>)>,
-    next: usize,
 }
+
+/// Fully indexed header lists, with their encoding for one encoder's current table.
+#[derive(Debug, Default)]
+pub(crate) struct EncodedHeads(VecDeque<(Rc<Head>, Box<[u8]>)>);
 
 impl Default for Encoder {
     fn default() -> Self {
-        let (fields, known) = (Vec::new(), Vec::new());
-        let (size, size_max, needs_size_update) = (0, TABLE_BYTES_MAX, false);
-        Encoder { fields, size, size_max, needs_size_update, known, next: 0 }
+        Encoder { fields: Vec::new(), size: 0, size_max: TABLE_BYTES_MAX, needs_size_update: false }
     }
 }
 
@@ -41,32 +41,31 @@ impl Encoder {
             self.size = 0;
             self.needs_size_update = true;
             self.fields.clear();
-            self.known.clear();
-            self.next = 0;
         }
     }
 
-    pub(crate) fn encode(&mut self, head: &Rc<Head>, out: &mut Vec<u8>) {
-        if let Some((_, known)) = self.known.iter().find(|(own, _)| Rc::ptr_eq(own, head)) {
-            out.extend_from_slice(known);
-            return;
-        }
+    pub(crate) fn encode(&mut self, head: &Rc<Head>, known: &mut EncodedHeads, out: &mut Vec<u8>) {
+        let EncodedHeads(known) = known;
         if std::mem::take(&mut self.needs_size_update) {
+            known.clear();
             out.push(0x20);
             integer(out, 0x20, 5, self.size_max);
         }
-        let start = out.len();
+        if let Some((_, block)) = known.iter().find(|(own, _)| Rc::ptr_eq(own, head)) {
+            return out.extend_from_slice(block);
+        }
+        let (start, table_len) = (out.len(), self.fields.len());
         let mut is_stable = head.is_repeated;
         for (name, value) in head.iter() {
             is_stable &= self.field(name, value, head.is_repeated, out);
         }
+        if self.fields.len() != table_len {
+            // Inserting shifts every dynamic index.
+            known.clear();
+        }
         if is_stable {
-            let known = (Rc::clone(head), out[start..].into());
-            match self.known.get_mut(self.next) {
-                Some(place) => *place = known,
-                None => self.known.push(known),
-            }
-            self.next = (self.next + 1) % KNOWN_MAX;
+            known.truncate(KNOWN_MAX - 1);
+            known.push_front((Rc::clone(head), out[start..].into()));
         }
     }
 
@@ -95,9 +94,6 @@ impl Encoder {
         if is_indexed {
             self.size += size;
             self.fields.push((name.into(), value.into()));
-            // Inserting shifts every dynamic index.
-            self.known.clear();
-            self.next = 0;
         }
         false
     }

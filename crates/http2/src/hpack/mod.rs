@@ -1,13 +1,15 @@
 //! HPACK header compression (RFC 7541). Both ends of a connection maintain the same dynamic table.
 //! Any header block can change it, so none may be skipped.
 
+mod cache;
 mod decoder;
 mod encoder;
 mod huffman;
 mod static_table;
 
+pub(crate) use cache::HeadCache;
 pub(crate) use decoder::Decoder;
-pub(crate) use encoder::Encoder;
+pub(crate) use encoder::{EncodedHeads, Encoder};
 
 /// Size of the dynamic table. This is the protocol default; we never advertise another.
 const TABLE_BYTES_MAX: usize = 4096;

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use super::{Decoder, Encoder};
+use super::{Decoder, EncodedHeads, Encoder};
 use crate::head::Head;
 
 #[path = "../../tests/connection/choices.rs"]
@@ -105,6 +105,7 @@ fn reference_implementation_decodes_our_encoding() {
             let head = head.with(":status", if at.is_multiple_of(2) { "200" } else { "404" });
             Rc::new(head.with(format!("name-{at}"), "v".repeat(at * at)).with("grpc-status", "0"))
         };
+        let mut known = EncodedHeads::default();
         let heads: Vec<_> = (0..30).map(head).collect();
         for _ in 0..200 {
             if choices.below(50) == 0 {
@@ -112,7 +113,7 @@ fn reference_implementation_decodes_our_encoding() {
             }
             let at = choices.below(heads.len());
             let mut block = Vec::new();
-            encoder.encode(&heads[at], &mut block);
+            encoder.encode(&heads[at], &mut known, &mut block);
             assert_eq!(other(&mut theirs, &block), Some(fields(&heads[at])));
         }
     });
@@ -132,9 +133,10 @@ fn copying_of_long_names_is_bounded() {
 fn repeated_headers_encode_to_a_few_bytes() {
     let head = Head::repeated().with(":status", "200").with("content-type", "application/grpc");
     let (head, mut encoder) = (Rc::new(head), Encoder::default());
+    let mut known = EncodedHeads::default();
     let mut encoded = || {
         let mut block = Vec::new();
-        encoder.encode(&head, &mut block);
+        encoder.encode(&head, &mut known, &mut block);
         block.len()
     };
     assert!(encoded() > 10);

@@ -69,6 +69,10 @@ impl Stream {
         tokio::net::TcpStream::from_std(stream).map(Stream)
     }
 
+    pub(super) fn into_socket(self) -> io::Result<TcpStream> {
+        self.0.into_std()
+    }
+
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,

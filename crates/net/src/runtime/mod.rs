@@ -126,6 +126,14 @@ impl Stream {
         }))
     }
 
+    /// Unregisters the socket, so that another executor can take it.
+    pub fn into_socket(self) -> io::Result<TcpStream> {
+        match self.0 {
+            StreamOf::Uring(stream) => Ok(stream.into_socket()),
+            StreamOf::Epoll(stream) => stream.into_socket(),
+        }
+    }
+
     /// Reads available bytes into `buffer`. 0 means that the peer has closed its side.
     pub fn poll_read(
         &mut self,

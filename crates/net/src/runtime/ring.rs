@@ -198,6 +198,10 @@ impl Stream {
         Stream { readable: None, writable: None, socket, ring }
     }
 
+    pub(super) fn into_socket(self) -> TcpStream {
+        self.socket
+    }
+
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,5 @@
 use std::cell::RefCell;
+use std::sync::Arc;
 
 use cored_metrics::progress::ProgressSample;
 use cored_net::testing::wait::hold_fault;
@@ -89,10 +90,10 @@ impl Fixture {
     /// Puts a key. The request arrives at 10 ms, and its response is ready at `ended_ms`.
     fn put(&mut self, ended_ms: u64) {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        self.world.api.queue.set_turn_ended(self.at(ended_ms));
-        let caller = Caller { arrived: Some(self.at(10)), ..Caller::default() };
+        self.world.queue.publish(|view| view.turn_ended = Some(self.at(ended_ms)));
+        let call = Call { arrived: Some(self.at(10)), ..Call::new(Method::Put, Caller::default()) };
         let put = put.encode_to_vec().into();
-        let call = self.world.start_as(caller, "etcdserverpb.KV/Put", put);
+        let call = self.world.start_call(call, put);
         self.world.outcome(&call).expect("completed").expect("done");
     }
 
@@ -144,10 +145,11 @@ fn fast_requests_are_only_counted_and_very_slow_ones_are_logged() {
 fn a_cancelled_request_is_recorded() {
     let bench = Fixture::new(&[]);
     for method in [Method::Put, Method::Lock] {
-        let caller = Caller { arrived: Some(bench.began), ..Caller::default() };
+        let call = Call { arrived: Some(bench.began), ..Call::new(method, Caller::default()) };
         let request = pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
         let receive = async |_| Ok(Bytes::from(request));
-        let call = Rc::clone(&bench.world.api).unary(method, caller, receive);
+        let call =
+            async { Rc::clone(&bench.world.api).unary(call, receive).await?.response().await };
         let mut call = std::pin::pin!(call);
         assert!(
             call.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())).is_pending()

@@ -125,7 +125,7 @@ fn a_member_with_a_stalled_disk_is_alive_but_not_ready() {
     let mut world = World::with(Settings { cores, ..settings() });
     let world = &mut world;
     let now_ms = 70_000;
-    world.queue.set_now(now_ms);
+    world.queue.publish(|view| view.now_ms = now_ms);
     core.wal_unfinished_since_ms.set(now_ms - 999);
     assert_eq!(page(world, "/readyz", ""), ok("ok\n"));
     core.wal_unfinished_since_ms.set(now_ms - 2500);

@@ -4,8 +4,11 @@ use cored_engine::request::Error;
 use cored_proto::mvccpb::KeyValue;
 use pb::range_request::SortTarget;
 
+use prost::Message;
+
 use super::*;
 use crate::Caller;
+use crate::ranges::large::APPEND_BYTES;
 use crate::shares::response_memory::Account;
 use crate::status::Code;
 use crate::tests::double::{Stream, World, settings};

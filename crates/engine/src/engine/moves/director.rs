@@ -89,7 +89,11 @@ impl RangeMoves {
     /// Passes each second's load to the balancer, which on a follower is the leader's.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
-        core.order.activity().is_spread.store(core.control.map.starts().len() > 1, Relaxed);
+        let core_with_keys = match core.control.map.starts() {
+            [(_, lane)] => core.core_of(*lane).0.into(),
+            _ => usize::MAX,
+        };
+        core.order.activity().core_with_keys.store(core_with_keys, Relaxed);
         if core.is_leading() {
             self.balancer.record(second);
             self.is_due = true;

@@ -1,0 +1,59 @@
+//! A call, with what admission has found out about its caller.
+
+use std::ops::Deref;
+use std::rc::Rc;
+use std::time::Instant;
+
+use cored_proto::Method;
+use cored_store::auth::Permit;
+
+use crate::Caller;
+use crate::auth::authorize::Credential;
+
+#[derive(Debug)]
+pub struct Call {
+    pub method: Method,
+    /// When its request arrived. Defaults to the time at which admission receives it.
+    pub arrived: Option<Instant>,
+    /// Shared by the calls that have the same metadata.
+    pub(crate) caller: Rc<Caller>,
+    /// As of its admission. A call that lasts must identify its caller again.
+    pub(crate) who: Credential,
+    /// For which users and roles the method's access was checked. `None` before that, and if that
+    /// is left to a standby's source.
+    pub(crate) permit: Option<Permit>,
+    /// Whether a standby's source knows the caller's token.
+    pub(crate) is_known_at_source: bool,
+}
+
+impl Deref for Call {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        &self.caller
+    }
+}
+
+impl Call {
+    #[inline]
+    pub fn new(method: Method, caller: impl Into<Rc<Caller>>) -> Call {
+        Call {
+            method,
+            arrived: None,
+            caller: caller.into(),
+            who: Credential::Anonymous,
+            permit: None,
+            is_known_at_source: false,
+        }
+    }
+
+    /// Whether the caller has no identity, here or at a standby's source.
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.who.user().is_none() && !self.is_known_at_source
+    }
+
+    /// The permit of a call that needs a user or the root role.
+    pub(crate) fn permit(&self) -> Permit {
+        self.permit.expect("a handler runs after the authorization")
+    }
+}
