@@ -73,9 +73,9 @@ const EXECUTORS: &[(&str, &[&str])] = &[
             // Only its semaphore, which works on any executor.
             "crates/api/src/shares/mod.rs",
             // Clients, which run on their own threads.
+            "crates/client/",
             "crates/ctl/",
             "crates/http2/src/client.rs",
-            "crates/net/src/client/",
             "crates/net/src/testing.rs",
             "loadgen/",
             // The standby's replicator, which is also a client, and the channel to it.

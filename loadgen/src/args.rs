@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use cored_net::client::Credentials;
+use cored_client::Credentials;
 
 use crate::client::Target;
 use crate::endpoint::Certificates;

@@ -1,6 +1,6 @@
 //! gRPC calls over connections that the clients of one thread share.
 //!
-//! Sockets and TLS come from [`cored_net::client`]. Its `Client` is not used, because it retries
+//! Sockets and TLS come from [`cored_client`]. Its `Client` is not used, because it retries
 //! calls and fails over to other endpoints, which would hide errors from the measurement. It also
 //! sends no deadlines.
 
@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cored_client::{Call as _, Credentials, Endpoint, frame};
 use cored_http2::client::{Call, Channel, Error};
 use cored_http2::{Reason, RequestHead};
-use cored_net::client::{Call as _, Credentials, Endpoint, frame};
 use cored_proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, CompactionRequest, DeleteRangeRequest,
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest,
@@ -121,7 +121,7 @@ impl Session {
         };
         let socket = dialed.map_err(|error| {
             let source = match error {
-                cored_net::client::Error::Connect(source) => source,
+                cored_client::Error::Connect(source) => source,
                 other => io::Error::other(other),
             };
             CallError::Connect { address: endpoint.address.clone(), source }

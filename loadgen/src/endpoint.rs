@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cored_client::{Endpoint, Error};
 use cored_config::tls::Pair;
-use cored_net::client::{Endpoint, Error};
 use cored_net::tls;
 
 /// Certificates for endpoints that begin with `https://`.

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_net::client::frame;
+use cored_client::frame;
 use cored_proto::etcdserverpb::{CompactionRequest, RangeRequest, RangeResponse};
 use cored_random::Random;
 use prost::Message as _;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_net::client::frame;
+use cored_client::frame;
 use cored_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use prost::Message;
 

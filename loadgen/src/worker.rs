@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cored_client::frame;
 use cored_http2::client::Call;
-use cored_net::client::frame;
 use cored_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use cored_random::Random;
 use prost::Message;

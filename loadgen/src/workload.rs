@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_net::client::frame;
+use cored_client::frame;
 use cored_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,

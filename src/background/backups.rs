@@ -26,7 +26,7 @@ use cored_disk::backup::{self, etcd};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::{PartStream, StoredCheckpoint};
 use cored_engine::checkpoint_format::Snapshot;
-use cored_net::client::snapshot::Format;
+use cored_proto::backup::Format;
 use cored_store::types::{KeyRange, Revision};
 use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;

@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
+use cored_client::{Client, Down, Reason, Settings, probe_peer};
 use cored_config::Config;
-use cored_net::client::{Client, Down, Reason, Settings, probe_peer};
 use cored_net::tls;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -60,18 +60,14 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
 fn responds_otherwise(config: &Config, cluster_id: u64, member: &pb::Member) -> bool {
     let pair = config.client_tls.client_pair.clone().or(config.client_tls.pair.clone());
     let client = Client::new(Settings {
-        endpoints: Vec::new(),
         // Nothing secret is sent, and the response can only stop this member.
         tls: Some(tls::Files { trusted_ca_file: None, skips_verification: true, pair }),
-        server_name: None,
-        tls_by_default: false,
-        credentials: None,
-        token: None,
         dial_timeout: PROBE_TIMEOUT,
         command_timeout: PROBE_TIMEOUT,
         keepalive: (PROBE_TIMEOUT, PROBE_TIMEOUT),
         send_bytes_max: 1 << 20,
         receive_bytes_max: 1 << 20,
+        ..Settings::default()
     });
     // A shared URL, such as the default one, says nothing about that member.
     let is_own =
@@ -91,5 +87,5 @@ fn responds_otherwise(config: &Config, cluster_id: u64, member: &pb::Member) -> 
         }
         false
     };
-    crate::standby::client_runtime().is_ok_and(|runtime| runtime.block_on(responds))
+    cored_client::runtime().is_ok_and(|runtime| runtime.block_on(responds))
 }

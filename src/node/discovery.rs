@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
+use cored_client::{Settings, discovery};
 use cored_config::discovery::{Discovery, Service};
 use cored_config::{Config, Url};
-use cored_net::client::{Credentials, Settings, discovery};
 use cored_net::dns;
 use cored_net::tls;
 use cored_store::cluster::Members;
@@ -138,19 +138,16 @@ pub(crate) fn settings(service: &Service) -> Result<Settings, tls::Error> {
     });
     // Report invalid TLS files early.
     tls.as_ref().map(tls::Files::read).transpose()?;
-    let credentials = service.user.clone();
     Ok(Settings {
         endpoints: service.endpoints.clone(),
         tls,
-        server_name: None,
         tls_by_default: service.is_secure,
-        credentials: credentials
-            .map(|user| Credentials { name: user.name, password: user.password }),
-        token: None,
+        credentials: service.user.clone(),
         dial_timeout: service.dial_timeout,
         command_timeout: service.request_timeout,
         keepalive: service.keepalive,
         send_bytes_max: MESSAGE_BYTES_MAX,
         receive_bytes_max: MESSAGE_BYTES_MAX,
+        ..Settings::default()
     })
 }

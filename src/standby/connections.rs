@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use cored_api::upstream::STREAM_WINDOW_BYTES;
-use cored_net::client::{Avoided, Client, Settings};
+use cored_client::{Avoided, Client, Settings};
 use tokio::sync::Semaphore;
 
 /// Beyond this many clients, later ones share connections, if possible with their own address.

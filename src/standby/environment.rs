@@ -7,11 +7,11 @@ use std::rc::Rc;
 use std::thread;
 use std::time::Duration;
 
+use cored_client::revisions::{self, KnownRevision, Revisions, Step};
+use cored_client::{Call, Client, Down, Error, Settings, probe_peer};
 use cored_engine::request::Request;
 use cored_follow::survey::Prober;
 use cored_follow::{EngineReply, Environment, Feed, PendingUsers, Remote, SourceState};
-use cored_net::client::revisions::{self, KnownRevision, Revisions, Step};
-use cored_net::client::{Call, Client, Down, Error, Settings, probe_peer};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -2,8 +2,8 @@
 
 use std::io;
 
+use cored_client as client;
 use cored_disk::backup::{etcd, native};
-use cored_net::client;
 use cored_store::mvcc::checkpoint::Corruption;
 
 #[derive(Debug, thiserror::Error)]

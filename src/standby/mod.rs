@@ -10,7 +10,7 @@
 //! connections   the proxy's connections, one for each client
 //! ```
 //!
-//! All of this runs on one dedicated thread, using [`cored_net::client`]. The thread has no access
+//! All of this runs on one dedicated thread, using [`cored_client`]. The thread has no access
 //! to the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
 //! revision gets the expected number. Standby mode is stored as an internal alarm
 //! ([`FOLLOWS`](cored_store::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
@@ -37,19 +37,17 @@ use cored_api::upstream::{Command, StreamEvent, Upstream};
 use cored_follow::{EngineReply, OperatorRequest, Options, SourceState};
 use cored_proto::Method;
 use serde_json::Value;
-use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 pub use connections::FILES_MAX;
 pub use error::Error;
-pub(crate) use seed::runtime as client_runtime;
 
 use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
+use cored_client::{Client, Settings};
 use cored_engine::request::Request;
-use cored_net::client::{Client, Settings};
 use cored_net::runtime as executor;
 use cored_store::auth::Permit;
 
@@ -154,9 +152,7 @@ fn start(
     let (began, (published, state)) = (Instant::now(), watch::channel(SourceState::default()));
     let (requests, receiver) = mpsc::channel(1);
     let run = move || {
-        let mut runtime = Builder::new_current_thread();
-        let runtime = runtime.enable_all().build_local(LocalOptions::default());
-        let runtime = match runtime {
+        let runtime = match cored_client::runtime() {
             Ok(runtime) => runtime,
             Err(error) => return tracing::error!(%error, "cannot follow the source"),
         };

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use cored_api::Caller;
 use cored_api::status::{Code, Status};
 use cored_api::upstream::{STREAM_MESSAGE_BYTES, StreamEvent};
-use cored_net::client::{Avoided, Call as _, Client, Error, Settings, Stream};
+use cored_client::{Avoided, Call as _, Client, Error, Settings, Stream};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::future::or;

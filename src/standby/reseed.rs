@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, fs, io, thread};
 
+use cored_client::{Client, Settings};
 use cored_config::Config;
 use cored_disk::data_dir::{self, read_identity};
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
-use cored_net::client::{Client, Settings};
 use cored_proto::etcdserverpb::AuthUserListRequest;
 
 use crate::node::{Failure, bootstrap};
@@ -55,7 +55,7 @@ impl Reseeder {
     /// A snapshot needs the root role, as does listing the users. That the source serves reads, which
     /// `coredctl` has checked, does not prove it.
     fn check_permission(&self) -> Result<(), String> {
-        let runtime = super::client_runtime().map_err(|error| error.to_string())?;
+        let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
         match runtime.block_on(Client::new(self.source.clone()).call(&AuthUserListRequest {})) {
             Err(error) if error.is_rejection() => {
                 Err(format!("--follow-user needs the root role to copy the source: {error}"))

@@ -5,16 +5,15 @@
 //! behind. If the source compacts past the snapshot's revision in the meantime, replication could
 //! not resume from it, so the copy is retried.
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_client::{Client, Settings, revisions, runtime, snapshot};
 use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
-use cored_net::client::{Client, Settings, revisions, snapshot};
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::build::Builder;
@@ -22,7 +21,7 @@ use cored_store::mvcc::checkpoint::Contents;
 use cored_store::redo::{Control, FOLLOWS};
 use cored_store::types::Revision;
 use memmap2::Mmap;
-use tokio::runtime::{self, LocalOptions, LocalRuntime};
+use tokio::runtime::LocalRuntime;
 
 use super::Error;
 
@@ -63,10 +62,6 @@ pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Err
         false => etcd::Snapshot::open(&file)?.backup,
     };
     Ok(backup.control.auth)
-}
-
-pub(crate) fn runtime() -> io::Result<LocalRuntime> {
-    runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 
 /// Downloads and maps a snapshot of the source, without its checksum.

@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use cored_net::client::revisions::{
+use cored_client::revisions::{
     Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
 };
-use cored_net::client::{Client, Settings};
+use cored_client::{Client, Settings};
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 

@@ -40,20 +40,20 @@ pub struct Service {
     pub trusted_ca_file: Option<PathBuf>,
     /// `--discovery-cert` and `--discovery-key`.
     pub pair: Option<Pair>,
-    pub user: Option<User>,
+    pub user: Option<Credentials>,
 }
 
-/// Credentials for the service.
+/// A user's name and password.
 #[derive(Clone, PartialEq, Eq)]
-pub struct User {
+pub struct Credentials {
     pub name: String,
     pub password: String,
 }
 
-impl fmt::Debug for User {
+impl fmt::Debug for Credentials {
     /// Omits the password.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
+        out.debug_struct("Credentials").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
@@ -145,14 +145,14 @@ pub(super) fn read(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<
 }
 
 /// `name` may include the password, as `name:password`.
-fn user(name: String, password: String) -> Option<User> {
+fn user(name: String, password: String) -> Option<Credentials> {
     if name.is_empty() {
         return None;
     }
     match name.split_once(':') {
         Some((name, inline_password)) if password.is_empty() => {
-            Some(User { name: name.to_owned(), password: inline_password.to_owned() })
+            Some(Credentials { name: name.to_owned(), password: inline_password.to_owned() })
         }
-        _ => Some(User { name, password }),
+        _ => Some(Credentials { name, password }),
     }
 }

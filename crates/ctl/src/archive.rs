@@ -27,11 +27,9 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use cored_client::revisions::{Changes, Error, KnownRevision, Revisions, Step, latest_revision};
+use cored_client::snapshot::Format;
 use cored_follow::Error as FollowError;
-use cored_net::client::revisions::{
-    Changes, Error, KnownRevision, Revisions, Step, latest_revision,
-};
-use cored_net::client::snapshot::Format;
 use cored_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use futures_lite::future::or;
 use tokio::task::JoinHandle;

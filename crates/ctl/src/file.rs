@@ -7,8 +7,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cored_client::snapshot::{SHA256_BYTES, has_checksum};
 use cored_engine::checkpoint_format::Snapshot;
-use cored_net::client::snapshot::{SHA256_BYTES, has_checksum};
 use memmap2::Mmap;
 use sha2::{Digest as _, Sha256};
 

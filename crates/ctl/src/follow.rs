@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use cored_client::Down;
 use cored_follow::fence;
 use cored_follow::survey::{ProbeResult, Prober as _, Seen, survey};
-use cored_net::client::Down;
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use cored_store::standby::State;
 use serde_json::Value;

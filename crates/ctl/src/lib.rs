@@ -74,9 +74,9 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
+use cored_client as client;
 use cored_config::{ETCD_VERSION, go};
 use cored_disk::backup::{self, bbolt, etcd, native};
-use cored_net::client;
 
 use failure::{Code, Failure};
 use flags::{Context, Flags};

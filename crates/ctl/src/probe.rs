@@ -4,10 +4,10 @@
 
 use std::time::{Duration, Instant};
 
+use cored_client::revisions::read_at;
+use cored_client::{Down, probe_peer};
 use cored_follow::all;
 use cored_follow::survey::{self, ProbeResult, survey};
-use cored_net::client::revisions::read_at;
-use cored_net::client::{Down, probe_peer};
 use cored_proto::etcdserverpb::{Member, MemberListRequest, ResponseHeader};
 use tokio::time::{sleep, timeout};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cored_client::Down;
 use cored_disk::survivor::Survivor;
 use cored_follow::survey::{ProbeResult, Seen, survey};
-use cored_net::client::Down;
 use cored_proto::etcdserverpb::{Member, StatusRequest};
 
 use crate::client::{Client, Endpoint};

@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cored_client::Down;
 use cored_config::Url;
 use cored_follow::survey::{ProbeResult, Seen, survey};
-use cored_net::client::Down;
 use cored_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
 use crate::client::{Call, Client, Error};

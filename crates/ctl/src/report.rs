@@ -15,9 +15,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use cored_client::Down;
 use cored_config::without_secrets;
 use cored_follow::survey::{Prober as _, greeting};
-use cored_net::client::Down;
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, Member, MemberListRequest, StatusRequest,

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use cored_net::client::snapshot::{self, Error, Format};
+use cored_client::snapshot::{self, Error, Format};
 
 use super::client::Client;
 use super::failure::Failure;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use cored_client::snapshot::Format;
 use cored_config::EarlyExit;
-use cored_net::client::snapshot::Format;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

@@ -24,6 +24,7 @@ const RULES: &[(&str, &str)] = &[
     ("src/standby/", "migration"),
     ("crates/handshake/", "simulation upgrade"),
     ("crates/peer/", "upgrade network"),
+    ("crates/client/", "ctl migration drop-in"),
     ("crates/net/", "pauses clients network"),
     ("crates/http2/", "http2 clients languages"),
     ("crates/frontend/src/page.html", "page"),

@@ -6,7 +6,7 @@ use std::io;
 
 use bytes::Bytes;
 use cored_engine::request::Request;
-use cored_net::client::snapshot::Format;
+use cored_proto::backup::Format;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use sha2::{Digest, Sha256};

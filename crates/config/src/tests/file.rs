@@ -1,7 +1,7 @@
 //! Tests for `--config-file`. The expected errors are etcd 3.7.3's for the same files.
 
 use super::*;
-use crate::discovery::{Discovery, User};
+use crate::discovery::{Credentials, Discovery};
 use crate::tls::CertificateFilter;
 
 /// Parses a configuration file with this content, alongside `arguments` and one environment
@@ -75,7 +75,7 @@ fn flags_in_nested_sections_are_found() {
         ("t", 2, true)
     );
     assert_eq!(service.trusted_ca_file, Some("c".into()));
-    assert_eq!(service.user, Some(User { name: "u".into(), password: "p".into() }));
+    assert_eq!(service.user, Some(Credentials { name: "u".into(), password: "p".into() }));
     let yaml = "\
 client-transport-security: {client-cert-auth: true, allowed-hostname: [a, b]}
 peer-transport-security:

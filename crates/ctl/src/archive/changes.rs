@@ -33,7 +33,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use cored_net::client::revisions::Changes;
+use cored_client::revisions::Changes;
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
 use memmap2::Mmap;

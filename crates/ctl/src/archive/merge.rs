@@ -1,8 +1,8 @@
 //! Merges a backup with the changes after it, key by key, to restore it or to compare it with its source.
 
+use cored_client::revisions::ALL;
 use cored_follow::verify::compare_page;
 use cored_follow::{Error, Remote};
-use cored_net::client::revisions::ALL;
 use cored_store::mvcc::VersionRef;
 use cored_store::types::{KeyRange, Revision};
 

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
-use cored_net::client::revisions::Changes;
+use cored_client::revisions::Changes;
 use cored_proto::mvccpb::{Event, KeyValue};
 use tempfile::TempDir;
 

@@ -20,11 +20,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_follow::verify::{Replica, verify};
-use cored_follow::{Error as FollowError, RECHECKED_AT_TAKEOVER, Remote as _, fence};
-use cored_net::client::revisions::{
+use cored_client::revisions::{
     ALL, Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
 };
+use cored_follow::verify::{Replica, verify};
+use cored_follow::{Error as FollowError, RECHECKED_AT_TAKEOVER, Remote as _, fence};
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{

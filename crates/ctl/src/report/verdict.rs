@@ -1,7 +1,7 @@
 //! Detects problems in a cluster and describes them in plain language. Each rule checks one thing;
 //! the most urgent come first.
 
-use cored_net::client::Down;
+use cored_client::Down;
 use serde_json::Value;
 
 use crate::links::Links;

@@ -3,18 +3,11 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 
+pub use cored_proto::backup::Format;
 use cored_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use sha2::{Digest as _, Sha256};
 
 use super::{Call as _, Client};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// A bbolt file with etcd's buckets.
-    Etcd,
-    /// The checkpoint's on-disk format. Faster to send and restore, but only cored can read it.
-    Native,
-}
 
 /// Length of the trailing checksum.
 pub const SHA256_BYTES: usize = 32;

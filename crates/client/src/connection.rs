@@ -58,7 +58,7 @@ impl Connection {
         Ok(Connection { client, address: endpoint.address })
     }
 
-    pub(super) fn has(&self, stream: &Stream) -> bool {
+    pub(crate) fn has(&self, stream: &Stream) -> bool {
         stream.0.belongs_to(&self.client)
     }
 

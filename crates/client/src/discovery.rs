@@ -15,7 +15,6 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use pb::watch_request::RequestUnion;
-use tokio::runtime::LocalOptions;
 use tokio::time::sleep;
 
 use super::{Call as _, Client, Error as CallError, Settings};
@@ -53,12 +52,10 @@ struct Member {
 /// members have registered. Both `own` and the result use the `--initial-cluster` format. Like
 /// etcd, retries forever if the service is unreachable.
 pub fn join(settings: Settings, token: &str, id: u64, own: &str) -> Result<String, Error> {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build_local(LocalOptions::default())?;
     let prefix = format!("{PREFIX}/{token}");
     let key = format!("{prefix}/members/{id:x}");
     let mut discovery = Discovery { client: Client::new(settings), prefix, key, failures: 0 };
-    runtime.block_on(async {
+    super::runtime()?.block_on(async {
         discovery.check().await?;
         discovery.register(own).await;
         let size = discovery.check().await?;

@@ -1,6 +1,9 @@
 //! The cluster client: picks a reachable endpoint, authenticates, and retries read-only calls.
 //! `coredctl` is built on it. A new member also uses it to find its peers before its cores start,
-//! so it does not run on the [`runtime`](crate::runtime) executors.
+//! so it does not run on the [`runtime`](cored_net::runtime) executors.
+//!
+//! **Invariant.** A call that may have changed something is never retried. **It must not know**
+//! about the engine or the data directory.
 //!
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
@@ -8,6 +11,8 @@
 //! - `revisions`: streams a cluster's changes, one revision at a time
 //! - `snapshot`: downloads a backup
 //! - `discovery`: bootstraps a new cluster through a discovery service
+
+#![forbid(unsafe_code)]
 
 mod connection;
 pub mod discovery;
@@ -17,22 +22,23 @@ pub mod revisions;
 pub mod snapshot;
 
 use std::cell::RefCell;
+use std::io;
 use std::time::Duration;
-use std::{fmt, io};
 
+use cored_net::tls;
 use cored_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use futures_lite::future::or;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use connection::Connection;
 pub use connection::{Stream, frame};
+pub use cored_config::discovery::Credentials;
 pub use cored_proto::call::{Call, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE};
 pub use endpoint::{Endpoint, Socket};
 pub use probe::probe_peer;
-
-use crate::tls;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -42,22 +48,8 @@ const WINDOW_BYTES: u32 = 4 << 20;
 /// For each endpoint, whether it must not be used. If that is all of them, calls fail.
 pub type Avoided = watch::Receiver<Vec<bool>>;
 
-/// User credentials.
-#[derive(Clone)]
-pub struct Credentials {
-    pub name: String,
-    pub password: String,
-}
-
-impl fmt::Debug for Credentials {
-    /// Omits the password.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
-/// Connection settings.
-#[derive(Clone)]
+/// Connection settings. The default has no TLS and no user, and its timeouts and sizes must be set.
+#[derive(Clone, Default)]
 pub struct Settings {
     /// `host:port`, with or without `http://` or `https://`. At least one.
     pub endpoints: Vec<String>,
@@ -369,6 +361,11 @@ impl Client {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Creates a runtime on which a thread can use a [`Client`].
+pub fn runtime() -> io::Result<LocalRuntime> {
+    Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
 }
 
 async fn unary<C: Call>(

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
 use super::{Call, Client, Down, Endpoint, Error, Reason, UNAVAILABLE, unary};
-use crate::tls::{self, Trust};
+use cored_net::tls::{self, Trust};
 
 /// If the read is pending for this long, a call that needs no quorum shows whether the member runs.
 const GREETING_DELAY: Duration = Duration::from_millis(200);
