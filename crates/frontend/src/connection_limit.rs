@@ -10,6 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use cored_net::fair_queue::{FairQueue, Source};
+use cored_net::tcp::last_data;
 
 /// Eviction starts when this many connection slots remain (or a sixteenth of the limit, if less),
 /// so that new connections need not wait for a core to close old ones.
@@ -173,20 +174,6 @@ impl Connections {
             "too many connections: closing idle ones from the address with the most"
         );
     }
-}
-
-/// When data was last sent or received. `None` for a Unix socket.
-fn last_data(socket: RawFd) -> Option<Instant> {
-    let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: all zeros is a valid `tcp_info`, and the kernel writes at most `len` bytes into it.
-    let (got, info) = unsafe {
-        let mut info: libc::tcp_info = std::mem::zeroed();
-        let into = (&raw mut info).cast();
-        (libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, into, &raw mut len), info)
-    };
-    let silent_ms = info.tcpi_last_data_recv.min(info.tcpi_last_data_sent);
-    let silent = Duration::from_millis(silent_ms.into());
-    if got == 0 { Instant::now().checked_sub(silent) } else { None }
 }
 
 impl Admission {

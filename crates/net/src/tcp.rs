@@ -1,8 +1,9 @@
-//! What the kernel knows about the sending side of a TCP connection.
+//! What the kernel knows about a TCP connection.
 
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::time::{Duration, Instant};
 
 /// A connection's retransmissions.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,19 +27,28 @@ pub fn unacknowledged_bytes(socket: &TcpStream) -> io::Result<usize> {
 }
 
 pub fn retransmissions(socket: &TcpStream) -> io::Result<Retransmissions> {
-    let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: all zeros is a valid `tcp_info`, of which the kernel writes at most `len` bytes.
-    let (result, info) = unsafe {
-        let mut info: libc::tcp_info = std::mem::zeroed();
-        let (fd, out) = (socket.as_raw_fd(), (&raw mut info).cast());
-        (libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, out, &raw mut len), info)
-    };
-    if result != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let info = info(socket.as_raw_fd())?;
     Ok(Retransmissions {
         timeouts: info.tcpi_retransmits,
         segments: info.tcpi_total_retrans,
         sent_segments: info.tcpi_data_segs_out,
     })
+}
+
+/// When data was last sent or received. `None` unless `socket` is an open TCP socket.
+pub fn last_data(socket: RawFd) -> Option<Instant> {
+    let info = info(socket).ok()?;
+    let silent_ms = info.tcpi_last_data_recv.min(info.tcpi_last_data_sent);
+    Instant::now().checked_sub(Duration::from_millis(silent_ms.into()))
+}
+
+fn info(socket: RawFd) -> io::Result<libc::tcp_info> {
+    let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: all zeros is a valid `tcp_info`, of which the kernel writes at most `len` bytes.
+    let (result, info) = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let out = (&raw mut info).cast();
+        (libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, out, &raw mut len), info)
+    };
+    if result == 0 { Ok(info) } else { Err(io::Error::last_os_error()) }
 }
