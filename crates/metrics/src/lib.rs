@@ -2,6 +2,8 @@
 //! them. Metrics shared with etcd use etcd's names, labels and buckets; all others are prefixed
 //! with `cored_`.
 //!
+//! One table declares every metric.
+//!
 //! **Invariant.** Metrics never influence what a member stores or returns. **It must not know**
 //! about the engine or the network: they report to it.
 //!
@@ -13,27 +15,27 @@ mod clients;
 mod histogram;
 pub mod hot_keys;
 pub mod page;
-mod peer;
 mod process;
 pub mod progress;
 pub mod slow_requests;
+mod table;
 mod text;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cored_proto::etcdserverpb::{AlarmMember, Member};
-use cored_proto::{CODE_NAMES, Method};
+use cored_proto::CODE_NAMES;
+use cored_proto::etcdserverpb::Member;
 
 pub use clients::Clients;
 pub use histogram::{Buckets, Histogram};
 pub use hot_keys::HotKeys;
 pub use page::{Facts, LimitUse, StorageUse, page};
-pub use peer::Peer;
 pub use process::{Process, count_descriptors};
 pub use progress::Progress;
 pub use slow_requests::SlowLog;
+pub use table::{CoreMetrics, Durations, Peer};
 
 /// A counter or gauge that one core writes and any thread may read.
 ///
@@ -116,134 +118,6 @@ impl Default for Calls {
             latency: Histogram::new(&histogram::FINE),
         }
     }
-}
-
-/// Duration histograms for calls and other work.
-#[derive(Debug)]
-pub struct Durations {
-    /// Calls by method, in the order of [`Method::ALL`].
-    pub calls: Box<[Calls]>,
-    /// Time until a write is committed and applied, for a sample of writes.
-    pub commit: Histogram,
-    /// Durations of `Maintenance.Hash`.
-    pub hash: Histogram,
-    /// Durations of `Maintenance.HashKV`.
-    pub hash_kv: Histogram,
-    /// WAL sync durations, in etcd's buckets.
-    pub wal_fsync: Histogram,
-    /// Like `wal_fsync`, in buckets starting at 1 µs.
-    pub wal_fsync_fine: Histogram,
-    /// Reads of values from the disk, until the core has them.
-    pub value_read: Histogram,
-}
-
-impl Default for Durations {
-    fn default() -> Durations {
-        Durations {
-            calls: Method::ALL.iter().map(|_| Calls::default()).collect(),
-            commit: Histogram::new(&histogram::DISK),
-            hash: Histogram::new(&histogram::HASH),
-            hash_kv: Histogram::new(&histogram::HASH),
-            wal_fsync: Histogram::new(&histogram::DISK),
-            wal_fsync_fine: Histogram::new(&histogram::FINE),
-            value_read: Histogram::new(&histogram::FINE),
-        }
-    }
-}
-
-/// One core's metrics, aligned to avoid false sharing.
-#[derive(Debug, Default)]
-#[repr(align(128))]
-pub struct CoreMetrics {
-    pub durations: Durations,
-    pub client_received_bytes: Number,
-    pub client_sent_bytes: Number,
-    /// Excludes puts inside transactions.
-    pub puts: Number,
-    pub deletes: Number,
-    pub ranges: Number,
-    pub txns: Number,
-    pub leases_granted: Number,
-    /// Leases revoked by clients.
-    pub leases_revoked: Number,
-    pub leases_renewed: Number,
-    pub leases_expired: Number,
-    pub watch_streams: Number,
-    pub watchers: Number,
-    /// Watchers that are still catching up.
-    pub slow_watchers: Number,
-    /// Events sent to watchers.
-    pub events: Number,
-    /// Events waiting for their writes to commit.
-    pub pending_events: Number,
-    /// Requests by client version.
-    pub clients: Clients,
-    pub health: CheckResults,
-    /// Results of the checks of `/livez` and `/readyz`, in the order of [`CHECKS`].
-    pub checks: [CheckResults; CHECKS.len()],
-    /// Live keys.
-    pub keys: Number,
-    /// The revision of the last compaction applied on this core; 0 before the first.
-    pub compacted: Number,
-    /// When that compaction was applied, in Unix seconds; 0 if before startup.
-    pub compacted_s: Number,
-    /// When a backup or an archive last got all data through this core, in Unix seconds.
-    pub backup_s: Number,
-    /// Versions removed by compaction.
-    pub collected: Number,
-    /// Bytes of all keys and values that were put.
-    pub put_bytes: Number,
-    /// Memory and checkpoint bytes of this core's part of the store.
-    pub allocated_bytes: Number,
-    /// Values of the checkpoint that were found in the cache, and that were read from the disk.
-    pub cache_hits: Number,
-    pub cache_misses: Number,
-    /// Key and value bytes in this core's part of the store, including garbage.
-    pub db_bytes: Number,
-    /// The part of `db_bytes` that is in use.
-    pub db_in_use_bytes: Number,
-    /// This core's connections to the other members.
-    pub peers: Mutex<Vec<Arc<Peer>>>,
-    /// Handshakes with members of another incarnation of this cluster. The same on all cores.
-    pub foreign_handshakes: Number,
-    /// Core 0 only: the alarms of all members.
-    pub alarms: Mutex<Vec<AlarmMember>>,
-    /// Core 0 only.
-    pub is_learner: Number,
-    /// Core 0 only.
-    pub is_disk_full: Number,
-    /// Core 0 only: whether the checkpoint has corrupt data.
-    pub is_corrupt: Number,
-    /// Entries committed in this core's lanes.
-    pub raft_committed: Number,
-    /// Entries applied in this core's lanes.
-    pub raft_applied: Number,
-    /// Leader heartbeats that were sent late.
-    pub late_heartbeats: Number,
-    /// Read index requests that the leader did not confirm.
-    pub read_indexes_failed: Number,
-    /// Read index requests that had to be resent.
-    pub read_indexes_slow: Number,
-    /// Client requests awaiting a response.
-    pub in_flight: Number,
-    /// Requests that failed for lack of a leader, a timeout or shutdown.
-    pub proposals_failed: Number,
-    pub wal_bytes: Number,
-    /// Write groups appended to the WAL.
-    pub wal_groups: Number,
-    /// How often a WAL write had to wait for a new segment file.
-    pub wal_segment_waits: Number,
-    /// When the oldest unfinished WAL write started, in milliseconds since startup; 0 if none.
-    pub wal_unfinished_since_ms: Number,
-    pub turns: Number,
-    /// Turns longer than 100 ms.
-    pub slow_applies: Number,
-    pub slow_turns: Number,
-    /// The longest turn, in nanoseconds.
-    pub turn_longest: Number,
-    pub hot: Mutex<HotKeys>,
-    pub slow: Mutex<SlowLog>,
-    pub progress: Mutex<Progress>,
 }
 
 impl CoreMetrics {

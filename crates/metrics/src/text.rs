@@ -2,37 +2,41 @@
 
 use std::fmt::Write as _;
 
-use super::histogram::HistogramSum;
+use super::histogram::Histogram;
+use super::table::Metric;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Type {
-    Counter,
-    Gauge,
-    Histogram,
-}
+/// Names and values.
+pub(super) type Labels<'a> = [(&'a str, &'a str)];
 
 #[derive(Default)]
 pub(super) struct Text(String);
 
 impl Text {
-    /// Starts a metric family. Its samples must follow.
-    pub(super) fn family(&mut self, name: &str, kind: Type, help: &str) {
-        let kind = match kind {
-            Type::Counter => "counter",
-            Type::Gauge => "gauge",
-            Type::Histogram => "histogram",
-        };
+    /// Starts a metric family, and returns its offset. Its samples must follow.
+    pub(super) fn family(&mut self, Metric { name, kind, help, .. }: &Metric) -> usize {
+        let (start, kind) = (self.0.len(), kind.name());
         writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}").expect("into a String");
+        start
     }
 
-    pub(super) fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
+    pub(super) fn truncate(&mut self, len: usize) {
+        self.0.truncate(len);
+    }
+
+    pub(super) fn sample(&mut self, name: &str, labels: &Labels<'_>, value: f64) {
         self.0.push_str(name);
         self.labels(labels);
         writeln!(self.0, " {}", number(value)).expect("into a String");
     }
 
-    /// Writes a histogram's bucket, sum and count samples.
-    pub(super) fn histogram(&mut self, name: &str, labels: &[(&str, &str)], summed: &HistogramSum) {
+    /// Writes the bucket, sum and count samples of the sum of `parts`.
+    pub(super) fn histogram<'a>(
+        &mut self,
+        name: &str,
+        labels: &Labels<'_>,
+        parts: impl Iterator<Item = &'a Histogram>,
+    ) {
+        let Some(summed) = Histogram::sum(parts) else { return };
         let bounds = summed.bounds.iter().map(|ns| number(*ns as f64 / 1e9));
         let bucket = format!("{name}_bucket");
         for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(&summed.counts) {
@@ -49,7 +53,7 @@ impl Text {
         self.0
     }
 
-    fn labels(&mut self, labels: &[(&str, &str)]) {
+    fn labels(&mut self, labels: &Labels<'_>) {
         for (n, (name, value)) in labels.iter().enumerate() {
             self.0.push(if n == 0 { '{' } else { ',' });
             self.0.push_str(name);
