@@ -1,17 +1,19 @@
 //! The `cored` binary: parses flags, sets up logging, and runs a member. Its subcommands check a
 //! data directory (`verify`), print one (`dump`), and run a development cluster (`dev`).
 
-use std::ffi::{OsStr, OsString, c_int, c_long};
+use std::ffi::{OsString, c_int, c_long};
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::{Args, Parser, Subcommand as _};
 use cored::node::huge_pages::HugePages;
 use cored::node::logging::{self, print_stderr};
 use cored::node::{self, dev};
 use cored_config::{EarlyExit, Level, LogConfig, Notice};
 use cored_disk::{dump, verify};
+use cored_store::types::Revision;
 
 /// The server allocates and frees many buffers of a few KiB. glibc's allocator searches and
 /// coalesces free lists for each, which took a seventh of a JSON request's CPU time.
@@ -31,6 +33,44 @@ const RECLAIM_ON_FREE: (c_int, c_int) = (35, 30302);
 /// The exit code for a usage error, as in Go.
 const USAGE: u8 = 2;
 
+/// The subcommands. The server's own flags follow Go's rules, so `cored_config` parses them.
+#[derive(Parser)]
+#[command(name = "cored", args_override_self = true, disable_help_subcommand = true)]
+enum Tool {
+    /// Checks every byte of a stopped server's data directory: identity, checkpoint and logs.
+    ///
+    /// Nothing is changed. The exit code is 0 if it is intact, 19 if it is corrupt, and 13 if a
+    /// server is using it.
+    #[command(override_usage = "cored verify DIR [OPTIONS]")]
+    Verify(Directories),
+    /// Prints a stopped server's identity, the manifests of its checkpoints, and its log records.
+    ///
+    /// Values and passwords are omitted, and nothing is changed. Corruption is reported, and the
+    /// dump continues with the next part. The exit code is that of `cored verify`.
+    #[command(override_usage = "cored dump DIR [OPTIONS]")]
+    Dump {
+        #[command(flatten)]
+        directories: Directories,
+        /// Print only the records of this lane.
+        #[arg(long, value_name = "N")]
+        lane: Option<u16>,
+        /// Print only the records from this revision on.
+        #[arg(long, value_name = "REVISION", default_value_t = 0)]
+        from: i64,
+    },
+    Dev(dev::Options),
+}
+
+#[derive(Args)]
+struct Directories {
+    /// The data directory.
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
+    /// The WAL directory, if it is outside the data directory.
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+}
+
 fn main() -> ExitCode {
     node::exit_on_panic();
     let code = run();
@@ -39,17 +79,10 @@ fn main() -> ExitCode {
 }
 
 fn run() -> ExitCode {
-    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    match arguments.first().and_then(|first| first.to_str()) {
-        Some("verify") => return verify(&split_flags(&arguments[1..])),
-        Some("dump") => return dump(&split_flags(&arguments[1..])),
-        _ => {}
-    }
-    let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    let arguments: Vec<String> = arguments.into_iter().map(lossy).collect();
-    if let Some(("dev", rest)) = arguments.split_first().map(|(first, rest)| (first.as_str(), rest))
-    {
-        return dev(rest);
+    let lossy = |text: OsString| text.to_string_lossy().into_owned();
+    let arguments: Vec<String> = std::env::args_os().skip(1).map(lossy).collect();
+    if arguments.first().is_some_and(|first| Tool::has_subcommand(first)) {
+        return Tool::parse().run();
     }
     let environment = std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value)));
     match cored_config::read(arguments, environment, node::limits::usable_cpus()) {
@@ -131,88 +164,25 @@ fn start_housekeeping() {
     let _ = std::thread::Builder::new().name("housekeeping".into()).spawn(collect);
 }
 
-/// Splits each `--flag=value` into two arguments.
-fn split_flags(arguments: &[OsString]) -> Vec<OsString> {
-    let separate = |argument: &OsString| match argument.to_str().and_then(|it| it.split_once('=')) {
-        Some((flag, value)) if flag.starts_with("--") => vec![flag.into(), value.into()],
-        _ => vec![argument.clone()],
-    };
-    arguments.iter().flat_map(separate).collect()
-}
-
-fn dev(arguments: &[String]) -> ExitCode {
-    if wants_help(arguments) {
-        let _ = std::io::stdout().write_all(dev::USAGE.as_bytes());
-        return ExitCode::SUCCESS;
+impl Tool {
+    fn run(self) -> ExitCode {
+        let of_disk = |error: cored_disk::Error| (error.to_string(), error.code());
+        let result = match self {
+            Tool::Verify(Directories { data_dir, wal_dir }) => {
+                let summary = verify::verify(&data_dir, wal_dir.as_deref()).map_err(of_disk);
+                // Standard output may be closed.
+                summary.map(|summary| _ = write!(std::io::stdout(), "{summary}"))
+            }
+            Tool::Dump { directories: Directories { data_dir, wal_dir }, lane, from } => {
+                let options = dump::Options { data_dir, wal_dir, lane, from: Revision(from) };
+                dump::dump(&options, std::io::stdout().lock()).map_err(of_disk)
+            }
+            Tool::Dev(options) => dev::run(&options).map_err(|error| (error.to_string(), 1)),
+        };
+        let Err((text, code)) = result else { return ExitCode::SUCCESS };
+        print_stderr(&format!("cored: {text}\n"));
+        ExitCode::from(code)
     }
-    let Some(options) = dev::Options::read(arguments) else {
-        print_stderr(dev::USAGE);
-        return ExitCode::from(USAGE);
-    };
-    match dev::run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            print_stderr(&format!("cored: {error}\n"));
-            ExitCode::FAILURE
-        }
-    }
-}
-
-const VERIFY_USAGE: &str = "\
-Usage:
-
-  cored verify DIR [--wal-dir DIR]
-    Check every byte of the data directory DIR of a stopped server: identity, checkpoint
-    and logs. Nothing is changed. The exit code is 0 if it is intact, 19 if it is
-    corrupt, and 13 if a server is using it.
-";
-
-fn verify(arguments: &[OsString]) -> ExitCode {
-    let (data_dir, wal_dir) = match arguments {
-        help if wants_help(help) => {
-            let _ = std::io::stdout().write_all(VERIFY_USAGE.as_bytes());
-            return ExitCode::SUCCESS;
-        }
-        [data_dir] => (PathBuf::from(data_dir), None),
-        [data_dir, flag, wal_dir] if flag == "--wal-dir" => (data_dir.into(), Some(wal_dir)),
-        _ => {
-            print_stderr(VERIFY_USAGE);
-            return ExitCode::from(USAGE);
-        }
-    };
-    match verify::verify(&data_dir, wal_dir.map(Path::new)) {
-        Ok(verified) => {
-            let _ = write!(std::io::stdout(), "{verified}");
-            ExitCode::SUCCESS
-        }
-        Err(failure) => {
-            print_stderr(&format!("cored: {failure}\n"));
-            ExitCode::from(failure.code())
-        }
-    }
-}
-
-fn dump(arguments: &[OsString]) -> ExitCode {
-    if wants_help(arguments) {
-        let _ = std::io::stdout().write_all(dump::USAGE.as_bytes());
-        return ExitCode::SUCCESS;
-    }
-    let Some(options) = dump::Options::read(arguments) else {
-        print_stderr(dump::USAGE);
-        return ExitCode::from(USAGE);
-    };
-    match dump::dump(&options, std::io::stdout().lock()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            print_stderr(&format!("cored: {failure}\n"));
-            ExitCode::from(failure.code())
-        }
-    }
-}
-
-fn wants_help(arguments: &[impl AsRef<OsStr>]) -> bool {
-    let names = ["--help", "-help", "-h"];
-    matches!(arguments, [help] if names.iter().any(|name| help.as_ref() == *name))
 }
 
 fn log_notice(notice: &Notice) {

@@ -17,16 +17,6 @@ use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal
 
 use super::{port, signals};
 
-pub const USAGE: &str = "\
-Usage:
-
-  cored dev [--members N] [--data-dir DIR]
-    Run a cluster of N members (default: 3) on this machine until Ctrl-C.
-    Their data and logs are in DIR, or in a temporary directory that is deleted at the end.
-";
-
-const MEMBERS_MAX: usize = 5;
-
 /// Parent of temporary data directories. Not `/tmp`, which may be a tmpfs.
 const TEMPORARY: &str = "/var/tmp";
 
@@ -37,32 +27,15 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// The log message that signals a member's readiness.
 const READY: &str = "ready to serve client requests";
 
-/// The flags of `cored dev`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Runs a cluster on this machine until Ctrl-C.
+#[derive(clap::Args, Debug)]
 pub struct Options {
-    pub members: usize,
-    /// Directory for the members' data; `None` for a temporary one.
-    pub data_dir: Option<PathBuf>,
-}
-
-impl Options {
-    /// Parses the arguments after `cored dev`. Returns `None` if they are invalid.
-    pub fn read(arguments: &[String]) -> Option<Options> {
-        let mut options = Options { members: 3, data_dir: None };
-        let mut arguments = arguments.iter();
-        while let Some(argument) = arguments.next() {
-            let (name, value) = match argument.split_once('=') {
-                Some((name, value)) => (name, value.to_owned()),
-                None => (argument.as_str(), arguments.next()?.clone()),
-            };
-            match name {
-                "--members" => options.members = value.parse().ok()?,
-                "--data-dir" => options.data_dir = Some(value.into()),
-                _ => return None,
-            }
-        }
-        (1..=MEMBERS_MAX).contains(&options.members).then_some(options)
-    }
+    /// The number of members, at most 5.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
+    members: u16,
+    /// The directory for their data and logs [default: a temporary one that is deleted at the end].
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
 }
 
 enum Event {
@@ -103,7 +76,7 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
     // A persistent data directory needs fixed ports, because the members' URLs are stored in it.
     let port = if options.data_dir.is_some() { fixed } else { free };
     let ports = (0..options.members).map(|at| {
-        let first = if at == 0 { 2379 } else { (at as u16 + 1) * 10_000 + 2379 };
+        let first = if at == 0 { 2379 } else { (at + 1) * 10_000 + 2379 };
         Ok((port(first)?, port(first + 1)?))
     });
     let ports = ports.collect::<io::Result<Vec<(u16, u16)>>>()?;
@@ -263,23 +236,4 @@ fn greeting(members: &[Member], path: &Path, is_persistent: bool) -> String {
 fn print(text: &str) {
     // Standard output may be closed.
     let _ = io::stdout().write_all(text.as_bytes());
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn options_are_parsed_or_rejected() {
-        let read = |text: &str| {
-            let arguments: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-            Options::read(&arguments)
-        };
-        assert_eq!(read(""), Some(Options { members: 3, data_dir: None }));
-        let five = Some(Options { members: 5, data_dir: Some("d".into()) });
-        assert_eq!(read("--members=5 --data-dir d"), five);
-        for wrong in ["--members", "--members 0", "--members 6", "--members x", "--help", "d"] {
-            assert_eq!(read(wrong), None, "{wrong}");
-        }
-    }
 }

@@ -48,6 +48,9 @@ fn invalid_flags_exit_with_1_or_2() {
     assert!(!place.data().exists(), "no data directory may be created");
     let mut verify = Command::new(common::binary());
     assert_exits(verify.args(["verify", "--help"]), 0, "cored verify DIR");
+    for wrong in [&["verify"][..], &["dump", "d", "--lane=x"], &["dev", "--members", "6"]] {
+        assert_exits(Command::new(common::binary()).args(wrong), 2, "--help");
+    }
 }
 
 #[test]

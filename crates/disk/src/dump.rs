@@ -5,7 +5,6 @@
 //! [`verify`](super::verify), it locks the directory but does not modify it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::fmt;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -24,16 +23,6 @@ use super::file_system::OsFileSystem;
 use super::logs::{LogDirectory as _, WalDirectory};
 use crate::Error;
 
-pub const USAGE: &str = "\
-Usage:
-  cored dump DIR [--wal-dir DIR] [--lane N] [--from REVISION]
-    Print the contents of the data directory DIR of a stopped server: its identity, the manifests
-    of its checkpoints, and the records of its logs, without values and passwords. --lane prints
-    only that lane's records, --from only those from that revision on. Nothing is
-    changed. Corruption is reported, and the dump continues with the next part. The exit
-    code is that of `cored verify`.
-";
-
 /// The arguments of `cored dump`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -44,28 +33,6 @@ pub struct Options {
     pub lane: Option<u16>,
     /// In each lane, start at the first log record with this revision or a later one.
     pub from: Revision,
-}
-
-impl Options {
-    /// Parses the arguments after `cored dump`. Returns `None` if they are invalid.
-    pub fn read(arguments: &[OsString]) -> Option<Options> {
-        let (data_dir, mut rest) = arguments.split_first()?;
-        if data_dir.as_encoded_bytes().starts_with(b"-") {
-            return None;
-        }
-        let data_dir = data_dir.into();
-        let mut options = Options { data_dir, wal_dir: None, lane: None, from: Revision::ZERO };
-        while let [flag, value, more @ ..] = rest {
-            match flag.to_str()? {
-                "--wal-dir" => options.wal_dir = Some(value.into()),
-                "--lane" => options.lane = Some(value.to_str()?.parse().ok()?),
-                "--from" => options.from = Revision(value.to_str()?.parse().ok()?),
-                _ => return None,
-            }
-            rest = more;
-        }
-        rest.is_empty().then_some(options)
-    }
 }
 
 /// Prints the contents of a data directory to `out`.
