@@ -346,7 +346,6 @@ fn front_limits(
 }
 
 fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
-    let list = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",");
     tracing::info!(
         cored_version = VERSION,
         etcd_version = ETCD_VERSION,
@@ -355,10 +354,10 @@ fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
         local_member_id = format!("{:016x}", identity.member),
         data_dir = %config.data_dir.display(),
         wal_dir = %config.wal_dir.display(),
-        listen_client_urls = list(&config.listen_client_urls),
-        listen_client_http_urls = list(&config.listen_client_http_urls),
-        listen_metrics_urls = list(&config.listen_metrics_urls),
-        advertise_client_urls = list(&config.advertise_client_urls),
+        listen_client_urls = Url::join(&config.listen_client_urls),
+        listen_client_http_urls = Url::join(&config.listen_client_http_urls),
+        listen_metrics_urls = Url::join(&config.listen_metrics_urls),
+        advertise_client_urls = Url::join(&config.advertise_client_urls),
         cores = config.cores,
         lanes = identity.lanes,
         kernel = machine.kernel,

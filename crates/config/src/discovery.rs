@@ -60,7 +60,6 @@ impl fmt::Debug for Credentials {
 /// Reads the source cluster named by `--follow`.
 pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     let text = |flag: &str| values.text(flag).to_owned();
-    let path = |flag: &str| Some(text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let endpoints = text("follow");
     if endpoints.is_empty() {
         return Ok(None);
@@ -69,12 +68,8 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     if !text("discovery-srv").is_empty() || !text("discovery-endpoints").is_empty() {
         return Err(Error::SeveralDiscoveries);
     }
-    let pair = match (path("follow-cert"), path("follow-key")) {
-        (Some(cert_file), Some(key_file)) => Some(Pair { cert_file, key_file }),
-        (None, None) => None,
-        _ => return Err(Error::FollowPair),
-    };
-    let trusted_ca_file = path("follow-cacert");
+    let pair = values.pair("follow-cert", "follow-key", Error::FollowPair)?;
+    let trusted_ca_file = values.path("follow-cacert");
     Ok(Some(Box::new(Service {
         endpoints: endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect(),
         token: String::new(),
@@ -112,14 +107,8 @@ pub(super) fn read(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<
     if endpoints.iter().any(String::is_empty) {
         return Err(Error::DiscoveryEndpoint);
     }
-    let path =
-        |flag: &str| Some(values.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let trusted_ca_file = path("discovery-cacert");
-    let pair = match (path("discovery-cert"), path("discovery-key")) {
-        (Some(cert_file), Some(key_file)) => Some(Pair { cert_file, key_file }),
-        (None, None) => None,
-        _ => return Err(Error::DiscoveryPair),
-    };
+    let trusted_ca_file = values.path("discovery-cacert");
+    let pair = values.pair("discovery-cert", "discovery-key", Error::DiscoveryPair)?;
     let skips_verification = flag(values, "discovery-insecure-skip-tls-verify");
     if skips_verification {
         let (text, key) = ("the certificate of the discovery service is not verified", "flag");

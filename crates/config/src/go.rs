@@ -2,38 +2,39 @@
 //! and word splitting. Parse errors use Go's texts.
 
 use std::ffi::OsString;
-use std::fmt::Write as _;
+use std::num::{IntErrorKind, ParseIntError};
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
+/// The characters that have a short escape, each with its letter.
+const ESCAPES: [(char, char); 9] = [
+    ('"', '"'),
+    ('\\', '\\'),
+    ('\x07', 'a'),
+    ('\x08', 'b'),
+    ('\x0b', 'v'),
+    ('\x0c', 'f'),
+    ('\n', 'n'),
+    ('\r', 'r'),
+    ('\t', 't'),
+];
+
 /// Formats bytes like `%q`.
-pub fn quoted(bytes: &[u8]) -> String {
+pub fn quoted(bytes: impl AsRef<[u8]>) -> String {
     let mut out = String::from('"');
-    for chunk in bytes.utf8_chunks() {
+    for chunk in bytes.as_ref().utf8_chunks() {
         for c in chunk.valid().chars() {
-            let done = match c {
-                '"' => write!(out, "\\\""),
-                '\\' => write!(out, "\\\\"),
-                '\u{7}' => write!(out, "\\a"),
-                '\u{8}' => write!(out, "\\b"),
-                '\u{b}' => write!(out, "\\v"),
-                '\u{c}' => write!(out, "\\f"),
-                '\n' => write!(out, "\\n"),
-                '\r' => write!(out, "\\r"),
-                '\t' => write!(out, "\\t"),
-                c if is_printable(c) => write!(out, "{c}"),
-                c if u32::from(c) < 0x80 => write!(out, "\\x{:02x}", u32::from(c)),
-                c if u32::from(c) < 0x10000 => write!(out, "\\u{:04x}", u32::from(c)),
-                c => write!(out, "\\U{:08x}", u32::from(c)),
-            };
-            done.expect("writing to a String cannot fail");
+            match (ESCAPES.iter().find(|(plain, _)| *plain == c), u32::from(c)) {
+                (Some((_, letter)), _) => out.extend(['\\', *letter]),
+                _ if is_printable(c) => out.push(c),
+                (_, code @ ..0x80) => out += &format!("\\x{code:02x}"),
+                (_, code @ ..0x10000) => out += &format!("\\u{code:04x}"),
+                (_, code) => out += &format!("\\U{code:08x}"),
+            }
         }
-        for byte in chunk.invalid() {
-            write!(out, "\\x{byte:02x}").expect("writing to a String cannot fail");
-        }
+        out.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
-    out.push('"');
-    out
+    out + "\""
 }
 
 /// Whether `quoted` prints `c` unescaped. Relies on `escape_debug`, which escapes unprintable
@@ -63,14 +64,6 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
                 rest = &rest[escape.len_utf8()..];
                 let digits = |len: usize, radix| u32::from_str_radix(rest.get(..len)?, radix).ok();
                 let used = match escape {
-                    'a' => push(&mut value, 7),
-                    'b' => push(&mut value, 8),
-                    'f' => push(&mut value, 12),
-                    'n' => push(&mut value, b'\n'),
-                    'r' => push(&mut value, b'\r'),
-                    't' => push(&mut value, b'\t'),
-                    'v' => push(&mut value, 11),
-                    '\\' | '"' => push(&mut value, escape as u8),
                     'x' => {
                         value.push(u8::try_from(digits(2, 16)?).ok()?);
                         2
@@ -86,19 +79,16 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
                         value.push(u8::try_from(first + digits(2, 8)?).ok()?);
                         2
                     }
-                    _ => return None,
+                    _ => {
+                        value.push(ESCAPES.iter().find(|(_, letter)| *letter == escape)?.0 as u8);
+                        0
+                    }
                 };
                 rest = &rest[used..];
             }
             c => value.extend(c.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
-}
-
-/// Pushes the byte for an escape such as `\n`. Returns 0, the number of digits consumed.
-fn push(value: &mut Vec<u8>, byte: u8) -> usize {
-    value.push(byte);
-    0
 }
 
 /// Splits a line into words, honoring quotes. Double-quoted words are parsed by [`unquoted`];
@@ -145,26 +135,18 @@ fn has_closing_quote(text: &str) -> bool {
 /// Formats a duration, such as `1m2.5s` or `4.257389ms`.
 pub fn duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
-    let fraction = |unit: u128, name: &str| {
+    let decimal = |nanos: u128, unit: u128| {
         let text = format!("{}.{:09}", nanos / unit, nanos % unit * (1_000_000_000 / unit));
-        format!("{}{name}", text.trim_end_matches('0').trim_end_matches('.'))
+        text.trim_end_matches('0').trim_end_matches('.').to_owned()
     };
-    match nanos {
-        0 => "0s".into(),
-        1..1_000 => format!("{nanos}ns"),
-        1_000..1_000_000 => fraction(1_000, "µs"),
-        1_000_000..1_000_000_000 => fraction(1_000_000, "ms"),
-        _ => {
-            let minutes = duration.as_secs() / 60;
-            let seconds = nanos % 60_000_000_000;
-            let seconds = format!("{}.{:09}", seconds / 1_000_000_000, seconds % 1_000_000_000);
-            let seconds = seconds.trim_end_matches('0').trim_end_matches('.');
-            match (minutes / 60, minutes % 60) {
-                (0, 0) => format!("{seconds}s"),
-                (0, minutes) => format!("{minutes}m{seconds}s"),
-                (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
-            }
-        }
+    let seconds = decimal(nanos % 60_000_000_000, 1_000_000_000);
+    match (nanos, duration.as_secs() / 3600, duration.as_secs() / 60 % 60) {
+        (1..1_000, ..) => format!("{nanos}ns"),
+        (1_000..1_000_000, ..) => decimal(nanos, 1_000) + "µs",
+        (1_000_000..1_000_000_000, ..) => decimal(nanos, 1_000_000) + "ms",
+        (_, 0, 0) => format!("{seconds}s"),
+        (_, 0, minutes) => format!("{minutes}m{seconds}s"),
+        (_, hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
     }
 }
 
@@ -186,7 +168,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         ("m", 60.0),
         ("h", 3600.0),
     ];
-    let invalid = || format!("time: invalid duration {}", quoted(text.as_bytes()));
+    let invalid = || format!("time: invalid duration {}", quoted(&text));
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -201,10 +183,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         let number: f64 = number.parse().map_err(|_| invalid())?;
         let (unit, after) = after.split_at(after.find(is_digit).unwrap_or(after.len()));
         if unit.is_empty() {
-            return Err(format!("time: missing unit in duration {}", quoted(text.as_bytes())));
+            return Err(format!("time: missing unit in duration {}", quoted(&text)));
         }
         let unknown = || {
-            let (unit, text) = (quoted(unit.as_bytes()), quoted(text.as_bytes()));
+            let (unit, text) = (quoted(&unit), quoted(&text));
             format!("time: unknown unit {unit} in duration {text}")
         };
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(unknown)?;
@@ -221,50 +203,31 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quoted(text.as_bytes()))),
+        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quoted(&text))),
     }
-}
-
-/// Parses an integer like `strconv.ParseInt` or `strconv.ParseUint`.
-pub fn parse_number<N: Number>(text: &str, radix: u32) -> Result<N, String> {
-    N::parse(text, radix).map_err(|error| {
-        let why = match error.kind() {
-            std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => {
-                "value out of range"
-            }
-            _ => "invalid syntax",
-        };
-        format!("strconv.{}: parsing {}: {why}", N::NAME, quoted(text.as_bytes()))
-    })
 }
 
 /// Parses a decimal flag value.
 pub fn parse_int(text: &str) -> Result<i64, String> {
-    parse_number(text, 10)
+    parse_signed(text, 10)
 }
 
-/// The API's integer types.
-pub trait Number: Sized {
-    /// The corresponding Go function, for error texts.
-    const NAME: &'static str;
-
-    fn parse(text: &str, radix: u32) -> Result<Self, std::num::ParseIntError>;
+/// Parses an integer like `strconv.ParseInt`.
+pub fn parse_signed(text: &str, radix: u32) -> Result<i64, String> {
+    i64::from_str_radix(text, radix).map_err(|error| number_error("ParseInt", text, &error))
 }
 
-impl Number for i64 {
-    const NAME: &'static str = "ParseInt";
-
-    fn parse(text: &str, radix: u32) -> Result<Self, std::num::ParseIntError> {
-        i64::from_str_radix(text, radix)
-    }
+/// Parses an integer like `strconv.ParseUint`.
+pub fn parse_unsigned(text: &str, radix: u32) -> Result<u64, String> {
+    u64::from_str_radix(text, radix).map_err(|error| number_error("ParseUint", text, &error))
 }
 
-impl Number for u64 {
-    const NAME: &'static str = "ParseUint";
-
-    fn parse(text: &str, radix: u32) -> Result<Self, std::num::ParseIntError> {
-        u64::from_str_radix(text, radix)
-    }
+fn number_error(function: &str, text: &str, error: &ParseIntError) -> String {
+    let why = match error.kind() {
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
+        _ => "invalid syntax",
+    };
+    format!("strconv.{function}: parsing {}: {why}", quoted(text))
 }
 
 #[cfg(test)]

@@ -45,14 +45,13 @@ pub fn help() -> String {
         }
     }
     text.push_str("\netcd flags that are accepted but have no effect:\n");
-    text.push_str(&names(Support::NoEffect));
-    text
+    text + &names_without_effect()
 }
 
-fn names(support: Support) -> String {
+fn names_without_effect() -> String {
     let mut text = String::new();
     let mut line = String::from(" ");
-    for Flag { name, .. } in FLAGS.iter().filter(|flag| flag.support == support) {
+    for Flag { name, .. } in FLAGS.iter().filter(|flag| flag.support == Support::NoEffect) {
         if line.len() + name.len() > LINE_WIDTH_MAX {
             text.push_str(&line);
             text.push('\n');

@@ -146,6 +146,14 @@ impl Config {
     pub fn parse_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
         validate::members(text)
     }
+
+    /// The inverse of [`Config::parse_cluster`].
+    pub fn format_cluster(cluster: &[(String, Vec<Url>)]) -> String {
+        let pairs = cluster
+            .iter()
+            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
+        pairs.collect::<Vec<_>>().join(",")
+    }
 }
 
 /// `--io`: the I/O backend for sockets and logs.

@@ -2,6 +2,7 @@
 //! syntax. `validate` validates their meaning.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -11,6 +12,7 @@ use super::flag::CLIENT_ALLOWED_CN;
 use super::help::{USAGE, help};
 use super::ignored::{self, Cause, IgnoredSetting};
 use super::table::{self, FLAGS, Flag, Form, Support};
+use super::tls::Pair;
 use super::{Config, Error, Level, file, validate, value, version_text};
 
 /// Variables that are not flags. etcd's images set the first; the DNS resolver reads the second.
@@ -75,6 +77,20 @@ pub(super) struct Values(BTreeMap<&'static str, (String, Source)>);
 impl Values {
     pub(super) fn text(&self, flag: &str) -> &str {
         &self.0[flag].0
+    }
+
+    /// `None` if the flag is empty.
+    pub(super) fn path(&self, flag: &str) -> Option<PathBuf> {
+        Some(self.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from)
+    }
+
+    /// A certificate and its key. Fails with `error` if only one of the two flags is set.
+    pub(super) fn pair<E>(&self, cert: &str, key: &str, error: E) -> Result<Option<Pair>, E> {
+        match (self.path(cert), self.path(key)) {
+            (Some(cert_file), Some(key_file)) => Ok(Some(Pair { cert_file, key_file })),
+            (None, None) => Ok(None),
+            _ => Err(error),
+        }
     }
 
     /// Returns a list's items. Empty items are kept only if they came from a file, where they are
@@ -264,10 +280,7 @@ fn to_clap_arguments(
             read.extend(Some(argument).filter(|argument| argument != "--"));
             break;
         };
-        let (name, value) = match name.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (name, None),
-        };
+        let (name, value) = split_value(name);
         if OBSOLETE.contains(&name) {
             let (text, value) = ("flag is no longer supported and is ignored", format!("--{name}"));
             notices.push(Notice { level: Level::Warn, text, key: "flag", value });
@@ -292,10 +305,7 @@ pub fn without_secrets(arguments: impl IntoIterator<Item = String>) -> Vec<Strin
         if let Some(flag) = flag.take() {
             return flag.shown(&argument).to_owned();
         }
-        let (name, value) = match argument.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (&*argument, None),
-        };
+        let (name, value) = split_value(&argument);
         let named = name.strip_prefix('-').map(|name| name.strip_prefix('-').unwrap_or(name));
         match (named.and_then(table::find), value) {
             (Some(flag), Some(value)) => format!("{name}={}", flag.shown(value)),
@@ -306,6 +316,11 @@ pub fn without_secrets(arguments: impl IntoIterator<Item = String>) -> Vec<Strin
         }
     });
     shown.collect()
+}
+
+/// Splits `name=value`.
+fn split_value(argument: &str) -> (&str, Option<&str>) {
+    argument.split_once('=').map_or((argument, None), |(name, value)| (name, Some(value)))
 }
 
 fn to_go_error(error: &clap::Error) -> EarlyExit {
@@ -343,37 +358,27 @@ fn variables(
         let Some((prefix @ ("CORED" | "ETCD"), name)) = variable.split_once('_') else { continue };
         let flag = table::find(&name.to_lowercase().replace('_', "-"));
         let flag = flag.filter(|flag| prefix == "CORED" || flag.support != Support::Own);
-        match flag {
-            None if NOT_FLAGS.contains(&variable.as_str()) => {}
-            None => ignored.push(IgnoredSetting {
-                name: variable,
-                value,
-                cause: Cause::UnknownVariable,
-            }),
-            Some(_) if value.is_empty() => {}
-            Some(flag) if values.is_given(flag.name) => {
-                ignored.push(IgnoredSetting {
-                    name: variable,
-                    value,
-                    cause: Cause::ShadowedVariable,
-                });
-            }
-            Some(flag) if is_old(&variable) && value::check(flag.form, &value).is_err() => {
-                ignored.push(IgnoredSetting { name: variable, value, cause: Cause::InvalidValue });
-            }
-            Some(flag) => {
-                if let Err(reason) = value::check(flag.form, &value) {
-                    return Err(Error::Variable { variable, value, reason });
+        let cause = match flag {
+            None if NOT_FLAGS.contains(&variable.as_str()) => continue,
+            None => Cause::UnknownVariable,
+            Some(_) if value.is_empty() => continue,
+            Some(flag) if values.is_given(flag.name) => Cause::ShadowedVariable,
+            Some(flag) => match value::check(flag.form, &value) {
+                Err(_) if is_old(&variable) => Cause::InvalidValue,
+                Err(reason) => return Err(Error::Variable { variable, value, reason }),
+                Ok(()) => {
+                    notices.push(Notice {
+                        level: Level::Info,
+                        text: "recognized and used environment variable",
+                        key: "variable",
+                        value: format!("{variable}={}", flag.shown(&value)),
+                    });
+                    values.0.insert(flag.name, (value, Source::Environment));
+                    continue;
                 }
-                notices.push(Notice {
-                    level: Level::Info,
-                    text: "recognized and used environment variable",
-                    key: "variable",
-                    value: format!("{variable}={}", flag.shown(&value)),
-                });
-                values.0.insert(flag.name, (value, Source::Environment));
-            }
-        }
+            },
+        };
+        ignored.push(IgnoredSetting { name: variable, value, cause });
     }
     Ok(ignored)
 }

@@ -115,12 +115,10 @@ pub enum Error {
 
 /// Reads the flags that start with `prefix`, which is empty or `peer-`.
 pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
-    let text = |name: &str| values.text(&format!("{prefix}{name}")).to_owned();
-    let path = |name: &str| Some(text(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let pair = |cert: &str, key: &str| match (path(cert), path(key)) {
-        (Some(cert_file), Some(key_file)) => Ok(Some(Pair { cert_file, key_file })),
-        (None, None) => Ok(None),
-        _ => Err((text(key), text(cert))),
+    let path = |name: &str| values.path(&format!("{prefix}{name}"));
+    let pair = |kind: &str, error: fn(String, String) -> Error| {
+        let [cert, key] = ["cert", "key"].map(|name| format!("{prefix}{kind}{name}-file"));
+        values.pair(&cert, &key, error(values.text(&key).into(), values.text(&cert).into()))
     };
     let min = version(values.text("tls-min-version"), Version::Tls12)?;
     let max = version(values.text("tls-max-version"), Version::Tls13)?;
@@ -145,9 +143,8 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     let auto_years = auto_years.max(1);
     let is_peer = !prefix.is_empty();
     Ok(Tls {
-        pair: pair("cert-file", "key-file").map_err(|(key, cert)| Error::Pair { key, cert })?,
-        client_pair: pair("client-cert-file", "client-key-file")
-            .map_err(|(key, cert)| Error::ClientPair { key, cert })?,
+        pair: pair("", |key, cert| Error::Pair { key, cert })?,
+        client_pair: pair("client-", |key, cert| Error::ClientPair { key, cert })?,
         trusted_ca_file: path("trusted-ca-file"),
         crl_file: path(if is_peer { "crl-file" } else { "client-crl-file" }),
         client_cert_auth: flag(values, &format!("{prefix}client-cert-auth")),

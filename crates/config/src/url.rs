@@ -30,6 +30,11 @@ impl Url {
         Some(urls)
     }
 
+    /// Formats URLs as a flag lists them.
+    pub fn join(urls: &[Url]) -> String {
+        urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")
+    }
+
     pub fn is_secure(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }

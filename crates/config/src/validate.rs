@@ -45,6 +45,9 @@ const PROGRESS: Duration = Duration::from_secs(600);
 /// The threshold used when `--warning-unary-request-duration` is 0.
 const SLOW_REQUEST: Duration = Duration::from_millis(300);
 
+/// Used when `--grpc-keepalive-min-time` is 0: grpc-go's default, which etcd inherits.
+const KEEPALIVE_MIN_TIME: Duration = Duration::from_secs(300);
+
 const AUTH_TOKEN_TTL: Duration = Duration::from_secs(300);
 
 /// The valid bcrypt costs, and the fallback for an invalid one.
@@ -74,7 +77,11 @@ pub(super) fn config(
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
         return Err(Error::AdvertiseUnset);
     }
-    let initial_cluster = cluster(values, &name, &advertise_peer_urls)?;
+    // Whether this member is listed is checked only on first startup.
+    let initial_cluster = match initial_cluster(values) {
+        "" => vec![(name.clone(), advertise_peer_urls.clone())],
+        text => members(text)?,
+    };
     let client_tls = tls::read(values, "")?;
     let peer_tls = tls::read(values, "peer-")?;
     let is_shared = |url: &&Url| listen_client_urls.iter().any(|other| other.has_same_address(url));
@@ -150,25 +157,16 @@ pub(super) fn config(
         auto_compaction: auto_compaction(values, notices)?,
         heartbeat,
         election,
-        // grpc-go's default, which etcd inherits.
-        keepalive_min_time: match duration(values, "grpc-keepalive-min-time") {
-            Duration::ZERO => Duration::from_secs(300),
-            time => time,
-        },
+        keepalive_min_time: duration_or(values, "grpc-keepalive-min-time", KEEPALIVE_MIN_TIME),
         // As in etcd, pings are disabled if either the interval or the timeout is 0.
         keepalive_interval: match keepalive_timeout {
             Duration::ZERO => Duration::ZERO,
             _ => duration(values, "grpc-keepalive-interval"),
         },
         keepalive_timeout,
-        watch_progress_interval: match duration(values, "watch-progress-notify-interval") {
-            Duration::ZERO => PROGRESS,
-            interval => interval.max(PROGRESS_MIN),
-        },
-        slow_request: match duration(values, "warning-unary-request-duration") {
-            Duration::ZERO => SLOW_REQUEST,
-            time => time,
-        },
+        watch_progress_interval: duration_or(values, "watch-progress-notify-interval", PROGRESS)
+            .max(PROGRESS_MIN),
+        slow_request: duration_or(values, "warning-unary-request-duration", SLOW_REQUEST),
         profiles: flag(values, "enable-pprof"),
         corrupt_check_time: Some(duration(values, "corrupt-check-time"))
             .filter(|time| !time.is_zero()),
@@ -368,20 +366,6 @@ fn warn_of_unused(tls: &Tls, url: &Url, unused: &UnusedTlsWarnings, notices: &mu
     }
 }
 
-/// Parses `--initial-cluster`, which repeats a name for each of its URLs. Whether this member is
-/// listed is checked only on first startup.
-fn cluster(
-    values: &Values,
-    name: &str,
-    advertised: &[Url],
-) -> Result<Vec<(String, Vec<Url>)>, Error> {
-    let text = initial_cluster(values);
-    if text.is_empty() {
-        return Ok(vec![(name.to_owned(), advertised.to_vec())]);
-    }
-    members(text)
-}
-
 /// Returns `--initial-cluster`. etcd treats the default value as unset, even when it is given
 /// explicitly with a different `--name`.
 pub(super) fn initial_cluster(values: &Values) -> &str {
@@ -391,6 +375,7 @@ pub(super) fn initial_cluster(values: &Values) -> &str {
     }
 }
 
+/// Parses `--initial-cluster`, which repeats a name for each of its URLs.
 pub(super) fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for member in text.split(',').filter(|member| !member.is_empty()) {
@@ -412,11 +397,10 @@ fn warn(values: &Values, members: usize, notices: &mut Vec<Notice>) {
             value: "default".to_owned(),
         });
     }
-    let mut warn = |text, key, value: &str| {
-        notices.push(Notice { level: Level::Warn, text, key, value: value.to_owned() });
-    };
-    if !matches!(values.text("metrics"), "basic" | "extensive") {
-        warn("unknown value, showing basic metrics", "metrics", values.text("metrics"));
+    let value = values.text("metrics").to_owned();
+    if !matches!(&*value, "basic" | "extensive") {
+        let text = "unknown value, showing basic metrics";
+        notices.push(Notice { level: Level::Warn, text, key: "metrics", value });
     }
 }
 
@@ -431,6 +415,11 @@ pub(super) fn flag(values: &Values, flag: &str) -> bool {
 
 pub(super) fn duration(values: &Values, flag: &str) -> Duration {
     value::duration(values.text(flag)).expect("checked when it was read")
+}
+
+/// Returns `default` if the flag is 0.
+fn duration_or(values: &Values, flag: &str, default: Duration) -> Duration {
+    Some(duration(values, flag)).filter(|time| !time.is_zero()).unwrap_or(default)
 }
 
 /// Parses an allowlist. Returns an empty list if it contains the wildcard `*`.

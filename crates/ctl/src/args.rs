@@ -21,13 +21,13 @@ pub fn failure(error: &clap::Error) -> Failure {
             format!("unknown shorthand flag: '{letter}' in {argument}")
         }
         ErrorKind::InvalidSubcommand => {
-            let name = go::quoted(text(ContextKind::InvalidSubcommand).as_bytes());
+            let name = go::quoted(&text(ContextKind::InvalidSubcommand));
             format!("unknown command {name} for \"{}\"", Name::new().text())
         }
         ErrorKind::InvalidValue if value.is_empty() => format!("flag needs an argument: {flag}"),
         ErrorKind::InvalidValue | ErrorKind::ValueValidation => {
             let why = std::error::Error::source(error).map(|why| format!(": {why}"));
-            let value = go::quoted(value.as_bytes());
+            let value = go::quoted(&value);
             format!("invalid argument {value} for \"{flag}\" flag{}", why.unwrap_or_default())
         }
         _ => {

@@ -81,7 +81,7 @@ impl Workload {
         }
         if self.auto_defrag {
             for endpoint in &client.settings().endpoints {
-                let shown = go::quoted(endpoint.as_bytes());
+                let shown = go::quoted(&endpoint);
                 out.line(format_args!("Defragmenting {shown}"))?;
                 client.only(endpoint).call(&DefragmentRequest {}).await?;
                 out.line(format_args!("Defragmented {shown}"))?;
@@ -100,7 +100,7 @@ impl Check {
         let (key, range_end) = kv::prefix(prefix.clone().into());
         let request = RangeRequest { key, range_end, limit: 1, ..<_>::default() };
         if !client.call(&request).await?.kvs.is_empty() {
-            let shown = go::quoted(prefix.as_bytes());
+            let shown = go::quoted(&prefix);
             let text = format!(
                 "prefix {shown} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
             );

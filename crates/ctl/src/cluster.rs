@@ -123,7 +123,7 @@ pub struct MoveLeader {
 impl MoveLeader {
     pub async fn run(self, context: Context) -> Outcome {
         let [target] = exactly(&self.words, "move-leader command needs 1 argument")?;
-        let target_id: u64 = go::parse_number(target, 16).map_err(Failure::bad_args)?;
+        let target_id: u64 = go::parse_unsigned(target, 16).map_err(Failure::bad_args)?;
         let all = context.client()?;
         let endpoints = &all.settings().endpoints;
         for endpoint in endpoints {

@@ -172,7 +172,7 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Outcome
         }
         Format::Fields => {
             for Health { endpoint, took, error } in &responses {
-                out.line(format_args!("\"Endpoint\" : {}", go::quoted(endpoint.as_bytes())))?;
+                out.line(format_args!("\"Endpoint\" : {}", go::quoted(&endpoint)))?;
                 out.line(format_args!("\"Health\" : {}", error.is_empty()))?;
                 out.line(format_args!("\"Took\" : {took}\n\"Error\" : {error}\n"))?;
             }
@@ -262,7 +262,7 @@ fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
             out.table(&NAMES, &found.iter().map(row).collect::<Vec<_>>())
         }
         Format::Fields => found.iter().try_for_each(|(endpoint, status)| {
-            let quoted = |text: &str| go::quoted(text.as_bytes());
+            let quoted = |text: &str| go::quoted(&text);
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             out.header(status.header.as_ref())?;
             out.line(format_args!("\"Version\" : {}", quoted(&status.version)))?;
@@ -336,7 +336,7 @@ fn show_hashes(out: &Printer, found: &[(&String, HashKvResponse)]) -> Outcome {
         }
         Format::Fields => found.iter().try_for_each(|(endpoint, hash)| {
             out.header(hash.header.as_ref())?;
-            out.line(format_args!("\"Endpoint\" : {}", go::quoted(endpoint.as_bytes())))?;
+            out.line(format_args!("\"Endpoint\" : {}", go::quoted(&endpoint)))?;
             out.line(format_args!("\"Hash\" : {}", hash.hash))?;
             out.line(format_args!("\"HashRevision\" : {}\n", hash.hash_revision))
         }),

@@ -221,7 +221,7 @@ impl Context {
             if insecure {
                 endpoints.push(plain);
             } else {
-                eprintln!("ignoring discovered insecure endpoint {}", go::quoted(plain.as_bytes()));
+                eprintln!("ignoring discovered insecure endpoint {}", go::quoted(&plain));
             }
         }
         Ok(endpoints)

@@ -233,7 +233,7 @@ impl Put {
                 value.into()
             }
         };
-        let lease = go::parse_number(&self.lease, 16);
+        let lease = go::parse_signed(&self.lease, 16);
         Ok(PutRequest {
             key: bytes(key),
             value,
@@ -305,7 +305,7 @@ pub struct Compaction {
 impl Compaction {
     pub async fn run(self, context: Context) -> Outcome {
         let [revision] = exactly(&self.words, "compaction command needs 1 argument")?;
-        let revision = go::parse_number(revision, 10);
+        let revision = go::parse_signed(revision, 10);
         let revision: i64 = revision.map_err(|why| Failure::new(Code::Error, why))?;
         let request = CompactionRequest { revision, physical: self.physical };
         context.client()?.call(&request).await?;
@@ -385,7 +385,7 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
         "s" => Ok(true),
         "l" => Ok(false),
         _ => {
-            let text = format!("unknown consistency flag {}", go::quoted(consistency.as_bytes()));
+            let text = format!("unknown consistency flag {}", go::quoted(&consistency));
             Err(Failure::new(Code::BadFeature, text))
         }
     }

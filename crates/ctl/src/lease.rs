@@ -62,7 +62,7 @@ impl Lease {
         match self {
             Lease::Grant { words } => {
                 let [ttl] = exactly(&words, "lease grant command needs TTL argument")?;
-                let ttl = go::parse_number(ttl, 10);
+                let ttl = go::parse_signed(ttl, 10);
                 let ttl = ttl.map_err(|why| Failure::bad_args(format!("bad TTL ({why})")))?;
                 let granted = context.client()?.call(&LeaseGrantRequest { ttl, id: 0 }).await;
                 let granted = granted
@@ -150,7 +150,7 @@ async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> 
 }
 
 fn id([text]: &[String; 1]) -> Result<i64, Failure> {
-    let id = go::parse_number(text, 16);
+    let id = go::parse_signed(text, 16);
     id.map_err(|why| Failure::bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
 }
 

@@ -166,16 +166,16 @@ pub fn print_variables(
         one.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
     let all = all.collect::<Vec<_>>().join(",");
-    out.line(format_args!("\nETCD_NAME={}", go::quoted(name.as_bytes())))?;
-    out.line(format_args!("ETCD_INITIAL_CLUSTER={}", go::quoted(all.as_bytes())))?;
-    let urls = go::quoted(peer_urls.as_bytes());
+    out.line(format_args!("\nETCD_NAME={}", go::quoted(&name)))?;
+    out.line(format_args!("ETCD_INITIAL_CLUSTER={}", go::quoted(&all)))?;
+    let urls = go::quoted(&peer_urls);
     out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"))?;
     out.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""))
 }
 
 fn id(words: &[String]) -> Result<u64, Failure> {
     let [id] = exactly(words, "member ID is not provided")?;
-    let id = go::parse_number(id, 16);
+    let id = go::parse_unsigned(id, 16);
     id.map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
 }
 
@@ -232,12 +232,12 @@ fn row(member: &Member) -> Vec<String> {
 
 fn fields(out: &Printer, member: &Member) -> Outcome {
     out.id("ID", member.id)?;
-    out.line(format_args!("\"Name\" : {}", go::quoted(member.name.as_bytes())))?;
+    out.line(format_args!("\"Name\" : {}", go::quoted(&member.name)))?;
     for url in &member.peer_ur_ls {
-        out.line(format_args!("\"PeerURL\" : {}", go::quoted(url.as_bytes())))?;
+        out.line(format_args!("\"PeerURL\" : {}", go::quoted(&url)))?;
     }
     for url in &member.client_ur_ls {
-        out.line(format_args!("\"ClientURL\" : {}", go::quoted(url.as_bytes())))?;
+        out.line(format_args!("\"ClientURL\" : {}", go::quoted(&url)))?;
     }
     out.line(format_args!("\"IsLearner\" : {}\n", member.is_learner))
 }

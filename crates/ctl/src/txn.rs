@@ -146,7 +146,7 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
     };
     let text = String::from_utf8_lossy(&operand).into_owned();
     let number = |radix| {
-        let number = go::parse_number::<i64>(&text, radix);
+        let number = go::parse_signed(&text, radix);
         number.map_err(|_| invalid(format!("invalid txn compare request: {line}")))
     };
     let (target, union) = match target {

@@ -338,7 +338,7 @@ impl Role {
                     }
                     Format::Fields => {
                         out.header(response.header.as_ref())?;
-                        let quoted = |role: &String| format!(" {}", go::quoted(role.as_bytes()));
+                        let quoted = |role: &String| format!(" {}", go::quoted(&role));
                         let roles: String = response.roles.iter().map(quoted).collect();
                         out.line(format_args!("\"Roles\" :{roles}"))
                     }

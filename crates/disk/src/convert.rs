@@ -195,17 +195,13 @@ fn rollback_commands(config: &Config) -> String {
 /// Builds the error for a directory that cannot be converted, with commands that migrate its data
 /// through a snapshot.
 fn rejected(config: &Config, why: String) -> Error {
-    let list = |urls: &[Url], prefix: &str| {
-        urls.iter().map(|url| format!("{prefix}{url}")).collect::<Vec<_>>().join(",")
-    };
-    let cluster = config.initial_cluster.iter().map(|(name, urls)| list(urls, &format!("{name}=")));
     let (data, wal) = (quoted(&config.data_dir), quoted(&config.wal_dir));
     let mut commands = format!(
         "coredctl snapshot restore etcd.snap --data-dir {data}/restored --name {} --initial-cluster {} \
          --initial-advertise-peer-urls {} && mv {data}/member {data}/member.etcd && mv {data}/restored/member {data}",
         quoted(&config.name),
-        quoted(cluster.collect::<Vec<_>>().join(",")),
-        quoted(list(&config.advertise_peer_urls, "")),
+        quoted(Config::format_cluster(&config.initial_cluster)),
+        quoted(Url::join(&config.advertise_peer_urls)),
     );
     if !config.wal_dir.starts_with(config.member_dir()) {
         commands += &format!(" && mv {wal}/* {data}/member.etcd");

@@ -33,16 +33,16 @@ pub fn members(config: &Config) -> Result<Members, Error> {
     let own = cluster.iter().find(|(member, _)| member == name);
     let (_, listed) = own.ok_or_else(not_in_cluster)?;
     if let Some(url) = first_missing(listed, advertised) {
-        let advertised = text(advertised);
+        let advertised = Url::join(advertised);
         return Err(Error::NotAdvertised { listed: format!("{name}={url}"), advertised });
     }
     if let Some(url) = first_missing(advertised, listed) {
-        let listed = format_cluster(std::slice::from_ref(&(name.clone(), listed.clone())));
+        let listed = Config::format_cluster(&[(name.clone(), listed.clone())]);
         return Err(Error::NotListed { advertised: url.to_string(), listed });
     }
     let mut urls = BTreeSet::new();
     if !cluster.iter().flat_map(|(_, urls)| urls).all(|url| urls.insert(url)) {
-        return Err(Error::DuplicateUrl(format_cluster(cluster)));
+        return Err(Error::DuplicateUrl(Config::format_cluster(cluster)));
     }
     let strings = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
     let cluster: Vec<_> =
@@ -64,18 +64,6 @@ fn first_missing<'a>(urls: &'a [Url], others: &[Url]) -> Option<&'a Url> {
 
 fn address(url: &Url) -> Option<SocketAddr> {
     url.address().or_else(|| (url.host.as_str(), url.port).to_socket_addrs().ok()?.next())
-}
-
-fn text(urls: &[Url]) -> String {
-    urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")
-}
-
-/// Formats a cluster like `--initial-cluster`.
-fn format_cluster(cluster: &[(String, Vec<Url>)]) -> String {
-    let pair = |(name, urls): &(String, Vec<Url>)| {
-        urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()
-    };
-    cluster.iter().flat_map(pair).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
