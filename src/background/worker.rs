@@ -82,7 +82,7 @@ impl Background {
         let queue = Arc::clone(&built);
         let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
-        let checkpoint = checkpoints.latest().map(|found| Arc::clone(&found.checkpoint));
+        let checkpoint = checkpoints.checkpoint().cloned();
         cache_size.adapt(checkpoints.settings(), checkpoint.as_deref());
         checkpoint.into_iter().for_each(cache::warm);
         let copying = Arc::new(AtomicBool::new(false));
@@ -106,7 +106,7 @@ impl Background {
                         drop(build);
                         cache_size.adapt(
                             checkpoints.settings(),
-                            checkpoints.latest().map(|it| &*it.checkpoint),
+                            checkpoints.checkpoint().map(Arc::as_ref),
                         );
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
@@ -199,9 +199,7 @@ impl Scrub {
         // A checkpoint that is small now may soon be large.
         let (mut checked_bytes, pause_max) = (0, SCRUB_INTERVAL / 10);
         while checked_bytes < SCRUB_BURST_BYTES && self.due <= Instant::now() {
-            let Some(checkpoint) =
-                checkpoints.latest().map(|it| &it.checkpoint).filter(|it| it.keys() > 0)
-            else {
+            let Some(checkpoint) = checkpoints.checkpoint().filter(|it| it.keys() > 0) else {
                 return self.due = Instant::now() + pause_max;
             };
             let (blocks, segments) = (checkpoint.blocks(), checkpoint.contents().segments());

@@ -74,7 +74,7 @@ impl StoredState {
             checkpoints = open(&data_dir)?;
         }
         let state = checkpoints.state().map_err(|error| corrupt(error.into()))?;
-        let checkpoint = checkpoints.latest().map(|found| Arc::clone(&found.checkpoint));
+        let checkpoint = checkpoints.checkpoint().cloned();
         // As in etcd, the flag has no effect on a member's first startup.
         let is_forced = config.force_new_cluster && data_dir.has_data();
         let directory = WalDirectory::open(&config.wal_dir, io.log)?;

@@ -4,7 +4,6 @@ use std::io;
 
 use cored_client as client;
 use cored_disk::backup::{etcd, native};
-use cored_store::mvcc::checkpoint::Corruption;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -24,10 +23,4 @@ pub enum Error {
     Compacted,
     #[error("the source's snapshot has an invalid checksum")]
     Checksum,
-}
-
-impl From<Corruption> for Error {
-    fn from(error: Corruption) -> Error {
-        Error::OwnSnapshot(error.into())
-    }
 }

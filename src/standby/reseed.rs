@@ -14,6 +14,7 @@ use std::{fmt, fs, io, thread};
 
 use cored_client::{Client, Settings};
 use cored_config::Config;
+use cored_disk::Error;
 use cored_disk::data_dir::{self, read_identity};
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_proto::etcdserverpb::AuthUserListRequest;
@@ -92,9 +93,10 @@ pub(crate) fn prepare(config: Config) -> Result<Config, Failure> {
     if config.follow.is_none() || !path.exists() {
         return Ok(config);
     }
-    let text = fs::read_to_string(&path).map_err(failed(&path))?;
-    let (old, config) =
-        parse(&text, &config).ok_or(io::ErrorKind::InvalidData.into()).map_err(failed(&path))?;
+    let text = fs::read_to_string(&path).map_err(Error::directory(&path))?;
+    let (old, config) = parse(&text, &config)
+        .ok_or(io::ErrorKind::InvalidData.into())
+        .map_err(Error::directory(&path))?;
     let member = config.member_dir();
     let _lock = data_dir::lock(&member)?;
     if read_identity(&OsFileSystem, &member)?.is_none_or(|identity| identity.cluster == old) {
@@ -105,10 +107,10 @@ pub(crate) fn prepare(config: Config) -> Result<Config, Failure> {
         }
         // A `--wal-dir` of its own may have other files.
         let is_log = |name: &str| [".wal", ".spare", ".new"].iter().any(|it| name.ends_with(it));
-        remove_in(&config.wal_dir, is_log).map_err(failed(&config.wal_dir))?;
+        remove_in(&config.wal_dir, is_log).map_err(Error::directory(&config.wal_dir))?;
         let is_data =
             |name: &str| [cored_disk::checkpoints::DIRECTORY, data_dir::IDENTITY].contains(&name);
-        remove_in(&member, is_data).map_err(failed(&member))?;
+        remove_in(&member, is_data).map_err(Error::directory(&member))?;
     }
     Ok(config)
 }
@@ -118,7 +120,8 @@ pub(crate) fn finish(config: &Config) -> Result<(), Failure> {
     if !marker(config).exists() {
         return Ok(());
     }
-    remove_in(&config.data_dir, |name| name == "reseed").map_err(failed(&marker(config)))
+    let removed = remove_in(&config.data_dir, |name| name == "reseed");
+    Ok(removed.map_err(Error::directory(&marker(config)))?)
 }
 
 /// Durably removes the selected files and directories in `directory`.
@@ -128,9 +131,4 @@ fn remove_in(directory: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result
         if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
     }
     OsFileSystem.sync_directory(directory)
-}
-
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
-    let path = path.to_owned();
-    move |source| cored_disk::Error::Directory { path, source }.into()
 }

@@ -14,9 +14,9 @@ use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
+use cored_engine::checkpoint_format;
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
-use cored_store::mvcc::build::Builder;
 use cored_store::mvcc::checkpoint::Contents;
 use cored_store::redo::{Control, FOLLOWS};
 use cored_store::types::Revision;
@@ -38,9 +38,14 @@ pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
             Err(error) if error.is_compacted() => Ok(false),
             response => Ok(response.map(|_| true)?),
         };
-        let result = match cored_engine::checkpoint_format::Snapshot::has_magic(&file) {
-            true => restore_cored(config, &native::Snapshot::open(file.clone())?, is_readable),
-            false => restore_etcd(config, &etcd::Snapshot::open(&file)?, is_readable),
+        let result = if checkpoint_format::Snapshot::has_magic(&file) {
+            let snapshot = native::Snapshot::open(file.clone())?;
+            let fill = |blocks: &mut Blocks| Ok(snapshot.copy_to(blocks)?);
+            create_data_dir(config, snapshot.backup.clone(), is_readable, fill)
+        } else {
+            let snapshot = etcd::Snapshot::open(&file)?;
+            let fill = |blocks: &mut Blocks| Ok(snapshot.by_key()?.build(blocks)?);
+            create_data_dir(config, snapshot.backup.clone(), is_readable, fill)
         };
         match result {
             Err(Error::Compacted) => {
@@ -57,7 +62,7 @@ pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
 /// Copies only users and roles. Blocks the thread.
 pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Error> {
     let file = snapshot(&runtime()?, client, directory)?;
-    let backup = match cored_engine::checkpoint_format::Snapshot::has_magic(&file) {
+    let backup = match checkpoint_format::Snapshot::has_magic(&file) {
         true => native::Snapshot::open(file.clone())?.backup,
         false => etcd::Snapshot::open(&file)?.backup,
     };
@@ -80,39 +85,15 @@ fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result
     Ok(Bytes::from_owner(mapped).slice(..bytes))
 }
 
-fn restore_etcd(
-    config: &Config,
-    snapshot: &etcd::Snapshot<'_>,
-    is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
-) -> Result<(), Error> {
-    create_data_dir(config, &snapshot.backup, is_readable, |blocks| {
-        let mut by_key = snapshot.by_key()?;
-        let mut builder = Builder::new(blocks, snapshot.backup.control.compacted);
-        let mut versions = Vec::new();
-        while let Some(key) = by_key.next_into(&mut versions) {
-            builder.add(key, &versions)?;
-        }
-        Ok(builder.finish()?)
-    })
-}
-
-fn restore_cored(
-    config: &Config,
-    snapshot: &native::Snapshot,
-    is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
-) -> Result<(), Error> {
-    create_data_dir(config, &snapshot.backup, is_readable, |blocks| Ok(snapshot.copy_to(blocks)?))
-}
-
 /// Creates the data directory. `fill` writes the keys; `is_readable` then checks that the source
 /// has not compacted the snapshot's revision.
 fn create_data_dir(
     config: &Config,
-    backup: &Backup,
+    mut backup: Backup,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
 ) -> Result<(), Error> {
-    let Backup { revision: at, mut control } = backup.clone();
+    let (at, control) = (backup.revision, &mut backup.control);
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
     let leases: Vec<_> = control.leases.iter().collect();
     for (lease, LoggedLease { ttl_s, .. }) in leases {
@@ -121,10 +102,7 @@ fn create_data_dir(
     // The source's alarms refer to its own members.
     control.alarms = Default::default();
     control.change(&Control::Alarm { member: 0, alarm: FOLLOWS, on: true });
-    let compacted = control.compacted;
-    let records = Backup { revision: at, control }.records();
-    let beginning = InitialState { at, compacted, control: records, fingerprint: None };
-    restore(config, beginning, |blocks| {
+    restore(config, InitialState::of(&backup, None), |blocks| {
         let contents = fill(blocks)?;
         if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }
     })?;

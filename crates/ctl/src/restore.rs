@@ -54,28 +54,28 @@ pub fn restore(
     }
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
-    let beginning = |backup: &Backup| {
-        let (at, compacted) = (backup.revision, backup.control.compacted);
-        InitialState { at, compacted, control: backup.records(), fingerprint: Some(fingerprint) }
-    };
     match file.kind() {
         Kind::Etcd => {
             let snapshot =
                 etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(file.path()))?;
             let backup = changed(snapshot.backup.clone(), &later, options)?;
-            make(config, beginning(&backup), |blocks| {
+            make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
                 build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)
             })
         }
         Kind::Own => {
             let snapshot = file.own()?;
             let backup = changed(snapshot.backup.clone(), &later, options)?;
-            make(config, beginning(&backup), |blocks| match later.is_empty() {
-                true => snapshot.copy_to(blocks).map_err(|error| match error {
-                    native::Error::Io(error) => Failure::file(&config.data_dir)(error),
-                    error => Failure::own(file.path())(error),
-                }),
-                false => build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks),
+            make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
+                match later.is_empty() {
+                    true => snapshot.copy_to(blocks).map_err(|error| match error {
+                        native::Error::Io(error) => Failure::file(&config.data_dir)(error),
+                        error => Failure::own(file.path())(error),
+                    }),
+                    false => {
+                        build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks)
+                    }
+                }
             })
         }
     }

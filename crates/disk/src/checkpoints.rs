@@ -108,7 +108,7 @@ pub struct Checkpoints {
     /// `latest`, for other threads.
     shared: LatestCheckpoint,
     /// Whether a peer's checkpoint has superseded `latest`. A build would start from the old,
-    /// possibly corrupt checkpoint, and supersede the peer's in turn.
+    /// possibly corrupt one, and supersede the peer's in turn.
     is_replaced: bool,
     next: u64,
     settings: ValueSettings,
@@ -156,15 +156,10 @@ impl Checkpoints {
         settings: &ValueSettings,
     ) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
-        let names = match list(&*fs, &path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            names => names.map_err(|source| Error::Directory { path: path.clone(), source })?,
-        };
+        let names = list(&*fs, &path).map_err(Error::directory(&path))?;
         let mut checkpoints = Checkpoints {
             data_dir: data_dir.to_owned(),
-            opened: fs
-                .open(data_dir, Access::Read)
-                .map_err(|source| Error::Directory { path: data_dir.to_owned(), source })?,
+            opened: fs.open(data_dir, Access::Read).map_err(Error::directory(data_dir))?,
             fs,
             path,
             identity: identity.clone(),
@@ -211,6 +206,11 @@ impl Checkpoints {
         self.latest.as_ref()
     }
 
+    /// The data of the latest checkpoint.
+    pub fn checkpoint(&self) -> Option<&Arc<Checkpoint>> {
+        self.latest.as_ref().map(|found| &found.checkpoint)
+    }
+
     pub fn settings(&self) -> &ValueSettings {
         &self.settings
     }
@@ -223,9 +223,7 @@ impl Checkpoints {
     /// Has the next checkpoint replace the files that were removed from the directory. They stay
     /// readable while they are open, but the next startup would fail.
     pub fn report_missing_files(&self) {
-        let (Some(StoredCheckpoint { checkpoint, .. }), Ok(names)) =
-            (&self.latest, self.fs.list(&self.path))
-        else {
+        let (Some(checkpoint), Ok(names)) = (self.checkpoint(), self.fs.list(&self.path)) else {
             return;
         };
         let names: BTreeSet<_> = names.into_iter().collect();
@@ -303,11 +301,8 @@ impl Checkpoints {
             built => built,
         }?;
         if let Some(before) = self.latest.replace(found.clone()) {
-            let unused = before
-                .checkpoint
-                .files()
-                .iter()
-                .filter(|(file, _)| !found.checkpoint.files().contains_key(file));
+            let (old, new) = (before.checkpoint.files(), found.checkpoint.files());
+            let unused = old.iter().filter(|(file, _)| !new.contains_key(file));
             self.retired.extend(unused.map(|(file, source)| (*file, Arc::downgrade(source))));
         }
         // The checkpoint is published even if this fails, so cleanup must already know it.
@@ -361,9 +356,8 @@ impl Checkpoints {
         cleans: bool,
     ) -> Result<StoredCheckpoint, BuildError> {
         let new_bytes: usize = build.layers.iter().map(|layer| layer.logical_bytes()).sum();
-        let expected_bytes =
-            build.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.block_bytes())
-                + new_bytes as u64;
+        let previous = build.checkpoint.as_deref();
+        let expected_bytes = previous.map_or(0, Checkpoint::block_bytes) + new_bytes as u64;
         let mut writer =
             CheckpointWriter::new(&*self.fs, (&self.path, number), self.pace(), expected_bytes);
         let contents = build.contents(&mut writer, &self.settings, cleans)?;
@@ -371,12 +365,10 @@ impl Checkpoints {
         let Identity { cluster, member, .. } = self.identity;
         let manifest = build.manifest(number, cluster, member, contents);
         // Everything that can fail comes before the manifest is published.
-        let checkpoint = self.read_back(&manifest, build.checkpoint.as_deref()).map_err(
-            |error| match error {
-                ReadError::Corrupt(corruption) => BuildError::ReadBack(corruption),
-                error => error.into(),
-            },
-        )?;
+        let checkpoint = self.read_back(&manifest, previous).map_err(|error| match error {
+            ReadError::Corrupt(corruption) => BuildError::ReadBack(corruption),
+            error => error.into(),
+        })?;
         self.publish(&manifest)?;
         Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint: Arc::new(checkpoint) })
     }
@@ -457,29 +449,26 @@ pub(crate) fn read_manifest(fs: &dyn FileSystem, path: &Path) -> Result<Manifest
     })
 }
 
-/// Lists the numbers of all published checkpoints. A missing directory counts as empty.
+/// Lists the numbers of all published checkpoints.
 pub(crate) fn published(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<u64>> {
-    let mut found = match list(fs, path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        found => found?,
-    };
+    let mut found = list(fs, path)?;
     found.retain(|(_, kind)| kind == MANIFEST);
     found.sort_unstable();
     Ok(found.into_iter().map(|(number, _)| number).collect())
 }
 
-/// Lists the number and extension of every checkpoint file.
+/// Lists the number and extension of every checkpoint file. A missing directory counts as empty.
 fn list(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<(u64, String)>> {
-    let mut found = Vec::new();
-    for name in fs.list(path)? {
-        if let Some((number, kind)) = name.split_once('.')
-            && let Ok(number) = number.parse()
-            && ([MANIFEST, NEW].contains(&kind) || file_id(number, kind).is_some())
-        {
-            found.push((number, kind.to_owned()));
-        }
+    let parse = |name: &String| {
+        let (number, kind) = name.split_once('.')?;
+        let number = number.parse().ok()?;
+        let is_ours = [MANIFEST, NEW].contains(&kind) || file_id(number, kind).is_some();
+        is_ours.then(|| (number, kind.to_owned()))
+    };
+    match fs.list(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => Ok(names?.iter().filter_map(parse).collect()),
     }
-    Ok(found)
 }
 
 /// Parses the name of a file of blocks or of a segment.

@@ -23,7 +23,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cored_config::{Config, MEMBER_DIR, Url, WAL_DIR};
-use cored_store::mvcc::build::Builder;
 
 use super::data_dir::{self, DB, IDENTITY, SNAP};
 use super::restore::{InitialState, restore_as};
@@ -54,12 +53,13 @@ pub fn convert(config: &Config) -> Result<(), Error> {
             let _ = fs::remove_dir_all(&staging);
         })?;
         let _lock = data_dir::lock(&member)?;
-        data_dir::write_placeholder(&member).map_err(failed(&member))?;
+        data_dir::write_placeholder(&member).map_err(Error::directory(&member))?;
         finish(config)
     } else if staging.exists() && member.join(DB).exists() {
         let _lock = data_dir::lock(&member)?;
         finish(config)
-    } else if wal::segments(&config.wal_dir).map_err(failed(&config.wal_dir))?.is_empty() {
+    } else if wal::segments(&config.wal_dir).map_err(Error::directory(&config.wal_dir))?.is_empty()
+    {
         Ok(())
     } else {
         let wal_dir = config.wal_dir.display();
@@ -76,24 +76,17 @@ fn prepare(config: &Config, source: &Source) -> Result<(), Error> {
     let members = source.members(&snapshot, config)?;
     let (member, backup) = (config.member_dir(), &snapshot.backup);
     tracing::info!(revision = backup.revision.0, "converting the etcd data directory");
-    let mut by_key = snapshot.by_key().map_err(corrupt)?;
+    let by_key = snapshot.by_key().map_err(corrupt)?;
 
     let staging = member.join(STAGING);
-    unless_missing(fs::remove_dir_all(&staging)).map_err(failed(&staging))?;
+    unless_missing(fs::remove_dir_all(&staging)).map_err(Error::directory(&staging))?;
     let staged =
         Config { data_dir: staging.clone(), wal_dir: staging.join(WAL_DIR), ..config.clone() };
-    let (at, compacted) = (backup.revision, backup.control.compacted);
-    let beginning = InitialState { at, compacted, control: backup.records(), fingerprint: None };
-    restore_as(&staged, members, beginning, |blocks| {
-        let mut builder = Builder::new(blocks, compacted);
-        let mut versions = Vec::new();
-        while let Some(key) = by_key.next_into(&mut versions) {
-            builder.add(key, &versions).map_err(failed(&staging))?;
-        }
-        builder.finish().map_err(failed(&staging))
+    restore_as(&staged, members, InitialState::of(backup, None), |blocks| {
+        by_key.build(blocks).map_err(Error::directory(&staging))
     })?;
     let original = member.join(SNAP).join(ORIGINAL);
-    keep_db(&member.join(DB), &original).map_err(failed(&original))
+    keep_db(&member.join(DB), &original).map_err(Error::directory(&original))
 }
 
 /// Hard-links the database into the directory `original`, or copies it if hard links are
@@ -133,7 +126,7 @@ fn finish(config: &Config) -> Result<(), Error> {
         fs::remove_dir_all(&staging)?;
         files::sync_directory(&member)
     };
-    steps().map_err(failed(&member))
+    steps().map_err(Error::directory(&member))
 }
 
 /// Moves etcd's entries in `directory` into its [`ORIGINAL`] subdirectory.
@@ -167,11 +160,6 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
     result
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
-    let path = path.to_owned();
-    move |source| Error::Directory { path, source }
 }
 
 /// Shell commands that undo a conversion, even if cored has not created its logs yet. The database

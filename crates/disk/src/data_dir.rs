@@ -45,6 +45,7 @@ use cored_wal::Owner;
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
+use super::checkpoints::Checkpoints;
 use super::logs::{self, Startup, WalDirectory};
 use super::{checkpoints, files};
 use crate::Error;
@@ -143,12 +144,6 @@ impl DataDirectory {
         Ok(data_dir)
     }
 
-    /// [`DataDirectory::open`] for a member that founds the cluster in its flags.
-    #[cfg(test)]
-    pub(crate) fn open_founding(config: &Config) -> Result<DataDirectory, Error> {
-        DataDirectory::open(config, || Ok((crate::initial_cluster::members(config)?, None)))
-    }
-
     /// Opens and locks an existing member's data directory without otherwise modifying it.
     pub(crate) fn existing(data_dir: &Path) -> Result<DataDirectory, Error> {
         let path = member_dir(data_dir)?;
@@ -235,6 +230,11 @@ impl DataDirectory {
         !self.identity.logs.is_empty() || self.identity.checkpoint
     }
 
+    /// Loads the latest checkpoint without a cache, and changes nothing on disk.
+    pub(crate) fn read_checkpoints(&self) -> Result<Checkpoints, Error> {
+        Checkpoints::read(Arc::new(OsFileSystem), &self.path, &self.identity, &Default::default())
+    }
+
     /// Prepares to open the logs in `directory`, on top of the latest checkpoint.
     pub fn startup<'a>(
         &'a mut self,
@@ -259,9 +259,8 @@ impl DataDirectory {
 
     /// Writes the identity file.
     pub fn write(&self) -> Result<(), Error> {
-        let path = || self.path.join(IDENTITY);
-        write(&OsFileSystem, &self.path, &self.identity)
-            .map_err(|source| Error::Directory { path: path(), source })
+        let failed = Error::directory(&self.path.join(IDENTITY));
+        write(&OsFileSystem, &self.path, &self.identity).map_err(failed)
     }
 
     /// Sets [`Identity::checkpoint`], without writing the file.

@@ -75,6 +75,7 @@ pub struct DiskReserve {
     full: SyncSender<()>,
 }
 
+#[derive(Default)]
 struct State {
     /// Held while changing a reserve or `short`.
     reserves: Mutex<Vec<Reserve>>,
@@ -144,7 +145,7 @@ impl DiskReserve {
         };
         let (reserve, reserve_thread) = DiskReserve::of(reserves, wal_dir);
         let is_full = |reserve: &Reserve| {
-            free(existing(&reserve.directory)).is_ok_and(|free| free < segment_bytes())
+            space(existing(&reserve.directory)).is_ok_and(|space| space.free < segment_bytes())
         };
         if reserve.state.reserves().iter().any(is_full) {
             reserve.state.release();
@@ -154,17 +155,8 @@ impl DiskReserve {
 
     fn of(reserves: Vec<Reserve>, wal_dir: &Path) -> (DiskReserve, ReserveThread) {
         let (full, received) = mpsc::sync_channel(1);
-        let state = Arc::new(State {
-            reserves: Mutex::new(reserves),
-            wanted: AtomicBool::new(false),
-            is_full: AtomicBool::new(false),
-            space_generation: AtomicU64::new(0),
-            short: AtomicBool::new(false),
-            grown: AtomicBool::new(false),
-            wal_dir: wal_dir.to_owned(),
-            may_shrink: AtomicBool::new(false),
-            store_bytes: AtomicU64::new(0),
-        });
+        let (reserves, wal_dir) = (Mutex::new(reserves), wal_dir.to_owned());
+        let state = Arc::new(State { reserves, wal_dir, ..State::default() });
         (DiskReserve { state: Arc::clone(&state), full }, ReserveThread { state, full: received })
     }
 
@@ -236,17 +228,14 @@ impl State {
         let mut released = false;
         let reserves = self.reserves();
         for reserve in reserves.iter() {
+            let path = reserve.path().display().to_string();
             match reserve.release() {
                 Ok(0) => {}
                 Ok(bytes) => {
                     released = true;
-                    let path = reserve.path();
-                    tracing::error!(path = %path.display(), bytes, "the disk is full; released the reserve");
+                    tracing::error!(path, bytes, "the disk is full; released the reserve");
                 }
-                Err(error) => {
-                    let path = reserve.path();
-                    tracing::error!(path = %path.display(), %error, "cannot release the reserve");
-                }
+                Err(error) => tracing::error!(path, %error, "cannot release the reserve"),
             }
         }
         self.short.store(true, SeqCst);
@@ -318,12 +307,10 @@ impl State {
                     tracing::info!(path = %path.display(), bytes, "allocated the disk reserve");
                 }
                 Ok(Allocation::NoRoom) => missing = true,
+                Err(error) if is_full(&error) => (missing, is_rejected) = (true, true),
                 Err(error) => {
                     missing = true;
-                    is_rejected |= is_full(&error);
-                    if !is_full(&error) {
-                        tracing::warn!(path = %path.display(), %error, "cannot allocate the disk reserve");
-                    }
+                    tracing::warn!(path = %path.display(), %error, "cannot allocate the disk reserve");
                 }
             }
         }
@@ -544,10 +531,6 @@ fn space(path: &Path) -> io::Result<Space> {
         return Ok(Space { size: 0, free: u64::MAX });
     }
     Ok(Space { size: found.f_blocks * found.f_frsize, free: found.f_bavail * found.f_frsize })
-}
-
-fn free(path: &Path) -> io::Result<u64> {
-    space(path).map(|space| space.free)
 }
 
 /// The nearest existing ancestor of `path`, including itself.

@@ -1,7 +1,7 @@
 //! Data directory errors and their process exit codes.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cored_engine::replay::RecoverError;
 use cored_wal::Error as LogError;
@@ -97,6 +97,12 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns a converter for an I/O error at `path`.
+    pub fn directory(path: &Path) -> impl Fn(io::Error) -> Error + use<> {
+        let path = path.to_owned();
+        move |source| Error::Directory { path: path.clone(), source }
+    }
+
     /// The exit code of the process; see the table in the operations guide.
     pub fn code(&self) -> u8 {
         match self {

@@ -7,8 +7,11 @@
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
+
+use rustix::fs::{OFlags, fadvise, fcntl_setfl};
 
 use crate::files::{self, DIRECTORY_MODE, FILE_MODE, step};
 
@@ -163,13 +166,18 @@ impl File for fs::File {
 
     fn advise(&self, advice: Advice) {
         match advice {
-            Advice::Direct => files::make_direct(self),
+            // If this fails, the file keeps using the page cache.
+            Advice::Direct => _ = fcntl_setfl(self, OFlags::DIRECT),
             Advice::ReadFromDisk => {
-                files::evict_cached(self);
-                files::disable_readahead(self);
+                // If this fails, the next read may miss a disk error.
+                let _ = fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
+                // On some machines readahead issues 8 MiB reads, which would delay WAL writes.
+                let _ = fadvise(self, 0, None, rustix::fs::Advice::Random);
             }
             Advice::WriteBack { offset, len_bytes } => {
-                files::start_writeback(self, offset, len_bytes);
+                let (fd, flags) = (self.as_raw_fd(), libc::SYNC_FILE_RANGE_WRITE);
+                // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
+                unsafe { libc::sync_file_range(fd, offset as _, len_bytes as _, flags) };
             }
         }
     }

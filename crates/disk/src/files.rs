@@ -1,12 +1,9 @@
-//! File operations: durable directories and hints for the page cache.
+//! File operations: durable directories, unnamed files and disk usage.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
-
-use rustix::fs::{Advice, OFlags, fadvise, fcntl_setfl};
 
 /// Only the owner may read a member's files.
 pub(crate) const FILE_MODE: u32 = 0o600;
@@ -51,32 +48,6 @@ pub fn disk_bytes(path: &Path) -> u64 {
     };
     // `st_blocks` counts units of 512 bytes on all file systems.
     within + metadata.blocks() * 512
-}
-
-/// Disables kernel readahead for a file. On some machines readahead issues 8 MiB reads, which would
-/// delay WAL writes.
-pub(crate) fn disable_readahead(file: &File) {
-    // If this fails, reads are only slower.
-    let _ = fadvise(file, 0, None, Advice::Random);
-}
-
-/// Sets `O_DIRECT`: reads and writes bypass the page cache, if the file system supports it.
-pub(crate) fn make_direct(file: &File) {
-    // If this fails, the file keeps using the page cache.
-    let _ = fcntl_setfl(file, OFlags::DIRECT);
-}
-
-/// Evicts the file's clean pages from the page cache, so that the next read goes to the disk.
-pub(crate) fn evict_cached(file: &File) {
-    // If this fails, the next read may miss a disk error.
-    let _ = fadvise(file, 0, None, Advice::DontNeed);
-}
-
-/// Starts writeback of a file range, so that the final sync has less to do.
-pub(crate) fn start_writeback(file: &File, offset: u64, len: usize) {
-    let (offset, len) = (offset as libc::off64_t, len as libc::off64_t);
-    // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@
 //! initial_cluster  the first membership, from the flags
 //! logs             opens and replays the logs      checkpoints  checkpoint files
 //! disk_reserve     space for a full disk           survivor     the last of a lost cluster
-//! files            directories, page cache hints   backup       our format and etcd's (bbolt)
+//! files            directories, disk usage         backup       our format and etcd's (bbolt)
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
 //! error            errors and their exit codes     file_system  real or simulated files

@@ -4,10 +4,8 @@
 //! The caller writes the checkpoint's blocks and segments. The identity file is written last, so no member can
 //! start on an incomplete directory.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
+use std::{fs, io};
 
 use cored_config::Config;
 use cored_engine::checkpoint_format::Manifest;
@@ -24,9 +22,10 @@ use super::checkpoints::{
     BuildError, CheckpointWriter, DIRECTORY, Throttle, ThrottleOverride, manifest_file,
 };
 use super::data_dir::{DataDirectory, IDENTITY};
-use super::file_system::OsFileSystem;
-use super::files::{DIRECTORY_MODE, FILE_MODE, make_directory, sync_directory};
+use super::file_system::{FileSystem as _, OsFileSystem};
+use super::files::make_directory;
 use crate::Error;
+use crate::backup::Backup;
 
 const CHECKPOINT_NUMBER: u64 = 1;
 
@@ -50,6 +49,11 @@ pub struct InitialState {
 }
 
 impl InitialState {
+    pub fn of(backup: &Backup, fingerprint: Option<u64>) -> InitialState {
+        let (at, compacted) = (backup.revision, backup.control.compacted);
+        InitialState { at, compacted, control: backup.records(), fingerprint }
+    }
+
     /// A hash of the whole state, or `None` without a fingerprint.
     fn hash(&self) -> Option<u64> {
         let InitialState { at, compacted, control, fingerprint } = self;
@@ -78,12 +82,8 @@ pub fn restore<E: From<Error>>(
     if let Some(hash) = initial.hash() {
         of_backup.cluster_token += &format!("\0{hash:016x}");
     }
-    restore_as(
-        config,
-        crate::initial_cluster::members(&of_backup).map_err(Error::from)?,
-        initial,
-        fill,
-    )
+    let members = crate::initial_cluster::members(&of_backup).map_err(Error::from)?;
+    restore_as(config, members, initial, fill)
 }
 
 /// Like [`restore`], but with the given membership and IDs instead of deriving them from the flags
@@ -103,8 +103,7 @@ pub(super) fn restore_as<E: From<Error>>(
     }
     let done = write(&mut data_dir, &directory, initial, fill).and_then(|restored| {
         // Create the WAL directory as etcdutl does, because scripts move it or test for it.
-        let failed = |source| Error::Directory { path: config.wal_dir.clone(), source };
-        make_directory(&config.wal_dir).map_err(failed)?;
+        make_directory(&config.wal_dir).map_err(Error::directory(&config.wal_dir))?;
         Ok(restored)
     });
     if done.is_err() {
@@ -124,21 +123,14 @@ fn write<E: From<Error>>(
     initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
-    let failed = |path: &Path| {
-        let path = path.to_owned();
-        move |source| Error::Directory { path, source }
-    };
-    DirBuilder::new().mode(DIRECTORY_MODE).create(directory).map_err(failed(directory))?;
+    let failed = Error::directory(directory);
+    OsFileSystem.create_directory(directory).map_err(&failed)?;
     let hurry = ThrottleOverride::default();
     hurry.disable_permanently();
-    let mut blocks = Blocks(CheckpointWriter::new(
-        &OsFileSystem,
-        (directory, CHECKPOINT_NUMBER),
-        Throttle::new(hurry),
-        0,
-    ));
+    let place = (directory, CHECKPOINT_NUMBER);
+    let mut blocks = Blocks(CheckpointWriter::new(&OsFileSystem, place, Throttle::new(hurry), 0));
     let contents = fill(&mut blocks)?;
-    blocks.0.finish().map_err(io_error).map_err(failed(directory))?;
+    blocks.0.finish().map_err(io_error).map_err(&failed)?;
     let identity = data_dir.identity().clone();
     let InitialState { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
@@ -164,20 +156,12 @@ fn write<E: From<Error>>(
         contents,
     };
     let path = manifest_file(directory, CHECKPOINT_NUMBER);
-    let publish = || -> io::Result<()> {
-        let mut file = create(&path)?;
-        file.write_all(&manifest.encode())?;
-        file.sync_all()?;
-        sync_directory(directory)
-    };
-    publish().map_err(failed(&path))?;
+    let written =
+        OsFileSystem.replace(&path, &path.with_added_extension("new"), &manifest.encode());
+    written.map_err(Error::directory(&path))?;
     data_dir.note_checkpoint();
     data_dir.write()?;
     Ok(RestoredIds { cluster: identity.cluster, member: identity.member })
-}
-
-fn create(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(path)
 }
 
 /// The files that are being written.

@@ -1,8 +1,6 @@
 //! The data directory of a stopped member whose cluster has lost its majority. It can be inspected,
 //! and made the only member of its cluster, as `--force-new-cluster` does on startup.
 
-use std::sync::Arc;
-
 use cored_config::Config;
 use cored_engine::replay::CheckpointState;
 use cored_store::redo::Configuration;
@@ -11,7 +9,6 @@ use cored_wal::disk::direct::{DirectDisk, IoBackend};
 
 use super::checkpoints::Checkpoints;
 use super::data_dir::{self, DataDirectory, Identity};
-use super::file_system::OsFileSystem;
 use super::logs::{Logs, WalDirectory};
 use crate::Error;
 
@@ -34,15 +31,10 @@ impl Survivor {
         let mut data_dir = DataDirectory::existing(&config.data_dir)?;
         // Another number of cores would rewrite the logs.
         config.cores = data_dir.identity().logs.len().max(1) as u16;
-        let checkpoints = Checkpoints::read(
-            Arc::new(OsFileSystem),
-            data_dir.path(),
-            data_dir.identity(),
-            &Default::default(),
-        )?;
+        let checkpoints = data_dir.read_checkpoints()?;
         let state = checkpoints.state()?;
         let directory = WalDirectory::open(&config.wal_dir, IoBackend::Threads)?;
-        let checkpoint = checkpoints.latest().map(|found| &found.checkpoint);
+        let checkpoint = checkpoints.checkpoint();
         let logs = data_dir.startup(&config, &directory, &state, checkpoint).open()?;
         let members = data_dir.members(&config, &logs.recovery.start)?.configuration;
         Ok(Survivor { config, data_dir, checkpoints, state, directory, logs, members })
@@ -65,7 +57,7 @@ impl Survivor {
 
     /// Atomically removes all other members.
     pub fn continue_alone(mut self) -> Result<(), Error> {
-        let checkpoint = self.checkpoints.latest().map(|found| &found.checkpoint);
+        let checkpoint = self.checkpoints.checkpoint();
         let mut startup =
             self.data_dir.startup(&self.config, &self.directory, &self.state, checkpoint);
         startup.force_new_cluster(self.logs, &self.members, data_dir::random()).map(drop)

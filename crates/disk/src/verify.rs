@@ -5,15 +5,13 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
 
 use cored_config::WAL_DIR;
-use cored_store::mvcc::checkpoint::{ReadError, ValueSettings};
+use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::types::Revision;
 
-use super::checkpoints::{Checkpoints, Part};
-use super::data_dir::DataDirectory;
-use super::file_system::OsFileSystem;
+use super::checkpoints::Part;
+use super::data_dir::{DataDirectory, Identity};
 use super::logs;
 use crate::Error;
 
@@ -53,42 +51,19 @@ impl fmt::Display for DirectorySummary {
 /// using the directory.
 pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummary, Error> {
     let opened = DataDirectory::existing(data_dir)?;
-    let identity = opened.identity();
-    let mut verified = DirectorySummary {
-        cluster: identity.cluster,
-        member: identity.member,
-        checkpoint: None,
-        blocks: 0,
-        keys: 0,
-        records: 0,
-        bytes: 0,
-    };
-    let checkpoints = Checkpoints::read(
-        Arc::new(OsFileSystem),
-        opened.path(),
-        identity,
-        &ValueSettings::default(),
-    )?;
+    let Identity { cluster, member, .. } = *opened.identity();
+    let checkpoints = opened.read_checkpoints()?;
     checkpoints.state()?;
-    if let Some(found) = checkpoints.latest() {
-        let checkpoint = &found.checkpoint;
-        let checked = match checkpoint.bad_block() {
-            Some(corruption) => Err(corruption.into()),
-            None => Part::all(checkpoint.contents())
-                .try_for_each(|part| part.check(checkpoint, &mut || ())),
-        };
-        checked.map_err(|error| match error {
-            ReadError::Corrupt(it) => {
-                Error::Checkpoint { path: checkpoints.file(it.file), why: it.to_string() }
-            }
-            ReadError::Io { file, source } => {
-                Error::Directory { path: checkpoints.file(file), source }
-            }
-        })?;
-        verified.checkpoint = Some(checkpoint.at());
-        (verified.blocks, verified.keys) = (checkpoint.blocks().len(), checkpoint.live());
-    }
+    let checkpoint = checkpoints.checkpoint();
+    checkpoint.map_or(Ok(()), |it| Part::check_all(it)).map_err(|error| match error {
+        ReadError::Corrupt(it) => {
+            Error::Checkpoint { path: checkpoints.file(it.file), why: it.to_string() }
+        }
+        ReadError::Io { file, source } => Error::Directory { path: checkpoints.file(file), source },
+    })?;
     let inside = data_dir.join(WAL_DIR);
-    (verified.records, verified.bytes) = logs::verify(&opened, wal_dir.unwrap_or(&inside))?;
-    Ok(verified)
+    let (records, bytes) = logs::verify(&opened, wal_dir.unwrap_or(&inside))?;
+    let (blocks, keys) = checkpoint.map_or((0, 0), |it| (it.blocks().len(), it.live()));
+    let checkpoint = checkpoint.map(|it| it.at());
+    Ok(DirectorySummary { cluster, member, checkpoint, blocks, keys, records, bytes })
 }

@@ -367,7 +367,7 @@ impl Member {
             self.checkpoints =
                 self.directory.checkpoints(self.sizes).expect("the checkpoint is valid");
             let state = &self.checkpoints.state().expect("the checkpoint is valid");
-            let checkpoint = self.checkpoints.latest().map(|found| &found.checkpoint);
+            let checkpoint = self.checkpoints.checkpoint();
             let input = StartupInput { state, checkpoint, cores, sizes, is_forced };
             if !plan.crashes || !random.one_in(3) {
                 return self.directory.start(input);
@@ -453,7 +453,7 @@ impl Member {
         let directory = self.directory.crash(Crash::Kill);
         let started = self.binary.run(|| {
             let checkpoints = directory.checkpoints(self.sizes)?;
-            let checkpoint = checkpoints.latest().map(|found| &found.checkpoint);
+            let checkpoint = checkpoints.checkpoint();
             let (state, cores, sizes) =
                 (&checkpoints.state()?, self.disks.len() as u16, self.sizes);
             directory.start(StartupInput { state, checkpoint, cores, sizes, is_forced: false })

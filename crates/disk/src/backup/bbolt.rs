@@ -293,18 +293,13 @@ impl<'a> Iterator for Entries<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let next = self.advance().transpose()?;
         if next.is_err() {
-            self.end();
+            self.path.clear();
         }
         Some(next)
     }
 }
 
 impl<'a> Entries<'a> {
-    pub fn end(&mut self) {
-        self.begin = None;
-        self.path.clear();
-    }
-
     fn advance(&mut self) -> Result<Option<Entry<'a>>, Error> {
         if let Some(root) = self.begin.take() {
             let page = root.page(&self.database)?;
@@ -321,13 +316,12 @@ impl<'a> Entries<'a> {
                 Kind::Leaf => {
                     let entry = page.leaf(index)?;
                     self.check_order(entry.key, entry.at)?;
+                    self.previous = Some(entry.key);
                     return Ok(Some(entry));
                 }
                 Kind::Branch => {
                     let (key, child) = page.branch(index)?;
-                    if self.previous.is_some_and(|previous| previous >= key) {
-                        return corrupt(page.at, "keys are out of order");
-                    }
+                    self.check_order(key, page.at)?;
                     let child = self.database.page(child)?;
                     if child.first_key()?.is_some_and(|first| first < key) {
                         return corrupt(child.at, "page's first key is below its branch key");
@@ -351,11 +345,10 @@ impl<'a> Entries<'a> {
         Ok(())
     }
 
-    fn check_order(&mut self, key: &'a [u8], at: u64) -> Result<(), Error> {
+    fn check_order(&self, key: &[u8], at: u64) -> Result<(), Error> {
         if self.previous.is_some_and(|previous| previous >= key) {
             return corrupt(at, "keys are out of order");
         }
-        self.previous = Some(key);
         Ok(())
     }
 }

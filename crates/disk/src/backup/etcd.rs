@@ -51,7 +51,7 @@ use cored_store::types::{LeaseId, Revision};
 use prost::Message;
 
 use super::Backup;
-use super::bbolt::{self, Bucket, Database, Entries, Entry};
+use super::bbolt::{self, Bucket, Database, Entry};
 use super::key_value;
 
 /// The storage version of written backups. etcd 3.6 and 3.7 accept it; older releases do not read
@@ -122,9 +122,9 @@ impl<'a> Snapshot<'a> {
         Ok(snapshot)
     }
 
-    /// Iterates over all versions in revision order, including tombstones.
-    pub fn versions(&self) -> Versions<'a> {
-        Versions { entries: self.keys.entries(), previous: (Revision::ZERO, 0) }
+    /// Iterates over all versions in revision order, including tombstones. Stops after an error.
+    pub fn versions(&self) -> impl Iterator<Item = Result<VersionRef<'a>, Error>> + use<'a> {
+        read_versions(&self.keys).map(|found| found.map(|(_, version)| version))
     }
 
     /// Sorts all versions by key. Needs memory for the keys, plus 24 bytes per version.
@@ -193,56 +193,23 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// An iterator over key versions in revision order. Stops after the first error.
-#[derive(Debug)]
-pub struct Versions<'a> {
-    entries: Entries<'a>,
-    previous: VersionId,
-}
-
-impl<'a> Versions<'a> {
-    /// The next version and the entry that it was read from.
-    fn next_entry(&mut self) -> Option<Result<(Entry<'a>, VersionRef<'a>), Error>> {
-        loop {
-            let entry = match self.entries.next()? {
-                Ok(entry) => entry,
-                Err(error) => return Some(Err(error.into())),
-            };
-            let found = version(&entry).and_then(|found| self.check_order(&entry, found));
-            match found {
-                Ok(None) => {}
-                Ok(Some(version)) => return Some(Ok((entry, version))),
-                Err(error) => {
-                    self.entries.end();
-                    return Some(Err(error));
-                }
-            }
+/// The versions in the `key` bucket, each with its entry. Stops after an error.
+fn read_versions<'a>(
+    keys: &Bucket<'a>,
+) -> impl Iterator<Item = Result<(Entry<'a>, VersionRef<'a>), Error>> + use<'a> {
+    let (mut previous, mut has_failed) = ((Revision::ZERO, 0), false);
+    let read = move |entry: Result<Entry<'a>, bbolt::Error>| {
+        let entry = entry?;
+        let Some(version) = version(&entry)? else { return Ok(None) };
+        // Entry order does not guarantee that positions strictly ascend: a put and a tombstone
+        // at the same position have different revision keys.
+        if std::mem::replace(&mut previous, version.id()) >= version.id() {
+            return Err(invalid("key", &entry, "a put and a delete have the same position"));
         }
-    }
-
-    /// Checks that positions strictly ascend. Entry order does not guarantee this: a put and a
-    /// tombstone at the same position have different revision keys.
-    fn check_order(
-        &mut self,
-        entry: &Entry<'_>,
-        found: Option<VersionRef<'a>>,
-    ) -> Result<Option<VersionRef<'a>>, Error> {
-        if let Some(version) = &found {
-            let previous = std::mem::replace(&mut self.previous, version.id());
-            if previous >= self.previous {
-                return Err(invalid("key", entry, "a put and a delete have the same position"));
-            }
-        }
-        Ok(found)
-    }
-}
-
-impl<'a> Iterator for Versions<'a> {
-    type Item = Result<VersionRef<'a>, Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        Some(self.next_entry()?.map(|(_, version)| version))
-    }
+        Ok(Some((entry, version)))
+    };
+    let found = keys.entries().map(read).filter_map(Result::transpose);
+    found.take_while(move |found| !std::mem::replace(&mut has_failed, found.is_err()))
 }
 
 /// Parses the JSON in which etcd stores a member. Client URLs are left out.

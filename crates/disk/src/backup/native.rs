@@ -88,9 +88,7 @@ impl Snapshot {
 
     /// Verifies all blocks and segments.
     pub fn check(&self) -> Result<(), Error> {
-        self.checkpoint.bad_block().map_or(Ok(()), Err)?;
-        Ok(Part::all(self.checkpoint.contents())
-            .try_for_each(|part| part.check(&self.checkpoint, &mut || ()))?)
+        Ok(Part::check_all(&self.checkpoint)?)
     }
 
     /// Returns a version of this backup with its value.
@@ -103,7 +101,7 @@ impl Snapshot {
         }
     }
 
-    /// Verifies the segments and blocks, and copies them to `sink`. Returns where they are there.
+    /// Verifies the segments and blocks, and copies them to `sink`. Returns their places in it.
     /// Only the sink causes [`Error::Io`].
     pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
         self.checkpoint.bad_block().map_or(Ok(()), Err)?;

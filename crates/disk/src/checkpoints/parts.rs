@@ -29,24 +29,22 @@ pub struct Part {
 }
 
 impl Part {
+    fn new(file: FileId, bytes: Range<u64>, expected_crc: u32) -> Part {
+        Part { file, bytes, expected_crc, read_bytes: 0, crc: 0 }
+    }
+
     pub fn block(row: &BlockRef) -> Part {
-        Part {
-            file: row.file_id(),
-            bytes: row.part(),
-            expected_crc: row.crc,
-            read_bytes: 0,
-            crc: 0,
-        }
+        Part::new(row.file_id(), row.part(), row.crc)
     }
 
     pub fn segment(row: &SegmentRef) -> Part {
-        Part {
-            file: row.file_id(),
-            bytes: row.part(),
-            expected_crc: row.crc,
-            read_bytes: 0,
-            crc: 0,
-        }
+        Part::new(row.file_id(), row.part(), row.crc)
+    }
+
+    /// Verifies all blocks and segments.
+    pub(crate) fn check_all(checkpoint: &Checkpoint) -> Result<(), ReadError> {
+        checkpoint.bad_block().map_or(Ok(()), Err)?;
+        Part::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
     }
 
     /// The blocks and then the segments, as in a backup.

@@ -48,7 +48,7 @@ impl Checkpoints {
 
     fn is_used(&self, number: u64, kind: &str) -> bool {
         file_id(number, kind).is_some_and(|file| {
-            self.latest.as_ref().is_some_and(|found| found.checkpoint.files().contains_key(&file))
+            self.checkpoint().is_some_and(|it| it.files().contains_key(&file))
                 || self.retired.contains_key(&file)
                 || self.copied.has(file)
         })

@@ -115,7 +115,7 @@ impl Checkpoints {
             return None;
         }
         request.segments = self.reusable_segments(purpose).into_keys().collect();
-        if let Some(checkpoint) = self.latest().map(|found| &found.checkpoint)
+        if let Some(checkpoint) = self.checkpoint()
             && purpose == Purpose::Repair
             && checkpoint.bad_block().is_none()
         {
@@ -139,15 +139,10 @@ impl Checkpoints {
     fn reusable_segments(&self, purpose: Purpose) -> BTreeMap<SegmentContent, FileId> {
         let mut files = self.copied.files.clone();
         // A disk that has lost something may have lost more.
-        if let Some(checkpoint) =
-            self.latest().map(|found| &found.checkpoint).filter(|_| purpose != Purpose::Repair)
-        {
+        if let Some(checkpoint) = self.checkpoint().filter(|_| purpose != Purpose::Repair) {
             let faulty = checkpoint.faulty_files();
-            let intact = checkpoint
-                .contents()
-                .segments()
-                .iter()
-                .filter(|row| !faulty.contains(&row.file_id()));
+            let segments = checkpoint.contents().segments();
+            let intact = segments.iter().filter(|row| !faulty.contains(&row.file_id()));
             files.extend(intact.map(|row| (SegmentContent::of(row), row.file_id())));
         }
         files

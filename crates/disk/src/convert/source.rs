@@ -19,7 +19,7 @@ use cored_wal::disk::direct::FileLock;
 use memmap2::Mmap;
 use sha2::{Digest as _, Sha256};
 
-use super::{ORIGINAL, failed, names, rejected, wal};
+use super::{ORIGINAL, names, rejected, wal};
 use crate::Error;
 use crate::backup::etcd::{self, Snapshot};
 use crate::checkpoints;
@@ -43,17 +43,17 @@ impl Source {
         let db = OpenOptions::new().read(true).write(true).open(&path);
         let lock = match db.and_then(FileLock::try_new) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(locked()),
-            lock => lock.map_err(failed(&path))?,
+            lock => lock.map_err(Error::directory(&path))?,
         };
         // A running etcd briefly releases that lock when it replaces its database, but never its
         // WAL locks.
-        let segments = wal::segments(wal_dir).map_err(failed(wal_dir))?;
+        let segments = wal::segments(wal_dir).map_err(Error::directory(wal_dir))?;
         for segment in &segments {
-            if segment.is_locked().map_err(failed(wal_dir))? {
+            if segment.is_locked().map_err(Error::directory(wal_dir))? {
                 return Err(locked());
             }
         }
-        let logs = names(wal_dir).map_err(failed(wal_dir))?;
+        let logs = names(wal_dir).map_err(Error::directory(wal_dir))?;
         let wal = wal_dir.display();
         let why = if config.follow.is_some() {
             "--follow needs a data directory of its own".to_owned()
@@ -61,13 +61,13 @@ impl Source {
             "it also contains cored files".to_owned()
         } else if logs.iter().filter(|name| name.ends_with(".wal")).count() > segments.len() {
             format!("{wal} contains a cored WAL")
-        } else if !names(&wal_dir.join(ORIGINAL)).map_err(failed(wal_dir))?.is_empty() {
+        } else if !names(&wal_dir.join(ORIGINAL)).map_err(Error::directory(wal_dir))?.is_empty() {
             format!("{wal}/{ORIGINAL} has the WAL of an earlier conversion")
         } else if segments.is_empty() {
             format!("{wal} has no WAL (see --wal-dir)")
         } else {
             // SAFETY: etcd and its tools change the file only while they hold its lock.
-            let db = unsafe { Mmap::map(lock.file()) }.map_err(failed(&path))?;
+            let db = unsafe { Mmap::map(lock.file()) }.map_err(Error::directory(&path))?;
             return Ok(Source { db, segments, _lock: lock });
         };
         Err(rejected(config, why))

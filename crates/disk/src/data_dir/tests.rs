@@ -20,6 +20,13 @@ fn temporary() -> tempfile::TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
+impl DataDirectory {
+    /// [`DataDirectory::open`] for a member that founds the cluster in its flags.
+    pub(crate) fn open_founding(config: &Config) -> Result<DataDirectory, Error> {
+        DataDirectory::open(config, || Ok((crate::initial_cluster::members(config)?, None)))
+    }
+}
+
 #[test]
 fn a_new_directory_is_private_and_keeps_its_identity() {
     let above = temporary();

@@ -76,7 +76,7 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             cuts: vec![Cut { index: at.0 as u64, term: 1 }].into(),
             control,
             layers: store.frozen().cloned().into_iter().collect(),
-            checkpoint: checkpoints.latest().map(|found| Arc::clone(&found.checkpoint)),
+            checkpoint: checkpoints.checkpoint().cloned(),
         })
         .is_ok();
     checkpoints.tidy_up();

@@ -303,7 +303,7 @@ impl Member {
     /// Verifies the latest checkpoint's files, as the server does periodically. Returns whether
     /// they are intact.
     pub(super) fn scrub(&self) -> bool {
-        let Some(checkpoint) = self.checkpoints.latest().map(|found| &found.checkpoint) else {
+        let Some(checkpoint) = self.checkpoints.checkpoint() else {
             return true;
         };
         Part::all(checkpoint.contents()).all(|part| part.check(checkpoint, &mut || ()).is_ok())

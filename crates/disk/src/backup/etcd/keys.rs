@@ -3,7 +3,10 @@
 //! etcd stores versions in revision order. To sort them, all keys are copied into one buffer, with
 //! one row per version. Values stay in the file.
 
+use cored_store::mvcc::build::{Builder, Sink};
+use cored_store::mvcc::checkpoint::Contents;
 use cored_store::mvcc::{REVISION_KEY_BYTES, TOMBSTONE, VersionRef};
+use cored_store::types::Revision;
 
 use super::{Error, Snapshot, position};
 use crate::backup::key_value;
@@ -16,6 +19,7 @@ pub struct ByKey<'a> {
     /// Sorted by key, then by position.
     rows: Vec<Row>,
     next: usize,
+    compacted: Revision,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -30,8 +34,8 @@ struct Row {
 impl<'a> ByKey<'a> {
     pub(super) fn new(snapshot: &Snapshot<'a>) -> Result<ByKey<'a>, Error> {
         let (mut keys, mut rows) = (Vec::new(), Vec::new());
-        let mut versions = snapshot.versions();
-        while let Some((entry, version)) = versions.next_entry().transpose()? {
+        for found in super::read_versions(&snapshot.keys) {
+            let (entry, version) = found?;
             // Each length fits in 32 bits, but their sum may not.
             let entry_bytes = u32::try_from(entry.key.len() + entry.value.len())
                 .map_err(|_| super::invalid("key", &entry, "entry exceeds 4 GiB"))?;
@@ -43,7 +47,8 @@ impl<'a> ByKey<'a> {
         let key = |row: &Row| &keys[row.key_at as usize..][..row.key_bytes as usize];
         // The sort is stable, so the versions of a key keep their order.
         rows.sort_by(|a, b| key(a).cmp(key(b)));
-        Ok(ByKey { bytes: snapshot.database.bytes(), keys, rows, next: 0 })
+        let compacted = snapshot.backup.control.compacted;
+        Ok(ByKey { bytes: snapshot.database.bytes(), keys, rows, next: 0, compacted })
     }
 
     /// Returns the next key, and fills `versions` with all its versions, oldest first.
@@ -57,6 +62,15 @@ impl<'a> ByKey<'a> {
         }
         self.next += count;
         Some(self.key(&first))
+    }
+
+    /// Writes all keys to `sink`, as the blocks of a checkpoint.
+    pub fn build<S: Sink>(mut self, sink: &mut S) -> Result<Contents, S::Error> {
+        let (mut builder, mut versions) = (Builder::new(sink, self.compacted), Vec::new());
+        while let Some(key) = self.next_into(&mut versions) {
+            builder.add(key, &versions)?;
+        }
+        builder.finish()
     }
 
     fn key(&self, row: &Row) -> &[u8] {

@@ -177,7 +177,7 @@ fn rejects_malformed_entries() {
         });
         let database = Database::open(&bytes).expect("valid");
         let keys = database.bucket(b"key").expect("valid").expect("exists");
-        let mut versions = Versions { entries: keys.entries(), previous: (Revision::ZERO, 0) };
+        let mut versions = read_versions(&keys);
         let why = match versions.next() {
             Some(Err(Error::Entry { bucket: "key", why, .. })) => why,
             other => panic!("{other:?}"),
