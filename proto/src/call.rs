@@ -25,6 +25,9 @@ pub trait Call: Message {
 /// A response message.
 pub trait Response: Message + Default {
     fn shape() -> &'static Shape;
+
+    /// The header, or an empty one.
+    fn header(&self) -> ResponseHeader;
 }
 
 /// Implements [`Call`] for each row: method path, request and response. `read` marks read-only
@@ -40,6 +43,10 @@ macro_rules! calls {
         impl Response for $response {
             fn shape() -> &'static Shape {
                 output(<$request as Call>::PATH)
+            }
+
+            fn header(&self) -> ResponseHeader {
+                self.header.unwrap_or_default()
             }
         }
     )*};

@@ -168,7 +168,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         ("m", 60.0),
         ("h", 3600.0),
     ];
-    let invalid = || format!("time: invalid duration {}", quoted(&text));
+    let invalid = || format!("time: invalid duration {}", quoted(text));
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -183,10 +183,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         let number: f64 = number.parse().map_err(|_| invalid())?;
         let (unit, after) = after.split_at(after.find(is_digit).unwrap_or(after.len()));
         if unit.is_empty() {
-            return Err(format!("time: missing unit in duration {}", quoted(&text)));
+            return Err(format!("time: missing unit in duration {}", quoted(text)));
         }
         let unknown = || {
-            let (unit, text) = (quoted(&unit), quoted(&text));
+            let (unit, text) = (quoted(unit), quoted(text));
             format!("time: unknown unit {unit} in duration {text}")
         };
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(unknown)?;
@@ -203,7 +203,7 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quoted(&text))),
+        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quoted(text))),
     }
 }
 

@@ -41,7 +41,7 @@ use crate::file::{BackupFile, Kind};
 use crate::flags::Context;
 use crate::mirror::Remote;
 use crate::print::{Outcome, Printer};
-use crate::{etcd, go, process, save};
+use crate::{go, process, save};
 use changes::Writer;
 use directory::Directory;
 pub use merge::MergedKeys;
@@ -176,7 +176,7 @@ impl Archiver {
             let revisions = revisions.of_cluster(chain.cluster);
             let follow = async { self.follow(&mut chain, revisions).await.map(Some) };
             let stop = async {
-                stopped.as_mut().await.map_err(Failure::from)?;
+                stopped.as_mut().await?;
                 Ok(None)
             };
             let outcome: Result<Option<Infallible>, StopReason> = or(stop, follow).await;
@@ -185,7 +185,7 @@ impl Archiver {
             match outcome {
                 Ok(_) => return Ok(()),
                 Err(StopReason::Gap(error)) => {
-                    self.warn(&format!("{error}. The archive has a gap there"));
+                    eprintln!("Warning: {error}. The archive has a gap there");
                     self.directory.end(&mut chain.writer)?;
                 }
                 Err(StopReason::Diverged(error)) => {
@@ -241,7 +241,7 @@ impl Archiver {
                 Ok(Step::Opened { latest }) => {
                     self.verify(chain).await?;
                     if !self.is_connected {
-                        self.print_line(&format!(
+                        self.out.line_now(format_args!(
                             "Archiving from revision {}",
                             chain.writer.extent.last + 1
                         ))?;
@@ -252,7 +252,7 @@ impl Archiver {
                 Ok(Step::Changes(changes)) => self.add(chain, &changes)?,
                 Err(Error::Call(error)) if !error.is_rejection() => {
                     if std::mem::take(&mut self.is_connected) {
-                        self.warn(&format!("the source is not responding: {error}; retrying"));
+                        eprintln!("Warning: the source is not responding: {error}; retrying");
                     }
                     sleep(RETRY_DELAY).await;
                 }
@@ -370,12 +370,10 @@ impl Archiver {
             return match saving.await.expect("the snapshot task does not panic") {
                 Ok(saved) if saved.revision + 1 >= chain.first => self.keep(chain, &saved),
                 Ok(SavedSnapshot { revision, .. }) => {
-                    self.try_later(&format!("its revision {revision} is too old"));
-                    Ok(())
+                    self.try_later(&format!("its revision {revision} is too old"))
                 }
                 Err(Failure::Server { source, .. }) if !source.is_rejection() => {
-                    self.try_later(&source.to_string());
-                    Ok(())
+                    self.try_later(&source.to_string())
                 }
                 Err(failure) => Err(failure),
             };
@@ -398,29 +396,21 @@ impl Archiver {
         Ok(())
     }
 
-    fn try_later(&mut self, why: &str) {
+    fn try_later(&mut self, why: &str) -> Outcome {
         self.save_after = Instant::now() + SNAPSHOT_RETRY_DELAY;
-        self.warn(&format!("no snapshot could be saved: {why}; retrying"));
+        eprintln!("Warning: no snapshot could be saved: {why}; retrying");
+        Ok(())
     }
 
     fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Outcome {
         let (SavedSnapshot { revision, bytes }, now) = (saved, SystemTime::now());
         self.directory.name_snapshot(*revision)?;
         (chain.snapshot, chain.changes_bytes, chain.first) = (Some((*bytes, now)), 0, 0);
-        self.print_line(&format!("Snapshot saved at revision {revision}"))?;
+        self.out.line_now(format_args!("Snapshot saved at revision {revision}"))?;
         match self.options.keep.and_then(|keep| now.checked_sub(keep)) {
             Some(time) => self.directory.remove_before(time),
             None => Ok(()),
         }
-    }
-
-    fn print_line(&self, text: &str) -> Outcome {
-        self.out.line(format_args!("{text}"))?;
-        self.out.flush()
-    }
-
-    fn warn(&self, text: &str) {
-        eprintln!("Warning: {text}");
     }
 }
 
@@ -441,7 +431,7 @@ fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
     let file = BackupFile::open(path)?;
     let backup = match file.kind() {
         Kind::Own => file.own()?.backup,
-        Kind::Etcd => etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(path))?.backup,
+        Kind::Etcd => file.etcd()?.backup,
     };
     Ok(SavedSnapshot { revision: backup.revision.0, bytes: file.bytes().len() as u64 })
 }

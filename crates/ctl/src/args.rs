@@ -1,10 +1,20 @@
-//! Translates clap's command-line errors into etcdctl's wording.
+//! Reports invalid command lines in etcdctl's wording. That is also why commands take their
+//! positional arguments as a list of `words`, and count them themselves.
 
+use clap::Args;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::failure::{Code, Failure};
 use crate::{Name, go};
 
+/// The arguments of a command that accepts none.
+#[derive(Args, Debug)]
+pub struct NoArguments {
+    #[arg(hide = true)]
+    pub words: Vec<String>,
+}
+
+/// Translates one of clap's errors.
 pub fn failure(error: &clap::Error) -> Failure {
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
@@ -21,7 +31,7 @@ pub fn failure(error: &clap::Error) -> Failure {
             format!("unknown shorthand flag: '{letter}' in {argument}")
         }
         ErrorKind::InvalidSubcommand => {
-            let name = go::quoted(&text(ContextKind::InvalidSubcommand));
+            let name = go::quoted(text(ContextKind::InvalidSubcommand));
             format!("unknown command {name} for \"{}\"", Name::new().text())
         }
         ErrorKind::InvalidValue if value.is_empty() => format!("flag needs an argument: {flag}"),

@@ -68,6 +68,80 @@ impl Workload {
         found.ok_or_else(|| Failure::new(Code::BadFeature, text()))
     }
 
+    async fn perf(&self, out: &Printer, client: &Client, size: usize, prefix: &str) -> Outcome {
+        let (per_second, clients) = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)][size];
+        let work = Work {
+            clients,
+            puts: per_second * SECONDS,
+            per_second: Some(per_second),
+            key_bytes: 256,
+            value_bytes: 1024,
+        };
+        let result = work.run(client, prefix).await;
+        self.clean(out, client, prefix).await?;
+        let result = result?;
+        let mut has_passed = result.show_errors(out)?;
+        let mut report = |is_ok: bool, good: String, bad: String| {
+            has_passed &= is_ok;
+            out.line(if is_ok { good } else { bad })
+        };
+        let speed = result.per_second();
+        let shown = speed as u64 + 1;
+        report(
+            speed / per_second as f64 > 0.9,
+            format!("PASS: Throughput is {shown} writes/s"),
+            format!("FAIL: Throughput too low: {shown} writes/s"),
+        )?;
+        let slowest = result.slowest;
+        report(
+            slowest <= 0.5,
+            format!("PASS: Slowest request took {slowest:.6}s"),
+            format!("Slowest request took too long: {slowest:.6}s"),
+        )?;
+        let deviation = result.deviation();
+        report(
+            deviation <= 0.1,
+            format!("PASS: Stddev is {deviation:.6}s"),
+            format!("Stddev too high: {deviation:.6}s"),
+        )?;
+        out.line(if has_passed { "PASS" } else { "FAIL" })?;
+        if has_passed { Ok(()) } else { Err(Failure::AlreadyPrinted) }
+    }
+
+    async fn datascale(
+        &self,
+        out: &Printer,
+        client: &Client,
+        size: usize,
+        prefix: &str,
+    ) -> Outcome {
+        let (puts, clients) =
+            [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][size];
+        let memory = async |when: &str| {
+            let page = client.page("/metrics").await.unwrap_or_default();
+            let mut lines = page.lines();
+            let found = lines.find_map(|line| line.strip_prefix("process_resident_memory_bytes "));
+            found.and_then(|bytes| bytes.trim().parse::<f64>().ok()).ok_or_else(|| {
+                let text = "Could not read process_resident_memory_bytes";
+                Failure::new(Code::Error, format!("{text} {when} the put operations."))
+            })
+        };
+        let before = memory("before").await?;
+        out.line_now(format_args!(
+        "Start data scale check for work load [{puts} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
+         clients]."
+    ))?;
+        let work = Work { clients, puts, per_second: None, key_bytes: 512, value_bytes: 512 };
+        let result = work.run(client, prefix).await;
+        let after = memory("after").await;
+        self.clean(out, client, prefix).await?;
+        if !result?.show_errors(out)? {
+            return Err(Failure::AlreadyPrinted);
+        }
+        let used = (after? - before) / f64::from(1 << 20);
+        out.line(format_args!("PASS: Approximate system memory used : {used:.2} MB."))
+    }
+
     /// Deletes the keys, then compacts and defragments if requested.
     async fn clean(&self, out: &Printer, client: &Client, prefix: &str) -> Outcome {
         let (key, range_end) = kv::prefix(prefix.to_owned().into());
@@ -81,7 +155,7 @@ impl Workload {
         }
         if self.auto_defrag {
             for endpoint in &client.settings().endpoints {
-                let shown = go::quoted(&endpoint);
+                let shown = go::quoted(endpoint);
                 out.line(format_args!("Defragmenting {shown}"))?;
                 client.only(endpoint).call(&DefragmentRequest {}).await?;
                 out.line(format_args!("Defragmented {shown}"))?;
@@ -100,7 +174,7 @@ impl Check {
         let (key, range_end) = kv::prefix(prefix.clone().into());
         let request = RangeRequest { key, range_end, limit: 1, ..<_>::default() };
         if !client.call(&request).await?.kvs.is_empty() {
-            let shown = go::quoted(&prefix);
+            let shown = go::quoted(prefix);
             let text = format!(
                 "prefix {shown} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
             );
@@ -108,90 +182,10 @@ impl Check {
         }
         let out = &context.out;
         match self {
-            Check::Perf { .. } => perf(out, &client, size, load, prefix).await,
-            Check::Datascale { .. } => datascale(out, &client, size, load, prefix).await,
+            Check::Perf { .. } => load.perf(out, &client, size, prefix).await,
+            Check::Datascale { .. } => load.datascale(out, &client, size, prefix).await,
         }
     }
-}
-
-async fn perf(
-    out: &Printer,
-    client: &Client,
-    size: usize,
-    load: &Workload,
-    prefix: &str,
-) -> Outcome {
-    let (per_second, clients) = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)][size];
-    let work = Work {
-        clients,
-        puts: per_second * SECONDS,
-        per_second: Some(per_second),
-        key_bytes: 256,
-        value_bytes: 1024,
-    };
-    let result = work.run(client, prefix).await;
-    load.clean(out, client, prefix).await?;
-    let result = result?;
-    let mut has_passed = result.show_errors(out)?;
-    let mut report = |is_ok: bool, good: String, bad: String| {
-        has_passed &= is_ok;
-        out.line(format_args!("{}", if is_ok { good } else { bad }))
-    };
-    let speed = result.per_second();
-    let shown = speed as u64 + 1;
-    report(
-        speed / per_second as f64 > 0.9,
-        format!("PASS: Throughput is {shown} writes/s"),
-        format!("FAIL: Throughput too low: {shown} writes/s"),
-    )?;
-    let slowest = result.slowest;
-    report(
-        slowest <= 0.5,
-        format!("PASS: Slowest request took {slowest:.6}s"),
-        format!("Slowest request took too long: {slowest:.6}s"),
-    )?;
-    let deviation = result.deviation();
-    report(
-        deviation <= 0.1,
-        format!("PASS: Stddev is {deviation:.6}s"),
-        format!("Stddev too high: {deviation:.6}s"),
-    )?;
-    out.line(format_args!("{}", if has_passed { "PASS" } else { "FAIL" }))?;
-    if has_passed { Ok(()) } else { Err(Failure::AlreadyPrinted) }
-}
-
-async fn datascale(
-    out: &Printer,
-    client: &Client,
-    size: usize,
-    load: &Workload,
-    prefix: &str,
-) -> Outcome {
-    let (puts, clients) = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][size];
-    let memory = async |when: &str| {
-        let page = client.page("/metrics").await.unwrap_or_default();
-        let mut lines = page.lines();
-        let found = lines.find_map(|line| line.strip_prefix("process_resident_memory_bytes "));
-        found.and_then(|bytes| bytes.trim().parse::<f64>().ok()).ok_or_else(|| {
-            let text = "Could not read process_resident_memory_bytes";
-            Failure::new(Code::Error, format!("{text} {when} the put operations."))
-        })
-    };
-    let before = memory("before").await?;
-    out.line(format_args!(
-        "Start data scale check for work load [{puts} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
-         clients]."
-    ))?;
-    out.flush()?;
-    let work = Work { clients, puts, per_second: None, key_bytes: 512, value_bytes: 512 };
-    let result = work.run(client, prefix).await;
-    let after = memory("after").await;
-    load.clean(out, client, prefix).await?;
-    if !result?.show_errors(out)? {
-        return Err(Failure::AlreadyPrinted);
-    }
-    let used = (after? - before) / f64::from(1 << 20);
-    out.line(format_args!("PASS: Approximate system memory used : {used:.2} MB."))
 }
 
 /// A workload of concurrent puts.
@@ -303,7 +297,7 @@ impl WorkloadStats {
     /// Prints the errors. Returns whether there are none.
     fn show_errors(&self, out: &Printer) -> Result<bool, Failure> {
         if !self.errors.is_empty() {
-            out.line(format_args!("FAIL: too many errors"))?;
+            out.line("FAIL: too many errors")?;
         }
         for (error, count) in &self.errors {
             out.line(format_args!("FAIL: ERROR({error}) -> {count}"))?;

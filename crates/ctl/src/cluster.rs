@@ -5,6 +5,8 @@ use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use cored_proto::etcdserverpb::{AlarmRequest, DowngradeRequest, MoveLeaderRequest, StatusRequest};
 
+use crate::args::NoArguments;
+use crate::client::Response as _;
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::go;
@@ -15,22 +17,16 @@ use crate::print::{Format, Outcome};
 #[derive(Subcommand, Debug)]
 pub enum Alarm {
     /// Lists all alarms.
-    List {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    List(NoArguments),
     /// Clears all alarms.
-    Disarm {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    Disarm(NoArguments),
 }
 
 impl Alarm {
     pub async fn run(self, context: Context) -> Outcome {
-        let (name, action, words) = match &self {
-            Alarm::List { words } => ("list", AlarmAction::Get, words),
-            Alarm::Disarm { words } => ("disarm", AlarmAction::Deactivate, words),
+        let (name, action, NoArguments { words }) = match &self {
+            Alarm::List(arguments) => ("list", AlarmAction::Get, arguments),
+            Alarm::Disarm(arguments) => ("disarm", AlarmAction::Deactivate, arguments),
         };
         let [] = exactly(words, &format!("alarm {name} command accepts no arguments"))?;
         let (client, out) = (context.client()?, &context.out);
@@ -52,7 +48,7 @@ impl Alarm {
                 out.line(format_args!("memberID:{id} alarm:{alarm}"))
             }),
             Format::Fields => {
-                out.header(response.header.as_ref())?;
+                out.header(response.header())?;
                 response.alarms.iter().try_for_each(|member| {
                     out.id("MemberID", member.member_id)?;
                     let alarm = member.alarm().as_str_name();
@@ -102,13 +98,8 @@ impl Downgrade {
         };
         let request = DowngradeRequest { action: action.into(), version };
         let response = context.client()?.call(&request).await?;
-        match context.out.format() {
-            Format::Simple => {
-                let text = format!("Downgrade {name} success, cluster version");
-                context.out.line(format_args!("{text} {}", response.version))
-            }
-            _ => context.out.message(&response),
-        }
+        let text = format!("Downgrade {name} success, cluster version {}", response.version);
+        context.out.lines_or_message([text], &response)
     }
 }
 
@@ -133,14 +124,8 @@ impl MoveLeader {
                 continue;
             }
             let response = client.call(&MoveLeaderRequest { target_id }).await?;
-            return match context.out.format() {
-                Format::Simple => {
-                    let leader = status.leader;
-                    let text = "Leadership transferred from";
-                    context.out.line(format_args!("{text} {leader:x} to {target_id:x}"))
-                }
-                _ => context.out.message(&response),
-            };
+            let text = format!("Leadership transferred from {:x} to {target_id:x}", status.leader);
+            return context.out.lines_or_message([text], &response);
         }
         let endpoints = endpoints.join(" ");
         Err(Failure::bad_args(format!("no leader endpoint given at [{endpoints}]")))

@@ -9,12 +9,10 @@ use cored_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, HashKvResponse, MemberListRequest,
     RangeRequest, StatusRequest, StatusResponse,
 };
-use futures_channel::mpsc;
-use futures_lite::StreamExt as _;
 use serde_json::json;
 
 use crate::Name;
-use crate::client::{Client, Error};
+use crate::client::{Client, Error, Response};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
@@ -110,8 +108,7 @@ impl Defrag {
             match response {
                 Ok(_) => {
                     let text = "Finished defragmenting etcd member";
-                    context.out.line(format_args!("{text}[{endpoint}]. took {took}"))?;
-                    context.out.flush()?;
+                    context.out.line_now(format_args!("{text}[{endpoint}]. took {took}"))?;
                 }
                 Err(error) => {
                     let text = "Failed to defragment etcd member";
@@ -146,19 +143,12 @@ struct Health {
 
 /// Checks all members concurrently.
 async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Outcome {
-    let (sender, responses) = mpsc::unbounded();
-    for endpoint in endpoints {
-        let (client, sender, endpoint) = (client.only(endpoint), sender.clone(), endpoint.clone());
-        tokio::task::spawn_local(async move {
-            let started = Instant::now();
-            let error = check(&client).await.err().unwrap_or_default();
-            let took = go::duration(started.elapsed());
-            // Cannot fail: the receiver waits for every sender.
-            let _ = sender.unbounded_send(Health { endpoint, took, error });
-        });
-    }
-    drop(sender);
-    let responses: Vec<Health> = responses.collect().await;
+    let timed_check = async |endpoint: &String| {
+        let started = Instant::now();
+        let error = check(&client.only(endpoint)).await.err().unwrap_or_default();
+        Health { endpoint: endpoint.clone(), took: go::duration(started.elapsed()), error }
+    };
+    let responses = cored_follow::all(endpoints.iter().map(&timed_check)).await;
     match out.format() {
         Format::Simple => {
             for Health { endpoint, took, error } in &responses {
@@ -172,8 +162,8 @@ async fn health(out: &Printer, client: &Client, endpoints: &[String]) -> Outcome
         }
         Format::Fields => {
             for Health { endpoint, took, error } in &responses {
-                out.line(format_args!("\"Endpoint\" : {}", go::quoted(&endpoint)))?;
-                out.line(format_args!("\"Health\" : {}", error.is_empty()))?;
+                out.field("Endpoint", go::quoted(endpoint))?;
+                out.field("Health", error.is_empty())?;
                 out.line(format_args!("\"Took\" : {took}\n\"Error\" : {error}\n"))?;
             }
         }
@@ -229,7 +219,7 @@ async fn check(client: &Client) -> Result<(), String> {
 
 fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
     match out.format() {
-        Format::Simple => lines(out, found.iter().map(status_row)),
+        Format::Simple => out.lines(found.iter().map(|status| status_row(status).join(", "))),
         Format::Table => {
             const NAMES: [&str; 16] = [
                 "ENDPOINT",
@@ -262,36 +252,28 @@ fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
             out.table(&NAMES, &found.iter().map(row).collect::<Vec<_>>())
         }
         Format::Fields => found.iter().try_for_each(|(endpoint, status)| {
-            let quoted = |text: &str| go::quoted(&text);
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
-            out.header(status.header.as_ref())?;
-            out.line(format_args!("\"Version\" : {}", quoted(&status.version)))?;
+            out.header(status.header())?;
+            out.field("Version", go::quoted(&status.version))?;
             if !status.cored_version.is_empty() {
-                out.line(format_args!("\"CoredVersion\" : {}", quoted(&status.cored_version)))?;
-                let cluster = quoted(&status.cored_cluster_version);
-                out.line(format_args!("\"CoredClusterVersion\" : {cluster}"))?;
-                let storage = quoted(&status.cored_storage_version);
-                out.line(format_args!("\"CoredStorageVersion\" : {storage}"))?;
+                out.field("CoredVersion", go::quoted(&status.cored_version))?;
+                out.field("CoredClusterVersion", go::quoted(&status.cored_cluster_version))?;
+                out.field("CoredStorageVersion", go::quoted(&status.cored_storage_version))?;
             }
-            out.line(format_args!("\"StorageVersion\" : {}", quoted(&status.storage_version)))?;
-            out.line(format_args!("\"DBSize\" : {}", status.db_size))?;
-            out.line(format_args!("\"DBSizeInUse\" : {}", status.db_size_in_use))?;
-            out.line(format_args!("\"DBSizeQuota\" : {}", status.db_size_quota))?;
-            out.line(format_args!("\"Leader\" : {}", status.leader))?;
-            out.line(format_args!("\"IsLearner\" : {}", status.is_learner))?;
-            out.line(format_args!("\"RaftIndex\" : {}", status.raft_index))?;
-            out.line(format_args!("\"RaftAppliedIndex\" : {}", status.raft_applied_index))?;
+            out.field("StorageVersion", go::quoted(&status.storage_version))?;
+            out.field("DBSize", status.db_size)?;
+            out.field("DBSizeInUse", status.db_size_in_use)?;
+            out.field("DBSizeQuota", status.db_size_quota)?;
+            out.field("Leader", status.leader)?;
+            out.field("IsLearner", status.is_learner)?;
+            out.field("RaftIndex", status.raft_index)?;
+            out.field("RaftAppliedIndex", status.raft_applied_index)?;
             out.line(format_args!("\"Errors\" : [{}]", status.errors.join(" ")))?;
-            out.line(format_args!("\"Endpoint\" : {}", quoted(endpoint)))?;
-            let target = quoted(&downgrade.target_version);
-            out.line(format_args!("\"DowngradeTargetVersion\" : {target}"))?;
+            out.field("Endpoint", go::quoted(endpoint))?;
+            out.field("DowngradeTargetVersion", go::quoted(&downgrade.target_version))?;
             out.line(format_args!("\"DowngradeEnabled\" : {}\n", downgrade.enabled))
         }),
-        Format::Json => objects(
-            out,
-            found,
-            |(endpoint, status)| json!({"Endpoint": endpoint, "Status": value(status)}),
-        ),
+        Format::Json => objects(out, found, "Status"),
         _ => Err(out.unsupported()),
     }
 }
@@ -329,36 +311,26 @@ fn show_hashes(out: &Printer, found: &[(&String, HashKvResponse)]) -> Outcome {
         vec![(*endpoint).clone(), hash.hash.to_string(), hash.hash_revision.to_string()]
     };
     match out.format() {
-        Format::Simple => lines(out, found.iter().map(row)),
-        Format::Table => {
+        Format::Simple | Format::Table => {
             let rows: Vec<_> = found.iter().map(row).collect();
-            out.table(&["ENDPOINT", "HASH", "HASH REVISION"], &rows)
+            out.rows(&["ENDPOINT", "HASH", "HASH REVISION"], &rows)
         }
         Format::Fields => found.iter().try_for_each(|(endpoint, hash)| {
-            out.header(hash.header.as_ref())?;
-            out.line(format_args!("\"Endpoint\" : {}", go::quoted(&endpoint)))?;
-            out.line(format_args!("\"Hash\" : {}", hash.hash))?;
+            out.header(hash.header())?;
+            out.field("Endpoint", go::quoted(endpoint))?;
+            out.field("Hash", hash.hash)?;
             out.line(format_args!("\"HashRevision\" : {}\n", hash.hash_revision))
         }),
-        Format::Json => objects(
-            out,
-            found,
-            |(endpoint, hash)| json!({"Endpoint": endpoint, "HashKV": value(hash)}),
-        ),
+        Format::Json => objects(out, found, "HashKV"),
         _ => Err(out.unsupported()),
     }
 }
 
-fn lines(out: &Printer, mut rows: impl Iterator<Item = Vec<String>>) -> Outcome {
-    rows.try_for_each(|row| out.line(format_args!("{}", row.join(", "))))
-}
-
-/// Prints a JSON array. Go prints an empty one as `null`.
-fn objects<T>(out: &Printer, found: &[T], each: impl Fn(&T) -> serde_json::Value) -> Outcome {
-    match found {
-        [] => out.json(&serde_json::Value::Null),
-        found => out.json(&found.iter().map(each).collect()),
-    }
+/// Prints a JSON array with each endpoint and its response, under `name`. Go prints an empty array
+/// as `null`.
+fn objects(out: &Printer, found: &[(&String, impl Response)], name: &str) -> Outcome {
+    let all = found.iter().map(|(endpoint, it)| json!({"Endpoint": endpoint, name: value(it)}));
+    out.json(&if found.is_empty() { serde_json::Value::Null } else { all.collect() })
 }
 
 #[cfg(test)]

@@ -141,9 +141,7 @@ impl Failure {
             Failure::Node(failure) => failure.code(),
         }
     }
-}
 
-impl Failure {
     /// The exit code when invoked as etcdctl or etcdutl, which have fewer codes for backups.
     pub fn etcd_code(&self) -> u8 {
         match self {

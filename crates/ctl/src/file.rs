@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::bbolt::Database;
 use super::failure::Failure;
-use super::native;
+use super::{etcd, native};
 
 /// Which server wrote a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,6 +88,11 @@ impl BackupFile {
             .map_err(Failure::own(&self.path))
     }
 
+    /// Opens an etcd backup.
+    pub fn etcd(&self) -> Result<etcd::Snapshot<'_>, Failure> {
+        etcd::Snapshot::open(self.bytes()).map_err(Failure::etcd(&self.path))
+    }
+
     /// Verifies the checksum, if the file has one. Reads the whole file.
     pub fn check_checksum(&self) -> Result<(), Failure> {
         self.digest(true).map(drop)
@@ -114,9 +119,7 @@ fn hex(bytes: &[u8]) -> String {
 /// Starts creating or replacing `path` atomically. Returns a temporary file, readable only by its
 /// owner, that [`Part::finish`] renames.
 pub fn begin(path: &Path) -> Result<(Part, File), Failure> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".part");
-    let part = PathBuf::from(name);
+    let part = path.with_added_extension("part");
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).create(true).truncate(true).mode(0o600);
     let file = options.open(&part).map_err(Failure::file(&part))?;

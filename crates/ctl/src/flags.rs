@@ -196,9 +196,7 @@ impl Context {
             )?,
         })
     }
-}
 
-impl Context {
     /// Looks up the endpoints in `domain`'s SRV records.
     fn discovered(&self, domain: &str, insecure: bool) -> Result<Vec<String>, Failure> {
         let name = self.flags.discovery_srv_name.clone().or_else(|| variable("discovery-srv-name"));

@@ -287,7 +287,7 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     let source = texts(&report["source"]).join(",");
     if report["follows"] == false {
         if source.is_empty() {
-            return out.line(format_args!("The cluster is not a standby."));
+            return out.line("The cluster is not a standby.");
         }
         match report["waited_ms"].as_u64() {
             Some(ms) => {
@@ -338,11 +338,11 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
         out.line(format_args!("blocked   {rejection}"))?;
     }
     if state(report) == Some(State::Diverged) {
-        out.line(format_args!("next      coredctl follow reseed"))?;
+        out.line("next      coredctl follow reseed")?;
     } else if let Some(reason) = report["reason"].as_str().filter(|it| !rejections.contains(it)) {
         out.line(format_args!("blocked   {reason}"))?;
     } else if rejections.is_empty() && !is_change && state(report).is_none_or(State::is_healthy) {
-        out.line(format_args!("ready     coredctl follow take-over"))?;
+        out.line("ready     coredctl follow take-over")?;
     }
     Ok(())
 }

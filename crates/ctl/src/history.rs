@@ -9,9 +9,9 @@ use clap::Args;
 use cored_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchResponse};
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
-use crate::client::{Client, Error};
+use crate::client::{Client, Error, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::paging::Pages;
@@ -168,24 +168,13 @@ impl HistoryReader {
         let mut compacted = 0;
         loop {
             let mut feed = Feed::open(Rc::clone(client), request.clone()).await?;
-            let changes = Vec::new().into_iter();
-            match first(&mut feed).await? {
-                response if response.compact_revision > 0 => {
-                    compacted = response.compact_revision;
-                    request.start_revision = compacted + 1;
-                }
-                response if response.canceled => {
-                    return Err(Failure::new(Code::Error, response.cancel_reason));
-                }
-                response if response.events.is_empty() => {
-                    let end = if has_reached(&response, end) { 0 } else { end };
-                    return Ok(HistoryReader { feed, end, compacted, changes });
-                }
-                response => {
-                    let changes = response.events.into_iter();
-                    return Ok(HistoryReader { feed, end, compacted, changes });
-                }
+            let response = first(&mut feed).await?;
+            if response.compact_revision <= 0 {
+                let mut reader = HistoryReader { feed, end, compacted, changes: <_>::default() };
+                return reader.accept(response).map(|()| reader);
             }
+            compacted = response.compact_revision;
+            request.start_revision = compacted + 1;
         }
     }
 
@@ -199,14 +188,20 @@ impl HistoryReader {
                 return Ok(None);
             }
             let response = first(&mut self.feed).await?;
-            if response.canceled {
-                return Err(Failure::new(Code::Error, response.cancel_reason));
-            }
-            if response.events.is_empty() && has_reached(&response, self.end) {
-                self.end = 0;
-            }
-            self.changes = response.events.into_iter();
+            self.accept(response)?;
         }
+    }
+
+    /// Queues a response's changes. One without changes shows how far the watch has come.
+    fn accept(&mut self, response: WatchResponse) -> Outcome {
+        if response.canceled {
+            return Err(Failure::new(Code::Error, response.cancel_reason));
+        }
+        if response.events.is_empty() && response.header().revision >= self.end {
+            self.end = 0;
+        }
+        self.changes = response.events.into_iter();
+        Ok(())
     }
 }
 
@@ -214,19 +209,9 @@ impl HistoryReader {
 /// this sends progress requests while it waits.
 async fn first(feed: &mut Feed) -> Result<WatchResponse, Error> {
     loop {
-        let next = async { feed.next().await.map(Some) };
-        let pause = async {
-            sleep(PROGRESS_INTERVAL).await;
-            Ok(None)
-        };
-        match futures_lite::future::or(next, pause).await? {
-            Some(response) => return Ok(response),
-            None => feed.request_progress(),
+        match timeout(PROGRESS_INTERVAL, feed.next()).await {
+            Ok(response) => return response,
+            Err(_) => feed.request_progress(),
         }
     }
-}
-
-/// Whether the watch has caught up to `end`.
-fn has_reached(response: &WatchResponse, end: i64) -> bool {
-    response.header.unwrap_or_default().revision >= end
 }

@@ -14,7 +14,7 @@ use cored_proto::etcdserverpb::{
 };
 use cored_store::types::prefix_end;
 
-use crate::client::{Client, RANGE_STREAM};
+use crate::client::{Client, RANGE_STREAM, Response as _};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
@@ -316,11 +316,11 @@ impl Compaction {
 pub fn put(out: &Printer, response: &PutResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
-            out.line(format_args!("OK"))?;
+            out.line("OK")?;
             response.prev_kv.iter().try_for_each(|kv| out.pair(kv))
         }
         Format::Fields => {
-            out.header(response.header.as_ref())?;
+            out.header(response.header())?;
             response.prev_kv.iter().try_for_each(|kv| out.fields("Prev", kv))
         }
         _ => out.message(response),
@@ -330,12 +330,12 @@ pub fn put(out: &Printer, response: &PutResponse) -> Outcome {
 pub fn deleted(out: &Printer, response: &DeleteRangeResponse) -> Outcome {
     match out.format() {
         Format::Simple => {
-            out.line(format_args!("{}", response.deleted))?;
+            out.line(response.deleted)?;
             response.prev_kvs.iter().try_for_each(|kv| out.pair(kv))
         }
         Format::Fields => {
-            out.header(response.header.as_ref())?;
-            out.line(format_args!("\"Deleted\" : {}", response.deleted))?;
+            out.header(response.header())?;
+            out.field("Deleted", response.deleted)?;
             response.prev_kvs.iter().try_for_each(|kv| out.fields("Prev", kv))
         }
         _ => out.message(response),
@@ -385,7 +385,7 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
         "s" => Ok(true),
         "l" => Ok(false),
         _ => {
-            let text = format!("unknown consistency flag {}", go::quoted(&consistency));
+            let text = format!("unknown consistency flag {}", go::quoted(consistency));
             Err(Failure::new(Code::BadFeature, text))
         }
     }

@@ -12,7 +12,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::client::{Call as _, Client, Error, Stream};
+use crate::client::{Call as _, Client, Error, Response as _, Stream};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::go;
@@ -72,7 +72,7 @@ impl Lease {
                     Format::Simple => {
                         out.line(format_args!("lease {id:016x} granted with TTL({ttl}s)"))
                     }
-                    _ => show(out, header, id, Some(ttl), json!({"Error": granted.error})),
+                    _ => show(out, header, id, ttl, json!({"Error": granted.error})),
                 }
             }
             Lease::Revoke { words } => {
@@ -81,8 +81,7 @@ impl Lease {
                 let revoked = revoked.map_err(|error| {
                     Failure::from(error).within("failed to revoke lease (", ")")
                 })?;
-                let text = format_args!("lease {id:016x} revoked");
-                out.done(text, revoked.header.as_ref(), &revoked)
+                out.done(&format!("lease {id:016x} revoked"), &revoked)
             }
             Lease::Timetolive { words, keys } => {
                 let id =
@@ -97,12 +96,11 @@ impl Lease {
                 match out.format() {
                     Format::Simple => {
                         out.line(format_args!("found {} leases", response.leases.len()))?;
-                        let mut leases = response.leases.iter();
-                        leases.try_for_each(|lease| out.line(format_args!("{:016x}", lease.id)))
+                        out.lines(response.leases.iter().map(|lease| format!("{:016x}", lease.id)))
                     }
                     Format::Fields => {
-                        out.header(response.header.as_ref())?;
-                        response.leases.iter().try_for_each(|lease| id_field(out, lease.id))
+                        out.header(response.header())?;
+                        response.leases.iter().try_for_each(|lease| out.lease("ID", lease.id))
                     }
                     Format::Json => {
                         let ids = response.leases.iter().map(|lease| json!({"id": lease.id}));
@@ -139,7 +137,7 @@ async fn keep_alive(out: &Printer, client: &Rc<Client>, id: i64, once: bool) -> 
             ttl if is_simple => {
                 out.line(format_args!("lease {id:016x} keepalived with TTL({ttl})"))?;
             }
-            ttl => show(out, response.header, id, Some(ttl), json!({}))?,
+            ttl => show(out, response.header, id, ttl, json!({}))?,
         }
         out.flush()?;
         if once {
@@ -181,10 +179,9 @@ fn time_to_live(out: &Printer, response: &LeaseTimeToLiveResponse, keys: bool) -
             out.bytes(b"\n")
         }
         Format::Fields => {
-            show(out, header, id, Some(ttl), json!({}))?;
-            out.line(format_args!("\"GrantedTTL\" : {granted_ttl}"))?;
-            let mut keys = response.keys.iter();
-            keys.try_for_each(|key| out.line(format_args!("\"Key\" : {}", go::quoted(key))))
+            show(out, header, id, ttl, json!({}))?;
+            out.field("GrantedTTL", granted_ttl)?;
+            response.keys.iter().try_for_each(|key| out.field("Key", go::quoted(key)))
         }
         Format::Json => {
             let keys = value(response).get_mut("keys").map_or(Value::Null, Value::take);
@@ -198,25 +195,14 @@ fn time_to_live(out: &Printer, response: &LeaseTimeToLiveResponse, keys: bool) -
 /// Prints a lease response with an ID and TTL. etcdctl prints its client library's structs instead
 /// of the API messages, so in JSON the header's fields are at the top level, and in protobuf only
 /// the header appears.
-fn show(
-    out: &Printer,
-    header: Option<ResponseHeader>,
-    id: i64,
-    ttl: Option<i64>,
-    more: Value,
-) -> Outcome {
+fn show(out: &Printer, header: Option<ResponseHeader>, id: i64, ttl: i64, more: Value) -> Outcome {
     match out.format() {
         Format::Fields => {
-            out.header(header.as_ref())?;
-            id_field(out, id)?;
-            ttl.iter().try_for_each(|ttl| out.line(format_args!("\"TTL\" : {ttl}")))
+            out.header(header.unwrap_or_default())?;
+            out.lease("ID", id)?;
+            out.field("TTL", ttl)
         }
-        Format::Json => {
-            let mut fields = json!({"ID": id, "TTL": ttl});
-            let (all, more) = (fields.as_object_mut(), more.as_object());
-            all.expect("an object").extend(more.expect("an object").clone());
-            out.json(&flat(header, fields))
-        }
+        Format::Json => out.json(&flat(header, joined(json!({"ID": id, "TTL": ttl}), more))),
         _ => only_header(out, header),
     }
 }
@@ -228,20 +214,16 @@ fn only_header(out: &Printer, header: Option<ResponseHeader>) -> Outcome {
     }
 }
 
-fn id_field(out: &Printer, id: i64) -> Outcome {
-    match out.is_hex() {
-        true => out.line(format_args!("\"ID\" : {id:016x}")),
-        false => out.line(format_args!("\"ID\" : {id}")),
-    }
-}
-
 /// Returns the header's fields followed by `fields`.
 fn flat(header: Option<ResponseHeader>, fields: Value) -> Value {
     let response = LeaseKeepAliveResponse { header, ..<_>::default() };
-    let mut all = value(&response).get_mut("header").map_or(json!({}), Value::take);
-    let more = fields.as_object().expect("an object").clone();
-    all.as_object_mut().expect("an object").extend(more);
-    all
+    joined(value(&response).get_mut("header").map_or(json!({}), Value::take), fields)
+}
+
+/// Joins the fields of two JSON objects.
+fn joined(mut first: Value, mut second: Value) -> Value {
+    first.as_object_mut().expect("an object").append(second.as_object_mut().expect("an object"));
+    first
 }
 
 struct Renewal {
@@ -271,7 +253,6 @@ impl Renewal {
 
 /// A lease that this process keeps alive.
 pub struct Session {
-    client: Rc<Client>,
     renewal: Renewal,
     ttl: i64,
     pub lease: i64,
@@ -281,7 +262,7 @@ impl Session {
     pub async fn new(client: &Rc<Client>, ttl: i64) -> Result<Session, Error> {
         let granted = client.call(&LeaseGrantRequest { ttl, id: 0 }).await?;
         let renewal = Renewal::open(client, granted.id).await?;
-        Ok(Session { client: Rc::clone(client), renewal, ttl: granted.ttl, lease: granted.id })
+        Ok(Session { renewal, ttl: granted.ttl, lease: granted.id })
     }
 
     /// Keeps the lease alive. Returns once it has expired or cannot be renewed.
@@ -298,6 +279,6 @@ impl Session {
 
     /// Revokes the lease, deleting its keys.
     pub async fn end(self) -> Result<(), Error> {
-        self.client.call(&LeaseRevokeRequest { id: self.lease }).await.map(drop)
+        self.renewal.client.call(&LeaseRevokeRequest { id: self.lease }).await.map(drop)
     }
 }

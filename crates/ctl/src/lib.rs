@@ -281,7 +281,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
                 return Err(Failure::new(Code::Error, text));
             };
             let shell: Shell = word.parse().map_err(|_| {
-                let (word, name) = (go::quoted(&word), name.text());
+                let (word, name) = (go::quoted(word), name.text());
                 let text = format!("invalid argument {word} for \"{name} completion\"");
                 Failure::new(Code::Error, text)
             })?;

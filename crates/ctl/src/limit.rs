@@ -73,15 +73,8 @@ impl LimitCommand {
                 let rows: Vec<_> = response.limits.iter().map(row).collect();
                 return out.table(&["OF", "NAME", "LIMIT", "MAX", "USED", "REJECTED"], &rows);
             }
-            LimitCommand::Set(Set {
-                subject,
-                requests,
-                write_bytes,
-                watchers,
-                leases,
-                bytes,
-                keys,
-            }) => {
+            LimitCommand::Set(set) => {
+                let Set { subject, requests, write_bytes, watchers, leases, bytes, keys } = set;
                 let kinds = USER_KINDS.into_iter().chain(PREFIX_KINDS);
                 let given = kinds.zip([requests, write_bytes, watchers, leases, bytes, keys]);
                 (subject, given.filter_map(|(kind, max)| Some((kind, max?))).collect(), "set")
@@ -108,10 +101,7 @@ impl LimitCommand {
             .await?;
         let shown =
             if subject.default_user { "the default user".into() } else { readable::key(&name) };
-        match out.format() {
-            Format::Simple => out.line(format_args!("Limits of {shown} {done}")),
-            _ => out.message(&response),
-        }
+        out.lines_or_message([format!("Limits of {shown} {done}")], &response)
     }
 }
 

@@ -51,11 +51,7 @@ impl Lock {
             let lock = wait(&client, &request, &mut session).await?;
             let [program, words @ ..] = command else {
                 print_key(&client, &context, lock.key, "lock lost on init").await?;
-                return or(async { Ok(stopped().await?) }, async {
-                    session.keep().await;
-                    Err(Failure::new(Code::Error, "session expired"))
-                })
-                .await;
+                return hold(&mut session, "session expired").await;
             };
             let mut child = Command::new(program);
             child.args(words).env("ETCD_LOCK_KEY", OsString::from_vec(lock.key.into()));
@@ -114,7 +110,7 @@ async fn observe(name: &OsString, context: &Context) -> Outcome {
         }
         Err(Failure::new(Code::Error, "elect: observer lost"))
     };
-    or(async { Ok(stopped().await?) }, listen).await
+    or(stopped(), listen).await
 }
 
 async fn campaign(name: &OsString, proposal: &OsString, context: &Context) -> Outcome {
@@ -125,15 +121,20 @@ async fn campaign(name: &OsString, proposal: &OsString, context: &Context) -> Ou
         let request = CampaignRequest { name, lease: session.lease, value };
         let leader = wait(&client, &request, &mut session).await?.leader.unwrap_or_default();
         print_key(&client, context, leader.key, "elect: lost on init").await?;
-        or(async { Ok(stopped().await?) }, async {
-            session.keep().await;
-            Err(Failure::new(Code::Error, "elect: session expired"))
-        })
-        .await
+        hold(&mut session, "elect: session expired").await
     };
     let led = led.await;
     let resigned = session.end().await;
     led.and(resigned.map_err(Failure::from))
+}
+
+/// Keeps the lease alive until the process is stopped. Fails with `lost` if the lease ends first.
+async fn hold(session: &mut Session, lost: &str) -> Outcome {
+    let keep = async {
+        session.keep().await;
+        Err(Failure::new(Code::Error, lost))
+    };
+    or(stopped(), keep).await
 }
 
 /// Waits for the server to grant a lock or leadership, keeping the lease alive meanwhile.
@@ -144,16 +145,8 @@ async fn wait<C: Call>(
 ) -> Result<C::Response, Failure> {
     let granted = async { Ok(client.call_without_deadline(request).await?) };
     let aborted = async {
-        let stop = async {
-            stopped().await?;
-            Ok("context canceled")
-        };
-        let expired = async {
-            session.keep().await;
-            Ok("session expired")
-        };
-        let why: Result<_, Failure> = or(stop, expired).await;
-        Err(Failure::new(Code::Error, why?))
+        hold(session, "session expired").await?;
+        Err(Failure::new(Code::Error, "context canceled"))
     };
     or(granted, aborted).await
 }

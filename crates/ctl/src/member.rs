@@ -3,16 +3,18 @@
 use clap::Subcommand;
 use cored_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest, ResponseHeader,
+    MemberUpdateRequest,
 };
 use serde_json::Value;
 
-use crate::client::Response;
+use crate::client::{Call, Response};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::go;
 use crate::kv::{exactly, is_serializable};
 use crate::print::{Format, Outcome, Printer, value};
+
+const COLUMNS: [&str; 6] = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
 
 /// Manages cluster membership.
 #[derive(Subcommand, Debug)]
@@ -74,17 +76,13 @@ pub enum Members {
 impl Members {
     pub async fn run(self, context: Context) -> Outcome {
         let out = &context.out;
-        let cluster = |header: &Option<ResponseHeader>| header.unwrap_or_default().cluster_id;
         match self {
             Members::Add { words, peer_urls, learner } => {
                 add(&context, &words, &peer_urls, learner).await
             }
             Members::Remove { words } => {
                 let id = id(&words)?;
-                let response = context.client()?.call(&MemberRemoveRequest { id }).await?;
-                let cluster = cluster(&response.header);
-                let text = format!("Member {id:16x} removed from cluster {cluster:16x}");
-                changed(out, &text, &response)
+                change(&context, &MemberRemoveRequest { id }, id, "removed from").await
             }
             Members::Replace { name, peer_urls, yes } => {
                 crate::replace::run(&context, &name, peer_urls.as_deref(), yes).await
@@ -92,33 +90,20 @@ impl Members {
             Members::Update { words, peer_urls } => {
                 let id = id(&words)?;
                 let request = MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? };
-                let response = context.client()?.call(&request).await?;
-                let cluster = cluster(&response.header);
-                let text = format!("Member {id:16x} updated in cluster {cluster:16x}");
-                changed(out, &text, &response)
+                change(&context, &request, id, "updated in").await
             }
             Members::Promote { words } => {
                 let id = id(&words)?;
-                let response = context.client()?.call(&MemberPromoteRequest { id }).await?;
-                let cluster = cluster(&response.header);
-                let text = format!("Member {id:16x} promoted in cluster {cluster:16x}");
-                changed(out, &text, &response)
+                change(&context, &MemberPromoteRequest { id }, id, "promoted in").await
             }
             Members::List { consistency } => {
                 let linearizable = !is_serializable(&consistency)?;
                 let response = context.client()?.call(&MemberListRequest { linearizable }).await?;
                 let rows: Vec<_> = response.members.iter().map(row).collect();
                 match out.format() {
-                    Format::Simple => {
-                        rows.iter().try_for_each(|row| out.line(format_args!("{}", row.join(", "))))
-                    }
-                    Format::Table => {
-                        const NAMES: [&str; 6] =
-                            ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-                        out.table(&NAMES, &rows)
-                    }
+                    Format::Simple | Format::Table => out.rows(&COLUMNS, &rows),
                     Format::Fields => {
-                        out.header(response.header.as_ref())?;
+                        out.header(response.header())?;
                         response.members.iter().try_for_each(|member| fields(out, member))
                     }
                     _ => message(out, &response),
@@ -147,10 +132,10 @@ async fn add(context: &Context, words: &[String], peer_urls: &str, is_learner: b
     let header = response.header.unwrap_or_default();
     let how = if member.is_learner { " as learner " } else { " " };
     let text = format!("Member {:16x} added{how}to cluster {:16x}", member.id, header.cluster_id);
-    changed(out, &text, &response)?;
     if out.format() != Format::Simple {
-        return Ok(());
+        return message(out, &response);
     }
+    out.line(text)?;
     print_variables(out, &response.members, (member.id, name), peer_urls)
 }
 
@@ -166,11 +151,11 @@ pub fn print_variables(
         one.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
     let all = all.collect::<Vec<_>>().join(",");
-    out.line(format_args!("\nETCD_NAME={}", go::quoted(&name)))?;
+    out.line(format_args!("\nETCD_NAME={}", go::quoted(name)))?;
     out.line(format_args!("ETCD_INITIAL_CLUSTER={}", go::quoted(&all)))?;
-    let urls = go::quoted(&peer_urls);
+    let urls = go::quoted(peer_urls);
     out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"))?;
-    out.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""))
+    out.line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"")
 }
 
 fn id(words: &[String]) -> Result<u64, Failure> {
@@ -186,10 +171,13 @@ fn urls(given: &str) -> Result<Vec<String>, Failure> {
     Ok(given.split(',').map(str::to_owned).collect())
 }
 
-fn changed<A: Response>(out: &Printer, text: &str, response: &A) -> Outcome {
+/// Makes a change to member `id`. `done` describes it, such as "removed from".
+async fn change(context: &Context, request: &impl Call, id: u64, done: &str) -> Outcome {
+    let (out, response) = (&context.out, context.client()?.call(request).await?);
+    let cluster = response.header().cluster_id;
     match out.format() {
-        Format::Simple => out.line(format_args!("{text}")),
-        _ => message(out, response),
+        Format::Simple => out.line(format_args!("Member {id:16x} {done} cluster {cluster:16x}")),
+        _ => message(out, &response),
     }
 }
 
@@ -232,12 +220,12 @@ fn row(member: &Member) -> Vec<String> {
 
 fn fields(out: &Printer, member: &Member) -> Outcome {
     out.id("ID", member.id)?;
-    out.line(format_args!("\"Name\" : {}", go::quoted(&member.name)))?;
+    out.field("Name", go::quoted(&member.name))?;
     for url in &member.peer_ur_ls {
-        out.line(format_args!("\"PeerURL\" : {}", go::quoted(&url)))?;
+        out.field("PeerURL", go::quoted(url))?;
     }
     for url in &member.client_ur_ls {
-        out.line(format_args!("\"ClientURL\" : {}", go::quoted(&url)))?;
+        out.field("ClientURL", go::quoted(url))?;
     }
     out.line(format_args!("\"IsLearner\" : {}\n", member.is_learner))
 }

@@ -11,18 +11,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{ArgAction, Args};
-use cored_proto::etcdserverpb::request_op::Request;
-use cored_proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
-};
-use cored_proto::mvccpb::Event;
+use cored_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use cored_proto::mvccpb::{Event, KeyValue};
 
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::{Context, TlsFlags, credentials};
 use crate::paging::Pages;
 use crate::print::Outcome;
-use crate::watch::{Feed, is_delete};
+use crate::watch::Feed;
 use crate::{go, kv};
 use exact::ExactMirror;
 pub use exact::Remote;
@@ -122,8 +119,7 @@ impl MakeMirror {
         let report = async {
             loop {
                 tokio::time::sleep(Duration::from_secs(30)).await;
-                out.line(format_args!("{}", counted.get()))?;
-                out.flush()?;
+                out.line_now(counted.get())?;
             }
         };
         futures_lite::future::or(self.copy(source, &destination, &total), report).await
@@ -165,14 +161,11 @@ impl MakeMirror {
         }
     }
 
+    /// The operation that replays a change under the destination key, without a lease.
     fn change(&self, event: &Event) -> RequestOp {
         let pair = event.kv.clone().unwrap_or_default();
-        let key = self.key(&pair.key);
-        let request = match is_delete(event) {
-            true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() }),
-            false => Request::RequestPut(PutRequest { key, value: pair.value, ..<_>::default() }),
-        };
-        RequestOp { request: Some(request) }
+        let kv = Some(KeyValue { key: self.key(&pair.key), lease: 0, ..pair });
+        exact::operation(&Event { kv, ..event.clone() })
     }
 
     /// Maps a source key to its destination key.

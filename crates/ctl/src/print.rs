@@ -5,7 +5,7 @@ mod json;
 mod table;
 
 use std::cell::RefCell;
-use std::fmt::Arguments;
+use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal as _, Stdout, Write as _};
 use std::rc::Rc;
 
@@ -75,14 +75,26 @@ impl Printer {
         Ok(())
     }
 
-    pub fn line(&self, text: Arguments<'_>) -> Outcome {
+    pub fn line(&self, text: impl Display) -> Outcome {
         if self.escapes_controls {
             return self.text(format!("{text}\n").as_bytes());
         }
-        let mut out = self.out.borrow_mut();
-        out.write_fmt(text)?;
-        out.write_all(b"\n")?;
-        Ok(())
+        Ok(writeln!(self.out.borrow_mut(), "{text}")?)
+    }
+
+    /// Prints a line and flushes it, because the command keeps running.
+    pub fn line_now(&self, text: impl Display) -> Outcome {
+        self.line(text)?;
+        self.flush()
+    }
+
+    pub fn lines(&self, lines: impl IntoIterator<Item: Display>) -> Outcome {
+        lines.into_iter().try_for_each(|line| self.line(line))
+    }
+
+    /// Prints a line of the `fields` format.
+    pub fn field(&self, name: &str, value: impl Display) -> Outcome {
+        self.line(format_args!("\"{name}\" : {value}"))
     }
 
     /// Prints text, escaping control characters on a terminal.
@@ -111,26 +123,37 @@ impl Printer {
         }
     }
 
-    /// Prints a response that has only a header. The simple format prints `text` instead.
-    pub fn done<A: Response>(
+    /// Prints `lines` in the simple format, and otherwise the [message](Printer::message).
+    pub fn lines_or_message(
         &self,
-        text: Arguments<'_>,
-        header: Option<&ResponseHeader>,
-        response: &A,
+        lines: impl IntoIterator<Item: Display>,
+        response: &impl Response,
     ) -> Outcome {
+        if self.format() == Format::Simple { self.lines(lines) } else { self.message(response) }
+    }
+
+    /// Prints a response that has only a header. The simple format prints `text` instead.
+    pub fn done(&self, text: &str, response: &impl Response) -> Outcome {
         match self.format() {
-            Format::Simple => self.line(text),
-            Format::Fields => self.header(header),
-            _ => self.message(response),
+            Format::Fields => self.header(response.header()),
+            _ => self.lines_or_message([text], response),
         }
     }
 
     pub fn json(&self, value: &Value) -> Outcome {
-        self.line(format_args!("{}", json::text(value)))
+        self.line(json::text(value))
     }
 
     pub fn table(&self, names: &[&str], rows: &[Vec<String>]) -> Outcome {
         self.text(table(names, rows).as_bytes())
+    }
+
+    /// Prints a table in the `table` format, and otherwise one comma-separated line per row.
+    pub fn rows(&self, names: &[&str], rows: &[Vec<String>]) -> Outcome {
+        match self.format {
+            Format::Table => self.table(names, rows),
+            _ => self.lines(rows.iter().map(|row| row.join(", "))),
+        }
     }
 
     pub fn unsupported(&self) -> Failure {
@@ -148,10 +171,10 @@ impl Printer {
         match self.format() {
             Format::Simple => response.kvs.iter().try_for_each(|kv| self.pair(kv)),
             Format::Fields => {
-                self.header(response.header.as_ref())?;
+                self.header(response.header())?;
                 response.kvs.iter().try_for_each(|kv| self.fields("", kv))?;
-                self.line(format_args!("\"More\" : {}", response.more))?;
-                self.line(format_args!("\"Count\" : {}", response.count))
+                self.field("More", response.more)?;
+                self.field("Count", response.count)
             }
             _ => self.message(response),
         }
@@ -165,7 +188,7 @@ impl Printer {
         let line = |bytes: &[u8]| {
             if self.hex {
                 let hex: String = bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
-                return self.line(format_args!("{hex}"));
+                return self.line(hex);
             }
             self.bytes(bytes)?;
             self.bytes(b"\n")
@@ -184,27 +207,24 @@ impl Printer {
         self.line(format_args!("\"{prefix}ModRevision\" : {mod_revision}"))?;
         self.line(format_args!("\"{prefix}Version\" : {version}"))?;
         self.line(format_args!("\"{prefix}Value\" : {}", go::quoted(value)))?;
-        match self.hex {
-            true => self.line(format_args!("\"{prefix}Lease\" : {lease:016x}")),
-            false => self.line(format_args!("\"{prefix}Lease\" : {lease}")),
-        }
+        self.lease(&format!("{prefix}Lease"), *lease)
     }
 
-    pub fn header(&self, header: Option<&ResponseHeader>) -> Outcome {
-        let header = header.copied().unwrap_or_default();
+    pub fn header(&self, header: ResponseHeader) -> Outcome {
         self.id("ClusterID", header.cluster_id)?;
         self.id("MemberID", header.member_id)?;
         if header.revision > 0 {
-            self.line(format_args!("\"Revision\" : {}", header.revision))?;
+            self.field("Revision", header.revision)?;
         }
-        self.line(format_args!("\"RaftTerm\" : {}", header.raft_term))
+        self.field("RaftTerm", header.raft_term)
     }
 
     pub fn id(&self, name: &str, id: u64) -> Outcome {
-        match self.hex {
-            true => self.line(format_args!("\"{name}\" : {id:x}")),
-            false => self.line(format_args!("\"{name}\" : {id}")),
-        }
+        self.field(name, if self.hex { format!("{id:x}") } else { id.to_string() })
+    }
+
+    pub fn lease(&self, name: &str, id: i64) -> Outcome {
+        self.field(name, if self.hex { format!("{id:016x}") } else { id.to_string() })
     }
 
     pub fn is_hex(&self) -> bool {

@@ -2,7 +2,7 @@
 //! side: a flag, a certificate or a firewall. So a member counts as lost only if it is silent at all its
 //! URLs, and the other members do not hear it either.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cored_client::revisions::read_at;
 use cored_client::{Down, probe_peer};
@@ -88,9 +88,8 @@ pub async fn witnesses<'a>(
 ) -> Vec<Witness<'a>> {
     let others = || members.iter().filter(|member| !missing.contains(member));
     let urls = || others().flat_map(|it| &it.client_ur_ls).chain(&client.settings().endpoints);
-    let scrape = async |url: &String| {
-        Some(Sample::parse(&page(&client.only(url), "/metrics").await?, Instant::now()))
-    };
+    let scrape =
+        async |url: &String| Some(Sample::parse(&page(&client.only(url), "/metrics").await?));
     let ask = async || {
         let samples = all(urls().map(&scrape)).await;
         let witness = |member: &'a Member| {

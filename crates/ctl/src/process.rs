@@ -10,7 +10,7 @@ use crate::failure::{Code, Failure};
 use crate::print::Outcome;
 
 /// Waits for SIGINT or SIGTERM.
-pub async fn stopped() -> std::io::Result<()> {
+pub async fn stopped() -> Outcome {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     or(interrupt.recv(), terminate.recv()).await;

@@ -131,7 +131,7 @@ async fn ensure_stopped(context: &Context, members: &[Member], cluster_id: u64) 
     if let Some(alive) = seen.iter().find(|it| it.may_serve() || has_no_quorum(it)) {
         return Err(Failure::Rejected(format!("a member may still be running: {alive}")));
     }
-    seen.iter().try_for_each(|it| context.out.line(format_args!("{it}")))
+    context.out.lines(&seen)
 }
 
 fn has_no_quorum(result: &ProbeResult) -> bool {
@@ -165,7 +165,7 @@ async fn compare_running(context: &Context) -> Outcome {
     for result in &seen {
         let status = async { client.only(&result.url).call(&StatusRequest {}).await.ok() };
         let Some(status) = (if has_no_quorum(result) { status.await } else { None }) else {
-            out.line(format_args!("{result}"))?;
+            out.line(result)?;
             continue;
         };
         let header = status.header.unwrap_or_default();
@@ -187,9 +187,7 @@ async fn compare_running(context: &Context) -> Outcome {
     let voters: BTreeSet<u64> =
         members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
     if 2 * running.intersection(&voters).count() > voters.len() {
-        return out.line(format_args!(
-            "A majority is running, but has no leader. Do not recover: run `coredctl report` to see who reaches whom."
-        ));
+        return out.line("A majority is running, but has no leader. Do not recover: run `coredctl report` to see who reaches whom.");
     }
     out.line(format_args!(
         "The best survivor is {best}. {}\n\

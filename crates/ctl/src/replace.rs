@@ -83,8 +83,7 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>, has_yes
     }
     let text = serde_json::json!([peer_ur_ls, is_learner]).to_string();
     if saved.and_then(|path| save(&path, &text)).is_none() {
-        out.line(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
-        out.flush()?;
+        out.line_now(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
     }
     if let Some(old) = &old {
         members = change(&client, &MemberRemoveRequest { id: old.id }).await?.members;

@@ -12,11 +12,12 @@ mod machine;
 mod verdict;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use cored_client::Down;
 use cored_config::without_secrets;
+use cored_follow::all;
 use cored_follow::survey::{Prober as _, greeting};
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_proto::etcdserverpb::{
@@ -25,7 +26,6 @@ use cored_proto::etcdserverpb::{
 use cored_store::standby::is_fence;
 use futures_lite::future::zip;
 use serde_json::Value;
-use tokio::task::spawn_local;
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -93,14 +93,12 @@ impl Report {
 /// Queries all members that any endpoint knows, concurrently. Prefers `--endpoints`, because a
 /// member's advertised URLs may be unreachable from here.
 async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
-    let list = |endpoint: &String| {
-        let client = client.only(endpoint);
-        spawn_local(async move { client.call(&MemberListRequest::default()).await.ok() })
-    };
+    let request = MemberListRequest::default();
+    let list = async |endpoint: &String| client.only(endpoint).call(&request).await;
     let endpoints = &client.settings().endpoints;
     let (mut members, mut given) = (Vec::<Member>::new(), Vec::new());
-    for (endpoint, listed) in endpoints.iter().zip(endpoints.iter().map(list).collect::<Vec<_>>()) {
-        let Some(listed) = listed.await.expect("the query task does not panic") else { continue };
+    for (endpoint, listed) in endpoints.iter().zip(all(endpoints.iter().map(&list)).await) {
+        let Ok(listed) = listed else { continue };
         given.push((listed.header.unwrap_or_default().member_id, endpoint));
         for member in listed.members {
             if members.iter().all(|known| known.id != member.id) {
@@ -116,27 +114,18 @@ async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
     };
     let mut targets: Vec<_> = members.iter().map(target).collect();
     if targets.is_empty() {
-        targets.extend(
-            endpoints
-                .iter()
-                .map(|endpoint| (endpoint.clone(), endpoint.clone(), Member::default())),
-        );
+        targets.extend(endpoints.iter().map(|it| (it.clone(), it.clone(), Member::default())));
     }
     targets.sort_by(|a, b| (&a.0, &a.1).cmp(&(&b.0, &b.1)));
-    let start = |(name, endpoint, member): (String, String, Member)| {
+    let query = async |(name, endpoint, member): (String, String, Member)| {
         let (client, id) = (client.only(&endpoint), format!("{:x}", member.id));
-        spawn_local(async move {
-            let facts = Facts { name, endpoint, id, ..Facts::default() };
-            let (mut found, down) =
-                zip(MemberReport::collect(&client, facts), probe(&client, &member)).await;
-            (found.facts.down, found.facts.responds_to_peers) = down;
-            found
-        })
+        let facts = Facts { name, endpoint, id, ..Facts::default() };
+        let (mut found, down) =
+            zip(MemberReport::collect(&client, facts), probe(&client, &member)).await;
+        (found.facts.down, found.facts.responds_to_peers) = down;
+        found
     };
-    let mut found = Vec::new();
-    for pending in targets.into_iter().map(start).collect::<Vec<_>>() {
-        found.push(pending.await.expect("the query task does not panic"));
-    }
+    let found = all(targets.into_iter().map(&query)).await;
     (members, found)
 }
 
@@ -152,11 +141,11 @@ async fn probe(client: &Client, member: &Member) -> (Option<Down>, bool) {
     };
     let greeting = greeting();
     let responses =
-        cored_follow::all(member.peer_ur_ls.iter().map(|url| prober.probe_peer(url, &greeting)))
-            .await;
+        all(member.peer_ur_ls.iter().map(|url| prober.probe_peer(url, &greeting))).await;
     (Some(down), responses.contains(&true))
 }
 
+#[derive(Default)]
 struct MemberReport {
     facts: Facts,
     command_line: Vec<String>,
@@ -167,8 +156,7 @@ struct MemberReport {
 
 impl MemberReport {
     async fn collect(client: &Client, facts: Facts) -> MemberReport {
-        let mut found =
-            MemberReport { facts, command_line: Vec::new(), slow: Vec::new(), pages: Vec::new() };
+        let mut found = MemberReport { facts, ..MemberReport::default() };
         if found.facts.endpoint.is_empty() {
             return found;
         }
@@ -180,14 +168,13 @@ impl MemberReport {
             };
             found.pages.push(("status.txt", format!("{status:#?}\n")));
         }
-        let before =
-            page(client, "/metrics").await.map(|page| Sample::parse(&page, Instant::now()));
+        let before = page(client, "/metrics").await.map(|page| Sample::parse(&page));
         if before.is_none() && found.facts.release.is_empty() {
             return found;
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         if let (Some(before), Some(page)) = (before, page(client, "/metrics").await) {
-            found.facts.samples = Some((before, Sample::parse(&page, Instant::now())));
+            found.facts.samples = Some((before, Sample::parse(&page)));
             found.pages.push(("metrics.txt", page));
         }
         for (name, path) in

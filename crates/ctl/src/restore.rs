@@ -4,8 +4,9 @@
 //! Keys keep their revisions, but the cluster and member IDs are new. Existing files are never
 //! modified.
 
-use std::path::PathBuf;
+use std::path::Path;
 
+use clap::Args;
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
 use cored_store::mvcc::build::Builder;
@@ -16,23 +17,30 @@ use super::archive::{LaterChanges, MergedKeys};
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
-use super::{etcd, native};
+use super::native;
 
 /// A restore to this revision or higher is rejected. No real store reaches it, and the revision of
 /// a store that started there could overflow.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
-#[derive(Clone, Debug, Default)]
+/// The flags that [`restore`] itself needs.
+#[derive(Args, Clone, Debug, Default)]
 pub struct Options {
-    /// Accepts a backup with a wrong or missing checksum.
+    /// WAL directory, if not in the data directory. It must not exist.
+    #[arg(long)]
+    pub wal_dir: Option<String>,
+    /// Accept a file without a valid checksum, such as one copied from an etcd data directory.
+    #[arg(long)]
     pub skip_hash_check: bool,
-    /// Added to the revision.
+    /// Increase the revision by this amount, so that it exceeds any that clients have seen.
+    #[arg(long, default_value_t = 0)]
     pub bump_revision: u64,
-    /// Marks everything up to the increased revision as compacted. Required with `bump_revision`.
+    /// Mark everything up to the increased revision as compacted. Required with --bump-revision.
+    #[arg(long)]
     pub mark_compacted: bool,
+    /// Do not restore users and roles.
+    #[arg(long)]
     pub without_auth: bool,
-    /// `--wal-dir`, which must not exist yet.
-    pub wal_dir: Option<PathBuf>,
 }
 
 /// Creates `config.data_dir` from the backup and the possibly empty `later` changes. Removes the
@@ -56,8 +64,7 @@ pub fn restore(
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     match file.kind() {
         Kind::Etcd => {
-            let snapshot =
-                etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(file.path()))?;
+            let snapshot = file.etcd()?;
             let backup = changed(snapshot.backup.clone(), &later, options)?;
             make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
                 build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)
@@ -88,7 +95,7 @@ fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> 
         let text = format!("data-dir {path:?} not empty or could not be read");
         return Err(Failure::Occupied(text));
     }
-    match &options.wal_dir {
+    match options.wal_dir.as_ref().map(Path::new) {
         Some(path) if path.symlink_metadata().is_ok() => {
             Err(Failure::Occupied(format!("wal-dir {path:?} exists")))
         }

@@ -37,7 +37,13 @@ pub enum Snapshot {
     /// Creates a new member's data directory from a cored or etcd backup, or from an archive.
     Restore(Box<Restore>),
     /// Verifies every byte of a backup or of a stopped member's data directory.
-    Verify(Verify),
+    Verify {
+        /// The backup file or data directory.
+        path: PathBuf,
+        /// WAL directory, if not in the data directory.
+        #[arg(long)]
+        wal_dir: Option<PathBuf>,
+    },
 }
 
 impl Snapshot {
@@ -75,11 +81,11 @@ impl Snapshot {
                 let text = restore.run()?;
                 // etcdutl prints nothing.
                 match name {
-                    Name::Coredctl => out.line(format_args!("{text}")),
+                    Name::Coredctl => out.line(text),
                     Name::Etcdctl | Name::Etcdutl => Ok(()),
                 }
             }
-            Snapshot::Verify(Verify { path, wal_dir }) => {
+            Snapshot::Verify { path, wal_dir } => {
                 out.bytes(verify::verify(&path, wal_dir.as_deref())?.as_bytes())
             }
         }
@@ -104,9 +110,6 @@ pub struct Restore {
     /// The directory to create [default: NAME.etcd].
     #[arg(long)]
     data_dir: Option<String>,
-    /// WAL directory, if not in the data directory. It must not exist.
-    #[arg(long)]
-    wal_dir: Option<String>,
     /// The member's name.
     #[arg(long)]
     name: Option<String>,
@@ -122,31 +125,11 @@ pub struct Restore {
     /// Number of lanes. It cannot be changed later.
     #[arg(long)]
     lanes: Option<String>,
-    /// Accept a file without a valid checksum, such as one copied from an etcd data directory.
-    #[arg(long)]
-    skip_hash_check: bool,
-    /// Increase the revision by this amount, so that it exceeds any that clients have seen.
-    #[arg(long, default_value_t = 0)]
-    bump_revision: u64,
-    /// Mark everything up to the increased revision as compacted. Required with --bump-revision.
-    #[arg(long)]
-    mark_compacted: bool,
-    /// Do not restore users and roles.
-    #[arg(long)]
-    without_auth: bool,
+    #[command(flatten)]
+    options: restore::Options,
     /// Accepted for compatibility with etcdutl; has no effect.
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
-}
-
-/// Verifies a backup or a data directory.
-#[derive(Args, Debug)]
-pub struct Verify {
-    /// The backup file or data directory.
-    path: PathBuf,
-    /// WAL directory, if not in the data directory.
-    #[arg(long)]
-    wal_dir: Option<PathBuf>,
 }
 
 impl Restore {
@@ -155,7 +138,7 @@ impl Restore {
         let flags = [
             ("name", &self.name),
             ("data-dir", &self.data_dir),
-            ("wal-dir", &self.wal_dir),
+            ("wal-dir", &self.options.wal_dir),
             ("initial-cluster", &self.initial_cluster),
             ("initial-cluster-token", &self.initial_cluster_token),
             ("initial-advertise-peer-urls", &self.initial_advertise_peer_urls),
@@ -172,28 +155,16 @@ impl Restore {
                 }
                 EarlyExit::Invalid(error) => Failure::bad_args(error.to_string()),
             })?;
-        let moment = match &self.archive {
-            Some(path) => Some(RestorePoint::find(
-                path,
-                match (self.at, self.revision) {
-                    (Some(time_ms), _) => RestoreTarget::Time(time_ms),
-                    (_, Some(revision)) => RestoreTarget::Revision(revision),
-                    (None, None) => RestoreTarget::End,
-                },
-            )?),
-            None => None,
+        let target = match (self.at, self.revision) {
+            (Some(time_ms), _) => RestoreTarget::Time(time_ms),
+            (_, Some(revision)) => RestoreTarget::Revision(revision),
+            (None, None) => RestoreTarget::End,
         };
+        let moment = self.archive.map(|path| RestorePoint::find(&path, target)).transpose()?;
         let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
         let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
         let later = moment.as_ref().map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
-        let options = restore::Options {
-            skip_hash_check: self.skip_hash_check,
-            bump_revision: self.bump_revision,
-            mark_compacted: self.mark_compacted,
-            without_auth: self.without_auth,
-            wal_dir: self.wal_dir.map(PathBuf::from),
-        };
-        let restored = restore::restore(&file, later, &config, &options)?;
+        let restored = restore::restore(&file, later, &config, &self.options)?;
         let (data_dir, cluster, member) =
             (config.data_dir.display(), restored.cluster, restored.member);
         let at = moment.map_or(String::new(), |moment| format!("revision {}, ", moment.revision));

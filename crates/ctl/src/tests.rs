@@ -315,7 +315,7 @@ fn restore_never_overwrites_existing_files() {
     assert!(code == 15 && text.ends_with("not empty or could not be read"), "{text}");
     let (code, text) = rejected(&full.join("x"), &without_auth());
     assert!(code == 15 && text.ends_with("not empty or could not be read"), "{text}");
-    let wal_dir = Options { wal_dir: Some(full.clone()), ..without_auth() };
+    let wal_dir = Options { wal_dir: Some(full.display().to_string()), ..without_auth() };
     let (code, text) = rejected(&data_dir, &wal_dir);
     assert!(code == 15 && text.starts_with("wal-dir") && text.ends_with("exists"), "{text}");
     let (code, text) = rejected(&data_dir, &Options { bump_revision: 1, ..without_auth() });

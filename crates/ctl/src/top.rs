@@ -78,25 +78,13 @@ pub type Samples = Vec<Result<Sample, Failure>>;
 
 async fn samples(client: &Client, endpoints: &[String]) -> Samples {
     let command_timeout = client.settings().command_timeout.min(SAMPLE_TIMEOUT);
-    let fetch = |endpoint: &String| {
-        let (settings, endpoints) = (client.settings().clone(), vec![endpoint.clone()]);
-        let client = Client::new(Settings { endpoints, command_timeout, ..settings });
-        tokio::task::spawn_local(async move {
-            match client.page("/metrics").await {
-                Ok(page) if page.contains("etcd_server_id") => {
-                    Ok(Sample::parse(&page, Instant::now()))
-                }
-                Ok(_) => Err(Failure::new(Code::BadConnection, "the server has no etcd metrics")),
-                Err(error) => Err(Failure::call(Code::BadConnection, &error)),
-            }
-        })
+    let client = Client::new(Settings { command_timeout, ..client.settings().clone() });
+    let fetch = async |endpoint: &String| match client.only(endpoint).page("/metrics").await {
+        Ok(page) if page.contains("etcd_server_id") => Ok(Sample::parse(&page)),
+        Ok(_) => Err(Failure::new(Code::BadConnection, "the server has no etcd metrics")),
+        Err(error) => Err(Failure::call(Code::BadConnection, &error)),
     };
-    let pending: Vec<_> = endpoints.iter().map(fetch).collect();
-    let mut samples = Vec::new();
-    for pending in pending {
-        samples.push(pending.await.expect("the sampling task does not panic"));
-    }
-    samples
+    cored_follow::all(endpoints.iter().map(&fetch)).await
 }
 
 /// Formats the activity between two samples as tables.
@@ -237,7 +225,6 @@ mod tests {
 
     #[test]
     fn shows_members_and_methods() {
-        let started = Instant::now();
         let page = |puts: u32, revision: u32, leads: u8| {
             format!(
                 "cored_cores 2
@@ -254,7 +241,7 @@ process_resident_memory_bytes 1e+07
             )
         };
         let silent = || Err(Failure::AlreadyPrinted);
-        let sample = |page: String, s| Ok(Sample::parse(&page, started + Duration::from_secs(s)));
+        let sample = |page: String, s| Ok(Sample::parse_at(&page, Duration::from_secs(s)));
         let before = vec![sample(page(0, 0, 0), 0), sample(page(0, 0, 0), 0), silent()];
         let now = vec![sample(page(40, 100, 1), 2), sample(page(4, 90, 0), 2), silent()];
         let members = [Member { id: 0xab, name: "m1".to_owned(), ..Member::default() }];

@@ -9,6 +9,7 @@ use cored_proto::etcdserverpb::response_op::Response;
 use cored_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse};
 use serde_json::{Value, json};
 
+use crate::client::Response as _;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
@@ -43,12 +44,9 @@ impl Txn {
         if !self.words.is_empty() {
             return Err(Failure::bad_args("txn command does not accept argument"));
         }
-        let prompt = |what: &str| {
-            if self.interactive {
-                context.out.line(format_args!("{what}:"))?;
-                context.out.flush()?;
-            }
-            Ok::<_, Failure>(())
+        let prompt = |what: &str| match self.interactive {
+            true => context.out.line_now(format_args!("{what}:")),
+            false => Ok(()),
         };
         let client = context.client()?;
         prompt("compares")?;
@@ -168,14 +166,14 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
 
 fn show(out: &Printer, reply: &TxnResponse) -> Outcome {
     if out.format() == Format::Fields {
-        out.header(reply.header.as_ref())?;
-        out.line(format_args!("\"Succeeded\" : {}", reply.succeeded))?;
+        out.header(reply.header())?;
+        out.field("Succeeded", reply.succeeded)?;
     } else {
-        out.line(format_args!("{}", if reply.succeeded { "SUCCESS" } else { "FAILURE" }))?;
+        out.line(if reply.succeeded { "SUCCESS" } else { "FAILURE" })?;
     }
     for response in reply.responses.iter().filter_map(|op| op.response.as_ref()) {
         if out.format() == Format::Simple {
-            out.line(format_args!(""))?;
+            out.line("")?;
         }
         match response {
             Response::ResponseRange(reply) => out.range(reply)?,

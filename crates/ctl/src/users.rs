@@ -9,7 +9,8 @@ use cored_proto::authpb::{Permission, UserAddOptions};
 use cored_proto::etcdserverpb::*;
 use cored_store::types::prefix_end;
 
-use crate::client::{Client, Error};
+use crate::args::NoArguments;
+use crate::client::{Call, Client, Error, Response as _};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::kv::{OPEN, exactly};
@@ -20,49 +21,36 @@ use crate::{go, terminal};
 #[derive(Subcommand, Debug)]
 pub enum Auth {
     /// Enables authentication. The root user must exist.
-    Enable {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    Enable(NoArguments),
     /// Disables authentication.
-    Disable {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    Disable(NoArguments),
     /// Shows whether authentication is enabled.
-    Status {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    Status(NoArguments),
 }
 
 impl Auth {
     pub async fn run(self, context: Context) -> Outcome {
-        let (name, words) = match &self {
-            Auth::Enable { words } => ("enable", words),
-            Auth::Disable { words } => ("disable", words),
-            Auth::Status { words } => ("status", words),
+        let (name, NoArguments { words }) = match &self {
+            Auth::Enable(arguments) => ("enable", arguments),
+            Auth::Disable(arguments) => ("disable", arguments),
+            Auth::Status(arguments) => ("status", arguments),
         };
         let [] = exactly(words, &format!("auth {name} command does not accept any arguments"))?;
         let (client, out) = (context.client()?, &context.out);
         match self {
-            Auth::Enable { .. } => {
+            Auth::Enable(_) => {
                 enable(&client).await?;
-                out.line(format_args!("Authentication Enabled"))
+                out.line("Authentication Enabled")
             }
-            Auth::Disable { .. } => {
+            Auth::Disable(_) => {
                 client.call(&AuthDisableRequest {}).await?;
-                out.line(format_args!("Authentication Disabled"))
+                out.line("Authentication Disabled")
             }
-            Auth::Status { .. } => {
+            Auth::Status(_) => {
                 let response = client.call(&AuthStatusRequest {}).await?;
-                match out.format() {
-                    Format::Simple => {
-                        out.line(format_args!("Authentication Status: {}", response.enabled))?;
-                        out.line(format_args!("AuthRevision: {}", response.auth_revision))
-                    }
-                    _ => out.message(&response),
-                }
+                let status = format!("Authentication Status: {}", response.enabled);
+                let revision = format!("AuthRevision: {}", response.auth_revision);
+                out.lines_or_message([status, revision], &response)
             }
         }
     }
@@ -88,6 +76,18 @@ async fn enable(client: &Client) -> Result<(), Error> {
     }
 }
 
+/// The arguments of a command that takes the name of a user or role.
+#[derive(Args, Debug)]
+pub struct Name {
+    #[arg(value_name = "NAME")]
+    words: Vec<String>,
+}
+
+/// Makes a change, and prints `text` or the response.
+async fn change(context: &Context, request: &impl Call, text: &str) -> Outcome {
+    context.out.done(text, &context.client()?.call(request).await?)
+}
+
 /// Manages users.
 #[derive(Subcommand, Debug)]
 pub enum User {
@@ -108,10 +108,7 @@ pub enum User {
         no_password: bool,
     },
     /// Deletes a user.
-    Delete {
-        #[arg(value_name = "NAME")]
-        words: Vec<String>,
-    },
+    Delete(Name),
     /// Shows a user's roles.
     Get {
         #[arg(value_name = "NAME")]
@@ -121,10 +118,7 @@ pub enum User {
         detail: bool,
     },
     /// Lists all users.
-    List {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    List(NoArguments),
     /// Changes a user's password.
     Passwd {
         #[arg(value_name = "NAME")]
@@ -166,14 +160,12 @@ impl User {
                 let text = format!("User {name} created");
                 let request =
                     AuthUserAddRequest { name, password, options, hashed_password: String::new() };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("{text}"), response.header.as_ref(), &response)
+                change(&context, &request, &text).await
             }
-            User::Delete { words } => {
+            User::Delete(Name { words }) => {
                 let [name] = exactly(&words, &format!("user delete command {MISSING_ARGUMENT}"))?;
                 let request = AuthUserDeleteRequest { name: name.clone() };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("User {name} deleted"), response.header.as_ref(), &response)
+                change(&context, &request, &format!("User {name} deleted")).await
             }
             User::Get { words, detail } => {
                 let [name] = exactly(&words, &format!("user get command {MISSING_ARGUMENT}"))?;
@@ -182,55 +174,40 @@ impl User {
                 if detail {
                     out.line(format_args!("User: {name}"))?;
                     for role in response.roles {
-                        out.line(format_args!(""))?;
+                        out.line("")?;
                         let response =
                             client.call(&AuthRoleGetRequest { role: role.clone() }).await?;
                         show_role(out, &role, &response)?;
                     }
                     return Ok(());
                 }
-                match out.format() {
-                    Format::Simple => {
-                        let roles: String =
-                            response.roles.iter().map(|role| format!(" {role}")).collect();
-                        out.line(format_args!("User: {name}\nRoles:{roles}"))
-                    }
-                    _ => out.message(&response),
-                }
+                let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
+                out.lines_or_message([format!("User: {name}\nRoles:{roles}")], &response)
             }
-            User::List { words } => {
+            User::List(NoArguments { words }) => {
                 let [] = exactly(&words, "user list command requires no arguments")?;
                 let response = context.client()?.call(&AuthUserListRequest {}).await?;
-                match out.format() {
-                    Format::Simple => {
-                        response.users.iter().try_for_each(|user| out.line(format_args!("{user}")))
-                    }
-                    _ => out.message(&response),
-                }
+                out.lines_or_message(&response.users, &response)
             }
             User::Passwd { words, interactive } => {
                 let [name] = exactly(&words, &format!("user passwd command {MISSING_ARGUMENT}"))?;
                 let password = new_password(name, interactive)?;
                 let (name, hashed_password) = (name.clone(), String::new());
                 let request = AuthUserChangePasswordRequest { name, password, hashed_password };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("Password updated"), response.header.as_ref(), &response)
+                change(&context, &request, "Password updated").await
             }
             User::GrantRole { words } => {
                 let text = "user grant command requires user name and role name as its argument";
                 let [user, role] = exactly(&words, text)?;
                 let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
-                let response = context.client()?.call(&request).await?;
-                let text = format_args!("Role {role} is granted to user {user}");
-                out.done(text, response.header.as_ref(), &response)
+                change(&context, &request, &format!("Role {role} is granted to user {user}")).await
             }
             User::RevokeRole { words } => {
                 let text = "user revoke-role requires user name and role name as its argument";
                 let [name, role] = exactly(&words, text)?;
                 let request = AuthUserRevokeRoleRequest { name: name.clone(), role: role.clone() };
-                let response = context.client()?.call(&request).await?;
-                let text = format_args!("Role {role} is revoked from user {name}");
-                out.done(text, response.header.as_ref(), &response)
+                change(&context, &request, &format!("Role {role} is revoked from user {name}"))
+                    .await
             }
         }
     }
@@ -270,25 +247,13 @@ pub struct Keys {
 #[derive(Subcommand, Debug)]
 pub enum Role {
     /// Creates a role.
-    Add {
-        #[arg(value_name = "NAME")]
-        words: Vec<String>,
-    },
+    Add(Name),
     /// Deletes a role.
-    Delete {
-        #[arg(value_name = "NAME")]
-        words: Vec<String>,
-    },
+    Delete(Name),
     /// Shows a role's permissions.
-    Get {
-        #[arg(value_name = "NAME")]
-        words: Vec<String>,
-    },
+    Get(Name),
     /// Lists all roles.
-    List {
-        #[arg(hide = true)]
-        words: Vec<String>,
-    },
+    List(NoArguments),
     /// Grants a permission to a role.
     GrantPermission {
         /// The role, the permission type (read, write or readwrite), and a key or range.
@@ -312,58 +277,54 @@ impl Role {
         const MISSING_ARGUMENT: &str = "command requires role name as its argument";
         let out = &context.out;
         match self {
-            Role::Add { words } => {
+            Role::Add(Name { words }) => {
                 let [name] = exactly(&words, &format!("role add {MISSING_ARGUMENT}"))?;
                 let request = AuthRoleAddRequest { name: name.clone() };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("Role {name} created"), response.header.as_ref(), &response)
+                change(&context, &request, &format!("Role {name} created")).await
             }
-            Role::Delete { words } => {
+            Role::Delete(Name { words }) => {
                 let [role] = exactly(&words, &format!("role delete {MISSING_ARGUMENT}"))?;
                 let request = AuthRoleDeleteRequest { role: role.clone() };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("Role {role} deleted"), response.header.as_ref(), &response)
+                change(&context, &request, &format!("Role {role} deleted")).await
             }
-            Role::Get { words } => {
+            Role::Get(Name { words }) => {
                 let [role] = exactly(&words, &format!("role get {MISSING_ARGUMENT}"))?;
                 let request = AuthRoleGetRequest { role: role.clone() };
                 show_role(out, role, &context.client()?.call(&request).await?)
             }
-            Role::List { words } => {
+            Role::List(NoArguments { words }) => {
                 let [] = exactly(&words, "role list command requires no arguments")?;
                 let response = context.client()?.call(&AuthRoleListRequest {}).await?;
                 match out.format() {
-                    Format::Simple => {
-                        response.roles.iter().try_for_each(|role| out.line(format_args!("{role}")))
-                    }
                     Format::Fields => {
-                        out.header(response.header.as_ref())?;
-                        let quoted = |role: &String| format!(" {}", go::quoted(&role));
+                        out.header(response.header())?;
+                        let quoted = |role: &String| format!(" {}", go::quoted(role));
                         let roles: String = response.roles.iter().map(quoted).collect();
                         out.line(format_args!("\"Roles\" :{roles}"))
                     }
-                    _ => out.message(&response),
+                    _ => out.lines_or_message(&response.roles, &response),
                 }
             }
             Role::GrantPermission { words, keys } => {
-                let [name, kind, words @ ..] = &words[..] else { return Err(too_few_to_grant()) };
+                let [name, kind, _, ..] = &words[..] else {
+                    return Err(Failure::bad_args(TOO_FEW_TO_GRANT));
+                };
                 let kind = match kind.to_uppercase().as_str() {
-                    _ if words.is_empty() => return Err(too_few_to_grant()),
                     "READ" => Type::Read,
                     "WRITE" => Type::Write,
                     "READWRITE" => Type::Readwrite,
                     _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
                 };
-                let (key, range_end) = range(words, &keys)?;
+                let (key, range_end) = range(&words[2..], &keys)?;
                 let perm = Some(Permission { perm_type: kind.into(), key, range_end });
                 let request = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("Role {name} updated"), response.header.as_ref(), &response)
+                change(&context, &request, &format!("Role {name} updated")).await
             }
             Role::RevokePermission { words, keys } => {
-                let [role, words @ ..] = &words[..] else { return Err(too_few_to_revoke()) };
-                let shown = words.first().ok_or_else(too_few_to_revoke)?;
-                let (key, range_end) = range(words, &keys)?;
+                let [role, shown, ..] = &words[..] else {
+                    return Err(Failure::bad_args(TOO_FEW_TO_REVOKE));
+                };
+                let (key, range_end) = range(&words[1..], &keys)?;
                 let text = match &range_end[..] {
                     b"" => format!("Permission of key {shown} is revoked from role {role}"),
                     OPEN => {
@@ -377,23 +338,16 @@ impl Role {
                 };
                 let role = role.clone();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
-                let response = context.client()?.call(&request).await?;
-                out.done(format_args!("{text}"), response.header.as_ref(), &response)
+                change(&context, &request, &text).await
             }
         }
     }
 }
 
-fn too_few_to_grant() -> Failure {
-    let text =
-        "role grant command requires role name, permission type, and key [endkey] as its argument";
-    Failure::bad_args(text)
-}
-
-fn too_few_to_revoke() -> Failure {
-    let text = "role revoke-permission command requires role name and key [endkey] as its argument";
-    Failure::bad_args(text)
-}
+const TOO_FEW_TO_GRANT: &str =
+    "role grant command requires role name, permission type, and key [endkey] as its argument";
+const TOO_FEW_TO_REVOKE: &str =
+    "role revoke-permission command requires role name and key [endkey] as its argument";
 
 /// Returns a permission's `key` and `range_end`. `OPEN` as the end means no upper bound.
 fn range(words: &[String], keys: &Keys) -> Result<(Bytes, Bytes), Failure> {
@@ -424,9 +378,9 @@ fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outco
         Format::Simple => {
             out.line(format_args!("Role {role}"))?;
             for (title, kind) in [("KV Read:", Type::Read), ("KV Write:", Type::Write)] {
-                out.line(format_args!("{title}"))?;
+                out.line(title)?;
                 if role == "root" && response.perm.is_empty() {
-                    out.line(format_args!("\t[, <open ended>"))?;
+                    out.line("\t[, <open ended>")?;
                 }
                 let is_shown = |permission: &&Permission| {
                     [kind, Type::Readwrite].contains(&permission.perm_type())
@@ -438,12 +392,12 @@ fn show_role(out: &Printer, role: &str, response: &AuthRoleGetResponse) -> Outco
             Ok(())
         }
         Format::Fields => {
-            out.header(response.header.as_ref())?;
+            out.header(response.header())?;
             response.perm.iter().try_for_each(|permission| {
                 let kind = permission.perm_type().as_str_name();
                 out.line(format_args!("\"PermType\" :  {kind}"))?;
-                out.line(format_args!("\"Key\" : {}", go::quoted(&permission.key)))?;
-                out.line(format_args!("\"RangeEnd\" : {}", go::quoted(&permission.range_end)))
+                out.field("Key", go::quoted(&permission.key))?;
+                out.field("RangeEnd", go::quoted(&permission.range_end))
             })
         }
         _ => out.message(response),

@@ -19,7 +19,7 @@ use futures_lite::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::client::{Call as _, Client, Error, Stream};
+use crate::client::{Call as _, Client, Error, Response as _, Stream};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
@@ -63,7 +63,7 @@ pub struct Watch {
 impl Watch {
     /// Watches until the server cancels the watch, which is reported as an error.
     pub async fn run(self, context: Context) -> Outcome {
-        let from_env = EnvironmentRange::new()?;
+        let from_env = environment_range()?;
         if self.interactive {
             return interactive(context, &from_env).await;
         }
@@ -77,7 +77,7 @@ impl Watch {
 
     fn request(
         &self,
-        from_env: &EnvironmentRange,
+        from_env: &[OsString],
         has_separator: bool,
     ) -> Result<WatchCreateRequest, Failure> {
         const COUNT: &str = "bad number of arguments";
@@ -85,7 +85,7 @@ impl Watch {
             let text = format!("{COUNT} (found separator --, but no commands)");
             return Err(Failure::bad_args(text));
         }
-        let words = match (&from_env.words[..], &self.words[..]) {
+        let words = match (from_env, &self.words[..]) {
             ([], words) => words,
             (from_env, []) => from_env,
             _ => {
@@ -114,21 +114,16 @@ impl Watch {
     }
 }
 
-struct EnvironmentRange {
-    words: Vec<OsString>,
-}
-
-impl EnvironmentRange {
-    fn new() -> Result<EnvironmentRange, Failure> {
-        let read = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
-            (None, Some(end)) => {
-                let end = go::quoted(&kv::bytes(&end));
-                let text = "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END";
-                Err(Failure::bad_args(format!("{text}={end}")))
-            }
-            (key, end) => Ok(EnvironmentRange { words: key.into_iter().chain(end).collect() }),
+/// The key and the range end in the environment, as far as they are set.
+fn environment_range() -> Result<Vec<OsString>, Failure> {
+    let read = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    match (read("ETCDCTL_WATCH_KEY"), read("ETCDCTL_WATCH_RANGE_END")) {
+        (None, Some(end)) => {
+            let end = go::quoted(kv::bytes(&end));
+            let text = "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END";
+            Err(Failure::bad_args(format!("{text}={end}")))
         }
+        (key, end) => Ok(key.into_iter().chain(end).collect()),
     }
 }
 
@@ -140,7 +135,7 @@ struct Line {
 }
 
 /// Runs a concurrent watch for each line of standard input.
-async fn interactive(context: Context, from_env: &EnvironmentRange) -> Outcome {
+async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
     let (client, out) = (Rc::new(context.client()?), context.out);
     let (sender, mut lines) = mpsc::unbounded();
     std::thread::spawn(move || {
@@ -163,7 +158,7 @@ async fn interactive(context: Context, from_env: &EnvironmentRange) -> Outcome {
         let words = go::words(&line).unwrap_or_default();
         match words.first().and_then(|word| word.to_str()) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
-            Some("watch") if words.len() < 2 && from_env.words.is_empty() => {
+            Some("watch") if words.len() < 2 && from_env.is_empty() => {
                 eprintln!("Invalid command {line} (command type or key is not provided)");
             }
             Some("watch") => {
@@ -251,13 +246,13 @@ fn show(out: &Printer, response: &WatchResponse, is_diff: bool) -> Outcome {
             changes.map(readable::change).try_for_each(|text| out.bytes(text.as_bytes()))
         }
         Format::Simple => response.events.iter().try_for_each(|event| {
-            out.line(format_args!("{}", event.r#type().as_str_name()))?;
+            out.line(event.r#type().as_str_name())?;
             event.prev_kv.iter().chain(&event.kv).try_for_each(|kv| out.pair(kv))
         }),
         Format::Fields => {
-            out.header(response.header.as_ref())?;
+            out.header(response.header())?;
             response.events.iter().try_for_each(|event| {
-                out.line(format_args!("\"Type\" : {}", event.r#type().as_str_name()))?;
+                out.field("Type", event.r#type().as_str_name())?;
                 event.prev_kv.iter().try_for_each(|kv| out.fields("Prev", kv))?;
                 event.kv.iter().try_for_each(|kv| out.fields("", kv))
             })
@@ -300,7 +295,7 @@ async fn execute(command: &[OsString], revision: i64, event: &Event) -> Outcome 
         .env("ETCD_WATCH_VALUE", go::quoted(&kv.value));
     let outcome = process::run(child).await;
     outcome.map_err(|failure| {
-        let words: Vec<_> = command.iter().map(|word| go::quoted(&kv::bytes(word))).collect();
+        let words: Vec<_> = command.iter().map(|word| go::quoted(kv::bytes(word))).collect();
         eprintln!("command [{}] error ({failure})", words.join(" "));
         Failure::AlreadyPrinted
     })

@@ -28,12 +28,12 @@
 //! | 3 | a lease attached to a key | its ID and TTL in seconds, 8 bytes each |
 //! | 4 | the end of the file, after `revision` | the earliest and latest record time, 8 bytes each |
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use cored_client::revisions::Changes;
+use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_proto::mvccpb::event::EventType;
 use cored_proto::mvccpb::{Event, KeyValue};
 use memmap2::Mmap;
@@ -260,38 +260,22 @@ impl Writer {
         header[8..12].copy_from_slice(&crc.to_le_bytes());
         // Write and rename, so that a file under the final name always has a header.
         let new = path.with_added_extension("new");
-        let make = || -> io::Result<File> {
-            let mut options = File::options();
-            let options = options.write(true).create(true).truncate(true).mode(0o600);
-            let mut file = options.open(&new)?;
-            file.write_all(&header)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            Ok(file)
-        };
-        let file = make().map_err(Failure::file(&path))?;
-        let extent = Extent { last: first - 1, earliest_ms: time_ms, latest_ms: time_ms };
-        Ok(Writer::new(path, file, first, extent, HEADER_BYTES as u64))
+        OsFileSystem.replace(&path, &new, &header).map_err(Failure::file(&path))?;
+        Writer::resume(&ChangeFile::open(&path, false)?)
     }
 
     /// Reopens a file for appending, truncating any torn write after its last valid record.
     pub fn resume(found: &ChangeFile) -> Result<Writer, Failure> {
-        let open = || -> io::Result<File> {
-            let mut file = File::options().write(true).open(&found.path)?;
+        let open = || -> io::Result<_> {
+            let file = File::options().append(true).open(&found.path)?;
             file.set_len(found.valid_bytes)?;
             file.sync_all()?;
-            io::Seek::seek(&mut file, io::SeekFrom::End(0))?;
-            Ok(file)
+            Ok(BufWriter::with_capacity(1 << 20, file))
         };
         let file = open().map_err(Failure::file(&found.path))?;
+        let ChangeFile { first, extent, valid_bytes: bytes, .. } = *found;
         let path = found.path.clone();
-        Ok(Writer::new(path, file, found.first, found.extent, found.valid_bytes))
-    }
-
-    fn new(path: PathBuf, file: File, first: i64, extent: Extent, bytes: u64) -> Writer {
-        let file = BufWriter::with_capacity(1 << 20, file);
-        let record = Vec::new();
-        Writer { path, file, first, extent, bytes, is_synced: true, record }
+        Ok(Writer { path, file, first, extent, bytes, is_synced: true, record: Vec::new() })
     }
 
     pub fn changes(&mut self, changes: &Changes, time_ms: i64) -> Result<(), Failure> {

@@ -14,6 +14,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_wal::disk::direct::FileLock;
 
 use super::changes::{ChangeFile, Writer};
@@ -105,12 +106,7 @@ impl Directory {
         let directory = Directory { path: path.to_owned(), _lock: lock };
         let new = directory.new_snapshot();
         for path in [new.with_added_extension("part"), new] {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(Failure::file(&path)(error));
-                }
-                _ => {}
-            }
+            OsFileSystem.remove_if_exists(&path).map_err(Failure::file(&path))?;
         }
         Ok(directory)
     }
@@ -134,10 +130,7 @@ impl Directory {
     }
 
     pub fn begin(&self, cluster: u64, first: i64, time_ms: i64) -> Result<Writer, Failure> {
-        let path = self.path.join(format!("{first:019}{OPEN}"));
-        let writer = Writer::create(path, cluster, first, time_ms)?;
-        sync_parent(&self.path.join(OPEN))?;
-        Ok(writer)
+        Writer::create(self.path.join(format!("{first:019}{OPEN}")), cluster, first, time_ms)
     }
 
     /// Completes a change file, or removes it if it has no revisions.

@@ -86,11 +86,7 @@ pub async fn compare(
     let (file, later) = (BackupFile::open(&point.snapshot)?, point.later()?);
     let own;
     let mut keys = match file.kind() {
-        Kind::Etcd => {
-            let snapshot =
-                etcd::Snapshot::open(file.bytes()).map_err(Failure::etcd(file.path()))?;
-            MergedKeys::of_etcd(&file, &snapshot, later)?
-        }
+        Kind::Etcd => MergedKeys::of_etcd(&file, &file.etcd()?, later)?,
         Kind::Own => {
             own = file.own()?;
             MergedKeys::of_own(&file, &own, later)

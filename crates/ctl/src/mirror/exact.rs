@@ -118,11 +118,6 @@ impl ExactMirror {
         };
         mirror.take_over(stop).await.inspect(|()| lifted.clear())
     }
-
-    fn print_line(&self, text: &str) -> Outcome {
-        self.out.line(format_args!("{text}"))?;
-        self.out.flush()
-    }
 }
 
 impl Mirror {
@@ -131,7 +126,7 @@ impl Mirror {
         let header = loop {
             match latest_revision(&options.copy).await {
                 Err(error) if !error.is_rejection() => {
-                    options.print_line(&format!("Waiting for the other cluster: {error}"))?;
+                    options.out.line_now(format_args!("Waiting for the other cluster: {error}"))?;
                     sleep(RETRY_DELAY).await;
                 }
                 header => break header?,
@@ -167,14 +162,18 @@ impl Mirror {
             }
             mirror
                 .options
-                .print_line("Lifted the other cluster's fence. No client may write to it")?;
+                .out
+                .line_now("Lifted the other cluster's fence. No client may write to it")?;
             mirror.leases.start().await?;
         }
         if mirror.compacted > 0 {
             mirror.compact(mirror.compacted).await?;
         }
         mirror.copy_leases().await?;
-        mirror.options.print_line(&format!("Both clusters are the same at revision {revision}"))?;
+        mirror
+            .options
+            .out
+            .line_now(format_args!("Both clusters are the same at revision {revision}"))?;
         Ok(mirror)
     }
 
@@ -242,7 +241,7 @@ impl Mirror {
         self.verify().await?;
         let (hash, _) = self.hash().await?;
         self.leases.renew_all().await?;
-        self.options.print_line(&format!(
+        self.options.out.line_now(format_args!(
             "The other cluster has everything up to revision {last}, with HashKV {hash}. Clients \
              can use it now. This cluster rejects all writes until `alarm disarm`"
         ))
@@ -548,7 +547,7 @@ fn older(operations: &[RequestOp], revision: i64) -> Vec<Compare> {
 }
 
 /// The operation that replays a change.
-fn operation(event: &Event) -> RequestOp {
+pub fn operation(event: &Event) -> RequestOp {
     let KeyValue { key, value, lease, .. } = event.kv.clone().unwrap_or_default();
     let request = match is_delete(event) {
         true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() }),

@@ -27,8 +27,7 @@ pub fn seconds() -> u64 {
 
 /// The current time in UTC.
 pub fn time() -> String {
-    let text = output("date", &["-u", "+%Y-%m-%d %H:%M:%S"]);
-    if text.is_empty() { seconds().to_string() } else { text.trim().to_owned() }
+    cored_os::timestamp(seconds() * 1_000_000)[.."0000-00-00T00:00:00".len()].replace('T', " ")
 }
 
 /// Describes the kernel, CPUs, memory, load, disks and file systems.

@@ -361,7 +361,7 @@ fn slow_requests(slow: &[Value]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use serde_json::json;
 
@@ -373,7 +373,6 @@ mod tests {
 
     /// A member whose 100 disk writes each took `ms`.
     fn member(name: &str, ms: u32, more: &str) -> Facts {
-        let started = Instant::now();
         let page = |writes: u32| {
             let le = f64::from(ms) / 1000.0;
             format!(
@@ -386,7 +385,7 @@ etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {writes}
             )
         };
         let samples = [(0, 0), (100, 2)]
-            .map(|(writes, s)| Sample::parse(&page(writes), started + Duration::from_secs(s)));
+            .map(|(writes, s)| Sample::parse_at(&page(writes), Duration::from_secs(s)));
         let release = "etcd 3.7.3".to_owned();
         Facts { name: name.to_owned(), release, samples: Some(samples.into()), ..Facts::default() }
     }

@@ -2,7 +2,7 @@
 //! metrics are etcd's.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::Duration;
 
 /// Members ping each other twice a second. One that is silent for this long is not heard.
 pub const SILENT_S: f64 = 1.5;
@@ -21,9 +21,10 @@ pub struct Calls {
 }
 
 /// One scrape of `/metrics`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Sample {
-    pub at: Instant,
+    /// When it was taken, by the monotonic clock.
+    at: Duration,
     pub methods: BTreeMap<String, Calls>,
     /// WAL sync durations.
     pub disk: Buckets,
@@ -44,21 +45,13 @@ pub struct Sample {
 }
 
 impl Sample {
-    pub fn parse(page: &str, at: Instant) -> Sample {
-        let (methods, plain, limits, peers, disk, id) = Default::default();
-        let (connected, standby, certificates) = Default::default();
-        let mut sample = Sample {
-            at,
-            methods,
-            disk,
-            id,
-            limits,
-            peers,
-            connected,
-            standby,
-            certificates,
-            plain,
-        };
+    /// Parses a page that has just arrived.
+    pub fn parse(page: &str) -> Sample {
+        Sample::parse_at(page, Duration::from_nanos(cored_os::monotonic_ns(true) as u64))
+    }
+
+    pub fn parse_at(page: &str, at: Duration) -> Sample {
+        let mut sample = Sample { at, ..Sample::default() };
         let mut coarse = Vec::new();
         for line in page.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
@@ -144,7 +137,7 @@ impl Sample {
     /// Converts `growth` since `before` to a per-second rate. Negative growth, from a restart,
     /// yields 0.
     pub fn per_second(&self, before: &Sample, growth: f64) -> f64 {
-        growth.max(0.0) / (self.at - before.at).as_secs_f64().max(0.001)
+        growth.max(0.0) / self.at.saturating_sub(before.at).as_secs_f64().max(0.001)
     }
 }
 
@@ -181,8 +174,6 @@ pub fn quantile(buckets: &Buckets, part: f64) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     const PAGE: &str = "# HELP grpc_server_handled_total Calls.
@@ -200,8 +191,7 @@ process_cpu_seconds_total 1.5e+00
 
     #[test]
     fn parses_etcd_metrics() {
-        let now = Instant::now();
-        let sample = Sample::parse(PAGE, now);
+        let sample = Sample::parse_at(PAGE, Duration::ZERO);
         let took = vec![(0.005, 8.0), (f64::INFINITY, 10.0)];
         let put = Calls { received: 7.0, failed: 2.0, took };
         assert_eq!(sample.methods, [("Put".to_owned(), put)].into());
@@ -211,7 +201,7 @@ process_cpu_seconds_total 1.5e+00
             ("8e9e05c52164694d", Some(1.0))
         );
         let later = PAGE.replace("1.5e+00", "2.5");
-        let later = Sample::parse(&later, now + Duration::from_secs(2));
+        let later = Sample::parse_at(&later, Duration::from_secs(2));
         assert_eq!(later.rate(&sample, "process_cpu_seconds_total"), Some(0.5));
         assert_eq!(later.rate(&sample, "cored_cores"), None);
     }
@@ -220,7 +210,7 @@ process_cpu_seconds_total 1.5e+00
     fn the_finer_buckets_of_cored_are_preferred() {
         let own = "\ncored_request_duration_seconds_bucket{grpc_method=\"Put\",le=\"1e-06\"} 1
 cored_wal_commit_duration_seconds_bucket{le=\"1e-06\"} 2\n";
-        let sample = Sample::parse(&format!("{own}{PAGE}"), Instant::now());
+        let sample = Sample::parse(&format!("{own}{PAGE}"));
         assert_eq!(sample.methods["Put"].took, [(1e-6, 1.0)]);
         assert_eq!(sample.disk, [(1e-6, 2.0)]);
     }
