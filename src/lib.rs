@@ -13,7 +13,14 @@ mod background;
 pub mod node;
 pub mod standby;
 
+use cored_config::Config;
+
 /// How long this member waits for the others.
-fn timeouts(config: &cored_config::Config) -> cored_engine::timeouts::Timeouts {
+fn timeouts(config: &Config) -> cored_engine::timeouts::Timeouts {
     cored_engine::timeouts::Timeouts::new(config.election.as_millis() as u64)
+}
+
+/// Asks the member at these peer URLs for its cluster's membership.
+fn cluster_info(config: &Config, urls: &[String]) -> std::io::Result<cored_peer::ClusterInfo> {
+    cored_peer::fetch_cluster_info(urls, &config.peer_tls, timeouts(config))
 }

@@ -30,18 +30,11 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
     }
     let incarnation = members.configuration.incarnation;
     let is_same = |theirs: u64| theirs == incarnation || theirs == 0 || incarnation == 0;
-    let responds = |member: &&pb::Member| {
-        let found = cored_peer::fetch_cluster_info(
-            &member.peer_ur_ls,
-            &config.peer_tls,
-            crate::timeouts(config),
-        );
-        match found {
-            Ok(found) => {
-                found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
-            }
-            Err(_) => responds_otherwise(config, members.cluster_id, member),
+    let responds = |member: &&pb::Member| match crate::cluster_info(config, &member.peer_ur_ls) {
+        Ok(found) => {
+            found.cluster_id == members.cluster_id && is_same(found.configuration.incarnation)
         }
+        Err(_) => responds_otherwise(config, members.cluster_id, member),
     };
     if let Some(member) = members.others().find(responds) {
         return Err(Failure::OthersRun { member: member.id });

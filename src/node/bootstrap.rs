@@ -50,16 +50,9 @@ pub enum Error {
 pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let config = &*discovery::find(config)?;
     let members = initial_cluster::members(config)?;
-    let responses = members.others().map(|member| {
-        cored_peer::fetch_cluster_info(
-            &member.peer_ur_ls,
-            &config.peer_tls,
-            crate::timeouts(config),
-        )
-    });
     let (mut found, mut errors) = (Vec::new(), Vec::new());
-    for response in responses {
-        match response {
+    for member in members.others() {
+        match crate::cluster_info(config, &member.peer_ur_ls) {
             Ok(response) => found.push(response),
             Err(error) => errors.push(error.to_string()),
         }

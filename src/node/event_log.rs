@@ -84,51 +84,32 @@ pub(super) fn log(event: LogEvent) {
 }
 
 fn log_compaction(revision: i64, retention: Retention, step: Step) {
-    match retention {
-        Retention::Period { ms } => {
-            let period = duration(ms);
-            match step {
-                Step::Starting => tracing::info!(
-                    revision,
-                    "compact-period" = period,
-                    "starting auto periodic compaction"
-                ),
-                Step::Completed { took_ms } => tracing::info!(
-                    revision,
-                    "compact-period" = period,
-                    took = duration(took_ms),
-                    "completed auto periodic compaction"
-                ),
-                Step::Failed { error, retry_ms } => tracing::warn!(
-                    revision,
-                    "compact-period" = period,
-                    "retry-interval" = duration(retry_ms),
-                    %error,
-                    "failed auto periodic compaction"
-                ),
-            }
-        }
-        Retention::Revisions(kept) => match step {
-            Step::Starting => tracing::info!(
+    // A field whose value is `None` is not logged.
+    let (kind, period, kept) = match retention {
+        Retention::Period { ms } => ("periodic", Some(duration(ms)), None),
+        Retention::Revisions(kept) => ("revision", None, Some(kept)),
+    };
+    let (progress, took) = match step {
+        Step::Starting => ("starting", None),
+        Step::Completed { took_ms } => ("completed", Some(duration(took_ms))),
+        Step::Failed { error, retry_ms } => {
+            return tracing::warn!(
                 revision,
-                "revision-compaction-retention" = kept,
-                "starting auto revision compaction"
-            ),
-            Step::Completed { took_ms } => tracing::info!(
-                revision,
-                "revision-compaction-retention" = kept,
-                took = duration(took_ms),
-                "completed auto revision compaction"
-            ),
-            Step::Failed { error, retry_ms } => tracing::warn!(
-                revision,
+                "compact-period" = period,
                 "revision-compaction-retention" = kept,
                 "retry-interval" = duration(retry_ms),
                 %error,
-                "failed auto revision compaction"
-            ),
-        },
-    }
+                "failed auto {kind} compaction"
+            );
+        }
+    };
+    tracing::info!(
+        revision,
+        "compact-period" = period,
+        "revision-compaction-retention" = kept,
+        took,
+        "{progress} auto {kind} compaction"
+    );
 }
 
 fn log_member(member: &MemberLabel, change: MembershipChange) {

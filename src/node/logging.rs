@@ -345,10 +345,6 @@ impl Visit for Line {
     fn record_f64(&mut self, field: &Field, value: f64) {
         self.add(field, value);
     }
-
-    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.add(field, value.to_string());
-    }
 }
 
 #[cfg(test)]
