@@ -34,7 +34,7 @@ const DIALS_MAX: usize = 16;
 pub(super) struct Peer {
     pub(super) id: u64,
     pub(super) noticed: Arc<Sender<ConnectorEvent>>,
-    addresses: Arc<Addresses>,
+    pub(super) addresses: Arc<Addresses>,
     /// Until when, by the monotonic clock, some core's data connection counts as stalled.
     pub(super) stalled_until_ms: Arc<AtomicU64>,
 }
@@ -51,7 +51,7 @@ pub(super) enum ConnectorEvent {
 
 /// A peer's name and URLs, shared with its connector thread.
 #[derive(Debug)]
-struct Addresses {
+pub(super) struct Addresses {
     member: Mutex<pb::Member>,
     /// The peer was removed from the cluster. Existing connections stay open until it exits, and
     /// the thread stops at the next failed attempt.
@@ -92,26 +92,16 @@ impl Peer {
     }
 }
 
-impl Peer {
-    pub(super) fn urls(&self) -> Vec<String> {
-        self.addresses.urls()
-    }
-
-    pub(super) fn name(&self) -> String {
-        self.addresses.name()
-    }
-}
-
 impl Addresses {
     fn member(&self) -> MutexGuard<'_, pb::Member> {
         self.member.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn urls(&self) -> Vec<String> {
+    pub(super) fn urls(&self) -> Vec<String> {
         self.member().peer_ur_ls.clone()
     }
 
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         MemberLabel::of(&self.member()).to_string()
     }
 }

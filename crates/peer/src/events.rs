@@ -47,17 +47,8 @@ pub(super) enum Cause {
 impl Event {
     /// Whether this event opens or closes a connection with `member`.
     fn is_connection_of(&self, member: u64) -> bool {
-        match self {
-            Event::Connected(of, ..) | Event::Accepted(of, ..) | Event::Disconnected(of, _) => {
-                *of == member
-            }
-            Event::Joined(_)
-            | Event::Members(..)
-            | Event::DirectoryId(..)
-            | Event::Release(..)
-            | Event::Replaced(_)
-            | Event::Removed(_) => false,
-        }
+        use Event::{Accepted, Connected, Disconnected};
+        matches!(self, Connected(of, ..) | Accepted(of, ..) | Disconnected(of, _) if *of == member)
     }
 }
 

@@ -61,11 +61,12 @@ use events::{Event, EventQueues};
 use listen::Acceptor;
 use member_list::MemberList;
 
-pub use checkpoint::{CheckpointClient, CheckpointServer, CheckpointStream};
+pub use checkpoint::{CheckpointClient, CheckpointServer};
 pub use cored_handshake::ClusterInfo;
 pub use join::fetch_cluster_info;
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
+pub use socket::Connection;
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
 /// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.

@@ -97,7 +97,7 @@ impl Links {
     /// A peer's URLs. Only core 0 knows those of peers added after startup.
     pub fn urls(&self, member: u64) -> Vec<String> {
         let peers = self.setup.iter().flat_map(|setup| &setup.peers);
-        peers.filter(|peer| peer.id == member).flat_map(Peer::urls).collect()
+        peers.filter(|peer| peer.id == member).flat_map(|peer| peer.addresses.urls()).collect()
     }
 
     /// Reports that the membership with this version survives a power loss. Only then does the
@@ -196,17 +196,12 @@ impl Links {
         let to = &mut self.to;
         self.from.retain_mut(|from| {
             let member = from.member;
-            let taken = from.take(&setup.own, |message| match message {
-                PeerMessage::Ping(number) => {
-                    let to = to.iter_mut().find(|to| to.member == member);
-                    to.into_iter().for_each(|to| to.on_ping(number));
-                }
-                PeerMessage::Pong(number) => {
-                    let to = to.iter_mut().find(|to| to.member == member);
-                    to.into_iter().for_each(|to| to.on_pong(number));
-                }
-                message => visit(Input::Peer(member, message)),
-            });
+            let mut link = to.iter_mut().find(|to| to.member == member);
+let taken = from.take(&setup.own, |message| match message {
+PeerMessage::Ping(number) => link.iter_mut().for_each(|to| to.on_ping(number)),
+PeerMessage::Pong(number) => link.iter_mut().for_each(|to| to.on_pong(number)),
+message => visit(Input::Peer(member, message)),
+});
             if let Err(error) = &taken {
                 if error.kind() == io::ErrorKind::InvalidData {
                     let member = setup.named(member);
@@ -301,7 +296,7 @@ impl LinksSetup {
 
     fn named(&self, member: u64) -> String {
         let peer = self.peers.iter().find(|peer| peer.id == member);
-        peer.map_or_else(|| format!("{member:016x}"), Peer::name)
+        peer.map_or_else(|| format!("{member:016x}"), |peer| peer.addresses.name())
     }
 
     /// Calls `work` on both connections of a link, and closes those for which it fails.

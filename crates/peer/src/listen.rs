@@ -27,7 +27,7 @@ use cored_net::tls::{self, Handshakes, Priority, Session};
 use cored_store::format_version::Release;
 use socket2::SockRef;
 
-use super::checkpoint::{CheckpointServer, CheckpointStream};
+use super::checkpoint::CheckpointServer;
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
 use super::error::Error;
 use super::events::{Cause, EventQueues};
@@ -214,7 +214,7 @@ impl Acceptor {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
             let release = Release::from_number(theirs.latest);
-            return Ok((self.checkpoints)(CheckpointStream::new(connection)?, release)?);
+            return Ok((self.checkpoints)(connection.for_copy()?, release)?);
         }
         if theirs.core >= 2 * CORES_MAX {
             return Err(Error::NotAHello);

@@ -16,13 +16,14 @@ use super::error::Error;
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
+/// A blocking connection to a peer. Outside this crate, it is used to copy a checkpoint.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub struct Connection {
     pub(super) tcp: TcpStream,
     pub(super) session: Option<Box<Session>>,
     /// Deadline for all reads and writes. If `None`, only the socket's timeouts apply.
     deadline: Option<Instant>,
-    pub(super) timeouts: Timeouts,
+    timeouts: Timeouts,
 }
 
 impl Connection {
@@ -63,11 +64,12 @@ impl Connection {
         Hello::decode(&bytes).ok_or(Error::NotAHello)
     }
 
-    /// Replaces the deadline with a timeout of `silence` for each read and write.
-    pub(super) fn set_io_timeout(&mut self, silence: Duration) -> io::Result<()> {
-        self.deadline = None;
-        self.tcp.set_read_timeout(Some(silence))?;
-        self.tcp.set_write_timeout(Some(silence))
+    /// Replaces the deadline: a read or write now fails after [`Timeouts::copy_ms`] without progress.
+    pub(super) fn for_copy(self) -> io::Result<Connection> {
+        let silence = Some(Duration::from_millis(self.timeouts.copy_ms));
+        self.tcp.set_read_timeout(silence)?;
+        self.tcp.set_write_timeout(silence)?;
+        Ok(Connection { deadline: None, ..self })
     }
 
     /// Makes the socket non-blocking, for use by a core.

@@ -189,7 +189,7 @@ fn many_strangers_cannot_abort_a_members_handshake() {
 }
 
 /// Sends as many MiB as the first byte of the request says.
-fn serve_mebibytes(mut peer: CheckpointStream, _: Release) -> io::Result<()> {
+fn serve_mebibytes(mut peer: Connection, _: Release) -> io::Result<()> {
     let mut count = [0];
     peer.read_exact(&mut count)?;
     (0..count[0]).try_for_each(|n| peer.write_all(&vec![n; 1 << 20]))
