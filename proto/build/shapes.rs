@@ -2,7 +2,6 @@
 //! health service is skipped: nothing needs its tables, and it has a map field.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
@@ -30,22 +29,12 @@ pub fn tables(descriptors: &FileDescriptorSet) -> String {
         }
     }
 
-    let mut code = String::new();
-    for (name, entry) in &types.enums {
-        types.enum_table(&mut code, name, entry).expect(INFALLIBLE);
-    }
-    for (name, message) in &types.messages {
-        types.message_table(&mut code, name, message).expect(INFALLIBLE);
-    }
-    code.push_str("pub(super) static SHAPES: &[&Shape] = &[\n");
-    for name in types.messages.keys() {
-        writeln!(code, "&{},", ident(name)).expect(INFALLIBLE);
-    }
-    code.push_str("];\n");
-    code
+    let enums = types.enums.iter().map(|(name, entry)| enum_table(name, entry));
+    let messages = types.messages.iter().map(|(name, message)| message_table(name, message));
+    let code: String = enums.chain(messages).collect();
+    let shapes: String = types.messages.keys().map(|name| format!("&{},", ident(name))).collect();
+    format!("{code}pub(super) static SHAPES: &[&Shape] = &[{shapes}];\n")
 }
-
-const INFALLIBLE: &str = "writing to a String cannot fail";
 
 impl<'a> Types<'a> {
     fn collect(&mut self, scope: &str, message: &'a DescriptorProto) {
@@ -58,50 +47,33 @@ impl<'a> Types<'a> {
         }
         self.messages.insert(name, message);
     }
+}
 
-    fn enum_table(
-        &self,
-        code: &mut String,
-        name: &str,
-        entry: &EnumDescriptorProto,
-    ) -> std::fmt::Result {
-        write!(code, "static {}: Names = Names {{ values: &[", ident(name))?;
-        for value in &entry.value {
-            write!(code, "({:?}, {}),", value.name(), value.number())?;
-        }
-        writeln!(code, "] }};")
-    }
+fn enum_table(name: &str, entry: &EnumDescriptorProto) -> String {
+    let values: Vec<_> = entry.value.iter().map(|value| (value.name(), value.number())).collect();
+    format!("static {}: Names = Names {{ values: &{values:?} }};\n", ident(name))
+}
 
-    fn message_table(
-        &self,
-        code: &mut String,
-        name: &str,
-        message: &DescriptorProto,
-    ) -> std::fmt::Result {
-        writeln!(
-            code,
-            "static {}: Shape = Shape {{ name: {:?}, oneofs: &[",
-            ident(name),
-            &name[1..]
-        )?;
-        for oneof in &message.oneof_decl {
-            write!(code, "\"{}.{}\",", &name[1..], oneof.name())?;
-        }
-        writeln!(code, "], fields: &[")?;
-        for field in &message.field {
-            writeln!(
-                code,
-                "Field {{ name: {:?}, json_name: {:?}, number: {}, repeated: {}, oneof: {:?}, kind: {} }},",
-                field.name(),
-                field.json_name(),
-                field.number(),
-                field.label() == Label::Repeated,
-                field.oneof_index,
-                kind(field),
-            )?;
-        }
-        writeln!(code, "] }};")
-    }
+fn message_table(name: &str, message: &DescriptorProto) -> String {
+    let (ident, name) = (ident(name), &name[1..]);
+    let oneofs: Vec<_> =
+        message.oneof_decl.iter().map(|it| format!("{name}.{}", it.name())).collect();
+    let fields: String = message.field.iter().map(field_row).collect();
+    format!(
+        "static {ident}: Shape = Shape {{ name: {name:?}, oneofs: &{oneofs:?}, fields: &[{fields}] }};\n"
+    )
+}
+
+fn field_row(field: &FieldDescriptorProto) -> String {
+    format!(
+        "Field {{ name: {:?}, json_name: {:?}, number: {}, repeated: {}, oneof: {:?}, kind: {} }},\n",
+        field.name(),
+        field.json_name(),
+        field.number(),
+        field.label() == Label::Repeated,
+        field.oneof_index,
+        kind(field),
+    )
 }
 
 fn kind(field: &FieldDescriptorProto) -> String {
