@@ -135,9 +135,7 @@ fn nameserver(text: &str) -> Option<SocketAddr> {
 }
 
 fn query_server(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
-    let mut id = [0; 2];
-    getrandom::fill(&mut id).map_err(io::Error::other)?;
-    let id = u16::from_ne_bytes(id);
+    let id = getrandom::u32().map_err(io::Error::other)? as u16;
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let name = Name::new(name).map_err(|_| Cause::NotFound)?;
@@ -174,9 +172,8 @@ fn query_server(server: SocketAddr, name: &str) -> Result<Vec<Target>, Cause> {
 /// Returns a random sort key for a weighted shuffle: a record's chance of having the lowest key is
 /// proportional to its weight.
 fn weighted_sort_key(weight: u16) -> Result<f64, Cause> {
-    let mut random = [0; 4];
-    getrandom::fill(&mut random).map_err(io::Error::other)?;
-    let random = (f64::from(u32::from_ne_bytes(random)) + 1.0) / (f64::from(u32::MAX) + 1.0);
+    let random = getrandom::u32().map_err(io::Error::other)?;
+    let random = (f64::from(random) + 1.0) / (f64::from(u32::MAX) + 1.0);
     // A weight of 0 gives a very small chance.
     Ok(-random.ln() / f64::from(weight).max(1e-6))
 }

@@ -1,9 +1,8 @@
 //! The epoll executor: a single-threaded tokio runtime.
 
-use std::future::Future;
 use std::io;
 use std::net::TcpStream;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -31,21 +30,6 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Outpu
     Ok(runtime.block_on(task::unconstrained(main)))
 }
 
-pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
-    // Dropping the handle detaches the task.
-    drop(task::spawn_local(task));
-}
-
-/// Yields, which suffices because tokio polls its sockets before it resumes a yielding task.
-/// Sleeping instead would take at least a millisecond.
-pub(super) async fn pause() {
-    task::yield_now().await;
-}
-
-pub(super) async fn sleep(duration: Duration) {
-    tokio::time::sleep(duration).await;
-}
-
 pub(super) struct Timer(Pin<Box<Sleep>>);
 
 impl Timer {
@@ -61,7 +45,7 @@ impl Timer {
     }
 }
 
-pub(super) struct Stream(tokio::net::TcpStream);
+pub(super) struct Stream(pub(super) tokio::net::TcpStream);
 
 impl Stream {
     pub(super) fn new(stream: TcpStream) -> io::Result<Stream> {
@@ -89,16 +73,6 @@ impl Stream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
-    }
-
-    pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
-impl AsFd for Stream {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
     }
 }
 

@@ -14,12 +14,13 @@ mod ring;
 mod tests;
 
 use std::cell::Cell;
-use std::future::Future;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use rustix::net::{Shutdown, shutdown};
 
 pub use glommio::{MEMLOCK_BYTES, prepare};
 
@@ -62,7 +63,8 @@ pub fn run<F: Future>(
 pub fn spawn(task: impl Future<Output = ()> + 'static) {
     match current() {
         Driver::Uring => glommio::spawn(task),
-        Driver::Epoll => epoll::spawn(task),
+        // Dropping the handle detaches the task.
+        Driver::Epoll => drop(tokio::task::spawn_local(task)),
     }
 }
 
@@ -71,7 +73,9 @@ pub fn spawn(task: impl Future<Output = ()> + 'static) {
 pub async fn pause() {
     match current() {
         Driver::Uring => glommio::pause().await,
-        Driver::Epoll => epoll::pause().await,
+        // Yielding suffices, because tokio polls its sockets before it resumes a yielding task.
+        // Sleeping instead would take at least a millisecond.
+        Driver::Epoll => tokio::task::yield_now().await,
     }
 }
 
@@ -79,7 +83,7 @@ pub async fn pause() {
 pub async fn sleep(duration: Duration) {
     match current() {
         Driver::Uring => glommio::sleep(duration).await,
-        Driver::Epoll => epoll::sleep(duration).await,
+        Driver::Epoll => tokio::time::sleep(duration).await,
     }
 }
 
@@ -155,19 +159,16 @@ impl Stream {
     }
 
     /// Shuts down the sending side.
-    pub fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.0 {
-            StreamOf::Uring(stream) => Poll::Ready(stream.close()),
-            StreamOf::Epoll(stream) => stream.poll_close(cx),
-        }
+    pub fn poll_close(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(shutdown(self.as_fd(), Shutdown::Write)?))
     }
 }
 
 impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.0 {
-            StreamOf::Uring(stream) => stream.as_fd(),
-            StreamOf::Epoll(stream) => stream.as_fd(),
+            StreamOf::Uring(stream) => stream.socket.as_fd(),
+            StreamOf::Epoll(stream) => stream.0.as_fd(),
         }
     }
 }

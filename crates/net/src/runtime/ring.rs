@@ -6,7 +6,7 @@
 //! only reports their readiness, so an idle connection holds no buffer.
 
 use std::cell::RefCell;
-use std::net::{Shutdown, TcpStream};
+use std::net::TcpStream;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
@@ -189,7 +189,7 @@ pub(super) struct Stream {
     /// Set while the socket has no data, or no space.
     readable: Option<Operation>,
     writable: Option<Operation>,
-    socket: TcpStream,
+    pub(super) socket: TcpStream,
     ring: Rc<Ring>,
 }
 
@@ -235,16 +235,6 @@ impl Stream {
                 sent => return Poll::Ready(Ok(sent?)),
             }
         }
-    }
-
-    pub(super) fn close(&self) -> io::Result<()> {
-        self.socket.shutdown(Shutdown::Write)
-    }
-}
-
-impl AsFd for Stream {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
     }
 }
 
