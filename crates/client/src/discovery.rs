@@ -14,10 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
-use pb::watch_request::RequestUnion;
 use tokio::time::sleep;
 
-use super::{Call as _, Client, Error as CallError, Settings};
+use super::{Client, Error as CallError, Settings};
 
 const PREFIX: &str = "/_etcd/registry";
 
@@ -132,9 +131,7 @@ impl Discovery {
         let start_revision = revision + 1;
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let mut watch = self.client.open(pb::WatchRequest::PATH).await?;
-        watch.send(&request, false);
+        let mut watch = self.client.watch(create).await?;
         while members.len() < size {
             let response = watch.next::<pb::WatchResponse>().await?;
             let response = response.filter(|response| !response.canceled);

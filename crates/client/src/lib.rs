@@ -26,7 +26,10 @@ use std::io;
 use std::time::Duration;
 
 use cored_net::tls;
-use cored_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use cored_proto::etcdserverpb::watch_request::RequestUnion;
+use cored_proto::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, WatchCreateRequest, WatchRequest,
+};
 use futures_lite::future::or;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
@@ -167,6 +170,16 @@ impl Client {
     pub async fn open(&self, path: &str) -> Result<Stream, Error> {
         let deadline = Instant::now() + self.settings.command_timeout;
         self.start(path, None, deadline).await
+    }
+
+    /// Opens a watch stream with one watcher.
+    pub async fn watch(&self, create: WatchCreateRequest) -> Result<Stream, Error> {
+        let mut stream = self.open(WatchRequest::PATH).await?;
+        stream.send(
+            &WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
+            false,
+        );
+        Ok(stream)
     }
 
     /// Like [`Client::open`], but sends `metadata` instead of the auth token.

@@ -22,15 +22,14 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use cored_proto::etcdserverpb::watch_request::RequestUnion;
-use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 pub use cored_proto::history::{ALL, Changes, Error, Step, read_at};
 use cored_proto::mvccpb::Event;
 use futures_lite::future::or;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Call as _, Client, Error as CallError, Stream};
+use super::{Client, Error as CallError, Stream};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -209,7 +208,9 @@ impl Revisions {
         if latest < last {
             return Err(Error::WentBack { last, latest });
         }
-        let mut stream = watch(&self.client, ALL, last, self.fragments_after.is_some()).await?;
+        let (range_end, fragment) = (ALL.into(), self.fragments_after.is_some());
+        let create = WatchCreateRequest { range_end, fragment, ..watch_from(last) };
+        let mut stream = self.client.watch(create).await?;
         if self.fragments_after.is_none() {
             stream.accept(UNFRAGMENTED_BYTES_MAX);
         }
@@ -218,18 +219,9 @@ impl Revisions {
     }
 }
 
-async fn watch(
-    client: &Client,
-    range_end: &'static [u8],
-    start_revision: i64,
-    fragment: bool,
-) -> Result<Stream, CallError> {
-    let mut stream = client.open(WatchRequest::PATH).await?;
-    let (key, range_end) = (ALL.into(), range_end.into());
-    let create = WatchCreateRequest { key, range_end, start_revision, fragment, ..<_>::default() };
-    let create = Some(RequestUnion::CreateRequest(create));
-    stream.send(&WatchRequest { request_union: create }, false);
-    Ok(stream)
+/// A watch of the key [`ALL`] alone, unless the caller sets a range end.
+fn watch_from(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest { key: ALL.into(), start_revision, ..<_>::default() }
 }
 
 /// Whether the watch failed because a response was too large for the source or for this client.
@@ -256,7 +248,7 @@ pub async fn latest_revision(client: &Client) -> Result<ResponseHeader, CallErro
 pub async fn compacted(client: &Client) -> Result<i64, CallError> {
     // The server immediately cancels a watch from a compacted revision, and reports the compacted
     // revision.
-    let mut stream = watch(client, &[], 1, false).await?;
+    let mut stream = client.watch(watch_from(1)).await?;
     let ended = async {
         while let Some(response) = stream.next::<WatchResponse>().await? {
             if response.canceled {

@@ -19,7 +19,7 @@ use futures_lite::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::client::{Call as _, Client, Error, Response as _, Stream};
+use crate::client::{Client, Error, Response as _, Stream};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::{Format, Outcome, Printer, value};
@@ -311,7 +311,7 @@ pub struct Feed {
 
 impl Feed {
     pub async fn open(client: Rc<Client>, request: WatchCreateRequest) -> Result<Feed, Error> {
-        let stream = open(&client, &request).await?;
+        let stream = client.watch(request.clone()).await?;
         Ok(Feed { client, request, stream })
     }
 
@@ -341,7 +341,7 @@ impl Feed {
                 return Err(error);
             }
             sleep(RETRY_DELAY).await;
-            self.stream = open(&self.client, &self.request).await?;
+            self.stream = self.client.watch(self.request.clone()).await?;
         }
     }
 
@@ -350,13 +350,6 @@ impl Feed {
         let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
         self.stream.send(&WatchRequest { request_union: Some(request) }, false);
     }
-}
-
-async fn open(client: &Client, request: &WatchCreateRequest) -> Result<Stream, Error> {
-    let mut stream = client.open(WatchRequest::PATH).await?;
-    let request = RequestUnion::CreateRequest(request.clone());
-    stream.send(&WatchRequest { request_union: Some(request) }, false);
-    Ok(stream)
 }
 
 pub fn is_delete(event: &Event) -> bool {
