@@ -108,7 +108,7 @@ impl Buf for Chunk {
         FRAME_HEAD_BYTES - usize::from(self.at) + self.rest.len()
     }
 
-    #[inline]
+    #[inline(always)]
     fn chunk(&self) -> &[u8] {
         if let Some(runs) = &self.runs {
             return runs.chunk();
@@ -119,7 +119,7 @@ impl Buf for Chunk {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self, count: usize) {
         if let Some(runs) = &mut self.runs {
             return runs.advance(count);

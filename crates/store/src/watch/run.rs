@@ -22,6 +22,8 @@ pub struct MessageRun {
     id: i64,
     /// The watch IDs of the other messages.
     more_ids: VecDeque<i64>,
+    /// The total length of the messages.
+    len_bytes: usize,
 }
 
 impl From<Bytes> for MessageRun {
@@ -37,15 +39,16 @@ impl MessageRun {
 
     #[inline]
     pub(super) fn new(body: Bytes, id: i64) -> MessageRun {
-        MessageRun { body, id, more_ids: VecDeque::new() }
+        MessageRun { len_bytes: body.len() + id_len(id), body, id, more_ids: VecDeque::new() }
     }
 
     /// Adds the response to watcher `id` if `body` is this run's buffer and the run is not full.
     /// Returns whether it did.
     pub(super) fn try_add(&mut self, body: &Bytes, id: i64) -> bool {
-        let fits = self.body.as_ptr() == body.as_ptr() && self.count() * body.len() < RUN_BYTES;
+        let fits = self.body.as_ptr() == body.as_ptr() && self.len_bytes < RUN_BYTES;
         if fits {
             self.more_ids.push_back(id);
+            self.len_bytes += body.len() + id_len(id);
         }
         fits
     }
@@ -56,11 +59,10 @@ impl MessageRun {
         1 + self.more_ids.len()
     }
 
-    /// The total length of the messages. O(messages).
+    /// The total length of the messages.
     #[inline]
     pub fn len_bytes(&self) -> usize {
-        let ids_len = id_len(self.id) + self.more_ids.iter().copied().map(id_len).sum::<usize>();
-        self.count() * self.body.len() + ids_len
+        self.len_bytes
     }
 
     /// Writes the first message up to the end of its watch ID, or nothing if it has none.
@@ -80,7 +82,9 @@ impl MessageRun {
     /// Removes the first message unless it is the only one. Returns whether it did.
     #[inline]
     pub fn advance(&mut self) -> bool {
-        self.more_ids.pop_front().map(|id| self.id = id).is_some()
+        let Some(next) = self.more_ids.pop_front() else { return false };
+        self.len_bytes -= self.body.len() + id_len(std::mem::replace(&mut self.id, next));
+        true
     }
 
     /// Returns the first message and the others. Copies the message if it needs an ID.
