@@ -164,9 +164,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
-        metrics: (0..config.cores)
-            .map(|_| Arc::new(cored_metrics::CoreMetrics::default()))
-            .collect(),
+        metrics: (0..config.cores).map(|_| Arc::default()).collect(),
         identity: data_dir.identity().clone(),
         limits: front_limits(&config, &machine, &peer_listeners, &members),
         members,
