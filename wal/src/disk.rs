@@ -26,6 +26,15 @@ fn write_fatal_message(message: &[&[u8]]) {
     }
 }
 
+/// Turns a short write into an error.
+pub(crate) fn check_write_len(written: usize, bytes: usize) -> io::Result<()> {
+    if written == bytes {
+        return Ok(());
+    }
+    let text = format!("only {written} of {bytes} bytes were written");
+    Err(io::Error::new(io::ErrorKind::WriteZero, text))
+}
+
 /// Whether the error means that the disk is full or the user's quota is exhausted.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::disk::is_full;
 use crate::options::Owner;
+use crate::segment;
 
 /// Why the log stopped.
 ///
@@ -52,6 +53,10 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn corrupt(log: u16, segment: u64, offset_bytes: u64, lane: Option<u16>) -> Error {
+        Error::Corrupt { file: segment::file_name(log, segment), segment, offset_bytes, lane }
+    }
+
     pub fn is_full(&self) -> bool {
         matches!(self, Error::Io { source, .. } if is_full(source))
     }

@@ -37,7 +37,7 @@ impl Group {
 }
 
 /// The groups waiting to be written, in order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Queue {
     groups: VecDeque<Group>,
     group_bytes_max: usize,
@@ -49,13 +49,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn new(group_bytes_max: usize, latest: u64) -> Queue {
-        Queue {
-            groups: VecDeque::new(),
-            group_bytes_max,
-            waiting_bytes: 0,
-            latest,
-            pool: Vec::new(),
-        }
+        Queue { group_bytes_max, latest, ..Queue::default() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::BorrowedFd;
 
 use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::{Completion, Disk, is_temporary};
+use crate::disk::{Completion, Disk, check_write_len, is_temporary};
 use crate::error::Error;
 use crate::group::{self, Group, Queue};
 use crate::options::Options;
@@ -454,8 +454,7 @@ impl<D: Disk> Log<D> {
         let result = result.and_then(|written| check_write_len(written, bytes));
         self.io("write", offset.segment, offset.offset_bytes, result)?;
         self.queue.reuse(buffer);
-        while self.in_flight.front().is_some_and(|flight| flight.done) {
-            let flight = self.in_flight.pop_front().expect("just seen");
+        while let Some(flight) = self.in_flight.pop_front_if(|flight| flight.done) {
             self.durable = flight.ends.unwrap_or(self.durable);
             self.sealed_through = self.sealed_through.max(flight.acked_through);
             if flight.head {
@@ -559,14 +558,4 @@ impl<D: Disk> Log<D> {
         self.preparing = Some(header);
         self.io("prepare", next, 0, result)
     }
-}
-
-fn check_write_len(written: usize, bytes: usize) -> std::io::Result<()> {
-    if written == bytes {
-        return Ok(());
-    }
-    Err(std::io::Error::new(
-        std::io::ErrorKind::WriteZero,
-        format!("only {written} of {bytes} bytes were written"),
-    ))
 }

@@ -100,7 +100,7 @@ pub(crate) struct Void {
 }
 
 /// The recovered state from which the log resumes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RecoveredState {
     pub(crate) recovered: RecoverySummary,
     pub(crate) headers: Vec<SegmentHeader>,
@@ -138,16 +138,9 @@ pub(crate) fn recover<D: Disk>(
             oldest_segment: headers.first().map_or(0, |header| header.segment),
             ..RecoverySummary::default()
         },
-        current: 0,
         offset_bytes: FIRST_FRAME,
-        previous: 0,
-        begun: 0,
-        acked_through: 0,
-        voids: Vec::new(),
-        headed: 0,
-        carried: BTreeMap::new(),
-        begins: BTreeMap::new(),
         headers,
+        ..RecoveredState::default()
     };
     let mut tail = Tail::default();
     // True if the log cannot have reached this segment, because the previous one was not reached
@@ -177,14 +170,7 @@ pub(crate) fn recover<D: Disk>(
         area = Some(used);
         match ended {
             Some(ended) => sample_remainder(disk, options, &header, ended, &found, &mut tail)?,
-            None => {
-                return Err(Error::Corrupt {
-                    file: segment::file_name(options.log, header.segment),
-                    segment: header.segment,
-                    offset_bytes: read as u64,
-                    lane: None,
-                });
-            }
+            None => return Err(Error::corrupt(options.log, header.segment, read as u64, None)),
         }
         let room = header.segment_bytes.saturating_sub(found.offset_bytes);
         is_unreached = found.current == index && room >= in_flight_bytes_bound(options);
@@ -369,12 +355,8 @@ fn headers<D: Disk>(disk: &mut D, options: &Options) -> Result<Vec<SegmentHeader
         if header.segment_bytes != file.bytes {
             // The file was synced at its full size before it was renamed, so this is not a torn
             // write.
-            return Err(Error::Corrupt {
-                file: segment::file_name(options.log, file.segment),
-                segment: file.segment,
-                offset_bytes: file.bytes.min(header.segment_bytes),
-                lane: None,
-            });
+            let offset_bytes = file.bytes.min(header.segment_bytes);
+            return Err(Error::corrupt(options.log, file.segment, offset_bytes, None));
         }
         headers.push(header);
     }

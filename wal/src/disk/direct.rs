@@ -168,8 +168,8 @@ impl DirectDisk {
             self.medium = Medium::Buffered;
         }
         self.files.insert(0, SegmentHandle { file: file.into(), bytes: 0 });
-        let started = self.start_write(0, 0, 0, Buffer::zeroed(BLOCK_BYTES));
-        let ended = started.and_then(|()| self.reap_one(true));
+        let started = self.write(0, 0, 0, Buffer::zeroed(BLOCK_BYTES));
+        let ended = started.and_then(|()| self.reap(true));
         self.files.remove(&0);
         let removed = self.directory.remove(&name);
         let written = ended.and_then(|completion| match completion {
@@ -190,50 +190,6 @@ impl DirectDisk {
             }
             _ => Error::io("write into", directory, 0, error),
         }
-    }
-
-    fn start_write(
-        &mut self,
-        token: u64,
-        segment: u64,
-        offset_bytes: u64,
-        buffer: Buffer,
-    ) -> io::Result<()> {
-        let bytes = u32::try_from(buffer.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-        self.writes_started += 1;
-        let id = self.writes_started;
-        let (file, start) = (self.fd(segment)?, buffer.as_ptr());
-        let operation = Operation::Write { file, offset_bytes, start, bytes, durable: true };
-        self.writes.insert(id, Write { token, operation, buffer });
-        // SAFETY: the buffer stays in `writes` and its file in `files` until the completion is
-        // received, because a segment is retired only after its writes complete. `drop` waits for
-        // operations in flight.
-        unsafe { self.backend.start(id, operation) }
-    }
-
-    /// Processes backend completions until one has to be reported to the log.
-    fn reap_one(&mut self, wait: bool) -> io::Result<Option<Completion>> {
-        while let Some((id, result)) = self.backend.next(wait)? {
-            let cancelled = result.as_ref().is_err_and(is_cancelled);
-            if id == JOB {
-                if let Some(completion) = self.on_job_step_completed(result, cancelled)? {
-                    return Ok(Some(completion));
-                }
-                continue;
-            }
-            if cancelled {
-                // SAFETY: as in `start_write`; the buffer was kept.
-                unsafe { self.backend.start(id, self.writes[&id].operation) }?;
-                continue;
-            }
-            let write = self.writes.remove(&id).expect("each write completes once");
-            return Ok(Some(Completion::Written {
-                token: write.token,
-                buffer: write.buffer,
-                result,
-            }));
-        }
-        Ok(None)
     }
 
     /// Starts the next background job if none is running.
@@ -553,11 +509,40 @@ impl Disk for DirectDisk {
         offset_bytes: u64,
         buffer: Buffer,
     ) -> io::Result<()> {
-        self.start_write(token, segment, offset_bytes, buffer)
+        let bytes = u32::try_from(buffer.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+        self.writes_started += 1;
+        let id = self.writes_started;
+        let (file, start) = (self.fd(segment)?, buffer.as_ptr());
+        let operation = Operation::Write { file, offset_bytes, start, bytes, durable: true };
+        self.writes.insert(id, Write { token, operation, buffer });
+        // SAFETY: the buffer stays in `writes` and its file in `files` until the completion is
+        // received, because a segment is retired only after its writes complete. `drop` waits for
+        // operations in flight.
+        unsafe { self.backend.start(id, operation) }
     }
 
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>> {
-        self.reap_one(wait)
+        while let Some((id, result)) = self.backend.next(wait)? {
+            let cancelled = result.as_ref().is_err_and(is_cancelled);
+            if id == JOB {
+                if let Some(completion) = self.on_job_step_completed(result, cancelled)? {
+                    return Ok(Some(completion));
+                }
+                continue;
+            }
+            if cancelled {
+                // SAFETY: as in `start_write`; the buffer was kept.
+                unsafe { self.backend.start(id, self.writes[&id].operation) }?;
+                continue;
+            }
+            let write = self.writes.remove(&id).expect("each write completes once");
+            return Ok(Some(Completion::Written {
+                token: write.token,
+                buffer: write.buffer,
+                result,
+            }));
+        }
+        Ok(None)
     }
 
     fn is_busy(&self) -> bool {

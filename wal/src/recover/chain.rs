@@ -10,9 +10,10 @@ use crate::record::{self, CARRY, FIRST, Frame, HEADER_BYTES, Header, LAST, SEAL,
 use crate::segment::{FIRST_FRAME, Key, SegmentHeader};
 
 /// Whether a record is partially read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum PartialRecord {
     /// No record is open: the next frame starts a new one.
+    #[default]
     Nothing,
     /// A record is open, and its first frame was read.
     Part,
@@ -21,7 +22,7 @@ pub(super) enum PartialRecord {
 }
 
 /// The chain of frames that was read so far.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Chain {
     /// Whether `previous` and `begun` are valid. If the oldest segments were recycled, they are
     /// unknown until the first frame is read.
@@ -66,20 +67,7 @@ enum Payload {
 
 impl Chain {
     pub(super) fn new(first_segment: u64) -> Chain {
-        Chain {
-            known: first_segment == 1,
-            previous: 0,
-            carried: 0,
-            headed: 0,
-            begun: 0,
-            whole: 0,
-            acked_through: 0,
-            open: PartialRecord::Nothing,
-            parts: Vec::new(),
-            here: 0..0,
-            parts_segment: 0,
-            complete_records: Vec::new(),
-        }
+        Chain { known: first_segment == 1, ..Chain::default() }
     }
 
     /// The oldest sequence that is missing if no further frame is found.

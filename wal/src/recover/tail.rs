@@ -109,12 +109,7 @@ impl Tail {
         let current = found.headers[found.current].segment;
         let (segment, offset_bytes, lane) =
             self.suspect.unwrap_or((current, found.offset_bytes, None));
-        Err(Error::Corrupt {
-            file: segment::file_name(options.log, segment),
-            segment,
-            offset_bytes,
-            lane,
-        })
+        Err(Error::corrupt(options.log, segment, offset_bytes, lane))
     }
 
     pub(super) fn torn(&self, options: &Options) -> Option<TornTail> {

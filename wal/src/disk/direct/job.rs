@@ -25,7 +25,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use super::directory;
 use super::operation::{Operation, is_unsupported};
 use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::{is_full, is_temporary};
+use crate::disk::{check_write_len, is_full, is_temporary};
 
 /// The size of each zero-filling write. Small, because group writes queue behind it.
 pub(super) const FILL_BYTES: usize = 256 << 10;
@@ -249,13 +249,13 @@ impl RunningJob {
             (Step::Fill { at }, Ok(written)) => {
                 // A write is short when the disk is almost full. The next one reports the error.
                 if written == 0 || !written.is_multiple_of(BLOCK_BYTES) {
-                    check_complete(written, self.fill_bytes(at))?;
+                    check_write_len(written, self.fill_bytes(at) as usize)?;
                 }
                 let at = at + written as u64;
                 if at < self.bytes { Step::Fill { at } } else { Step::Header }
             }
             (Step::Header, Ok(written)) => {
-                check_complete(written, BLOCK_BYTES as u32)?;
+                check_write_len(written, BLOCK_BYTES)?;
                 Step::Sync
             }
             (Step::Sync, Ok(_)) => Step::Rename,
@@ -334,14 +334,6 @@ impl RunningJob {
     fn fd(&self) -> RawFd {
         self.file.as_ref().expect("open by now").as_raw_fd()
     }
-}
-
-fn check_complete(written: usize, bytes: u32) -> io::Result<()> {
-    if written == bytes as usize {
-        return Ok(());
-    }
-    let text = format!("only {written} of {bytes} bytes were written");
-    Err(io::Error::new(io::ErrorKind::WriteZero, text))
 }
 
 fn text(name: &str) -> CString {
