@@ -20,7 +20,7 @@ fn key(n: u64) -> [u8; 8] {
 }
 
 fn frozen(keys: u64) -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for n in 0..keys {
         store.put((Revision(n as i64 + 2), 0), &key(n), &[7; 256], LeaseId::NONE);
     }

@@ -14,7 +14,7 @@ fn key(n: u64) -> [u8; 8] {
 }
 
 fn store() -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for n in 0..KEYS {
         store.put((Revision(n as i64 + 2), 0), &key(n), &[7; 256], LeaseId::NONE);
     }

@@ -156,7 +156,7 @@ fn changes(
 ) -> CheckpointBuild {
     let latest = checkpoints.latest();
     let mut at = latest.map_or(Revision(1), |found| found.manifest.at);
-    let mut store = Store::new();
+    let mut store = Store::default();
     for number in keys {
         at = at.next();
         store.put((at, 0), key(number).as_bytes(), &[value; VALUE_BYTES], LeaseId::NONE);

@@ -62,7 +62,7 @@ fn open(fs: &MemoryFileSystem) -> Checkpoints {
 
 /// Runs one of [`BUILDS`], and removes obsolete files. Returns whether the build has succeeded.
 fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
-    let (mut store, at, (release, keys)) = (Store::new(), revision(number), BUILDS[number]);
+    let (mut store, at, (release, keys)) = (Store::default(), revision(number), BUILDS[number]);
     for (sub, key) in (0..).zip(keys) {
         store.put((at, sub), &[*key], &value(*key, number), LeaseId::NONE);
     }

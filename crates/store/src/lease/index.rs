@@ -1,7 +1,6 @@
 //! A shard's index of the keys attached to each lease.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -95,7 +94,7 @@ impl AttachedKeys {
         if range.is_empty() {
             return false;
         }
-        let bounds = bounds(range);
+        let bounds = range.bounds();
         match lease {
             None => self.leases.range::<[u8], _>(bounds).next().is_some(),
             Some(lease) => {
@@ -110,7 +109,7 @@ impl AttachedKeys {
         if range.is_empty() {
             return (Vec::new(), true);
         }
-        let mut inside = self.leases.range::<[u8], _>(bounds(range));
+        let mut inside = self.leases.range::<[u8], _>(range.bounds());
         let taken = inside.by_ref().take(max).map(|(key, lease)| (key.clone(), *lease));
         let taken: Vec<_> = taken.collect();
         let all = inside.next().is_none();
@@ -128,11 +127,6 @@ impl AttachedKeys {
             }
         }
     }
-}
-
-fn bounds(range: &KeyRange) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    let end = range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-    (Bound::Included(range.start.as_slice()), end)
 }
 
 #[cfg(test)]

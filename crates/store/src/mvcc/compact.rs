@@ -17,12 +17,6 @@ pub(super) struct GcProgress {
     next: VersionId,
 }
 
-impl GcProgress {
-    pub(super) fn upto(&self) -> Revision {
-        self.upto
-    }
-}
-
 impl Store {
     /// The revision of the last compaction, or zero if there was none. Reads below it are not
     /// possible.

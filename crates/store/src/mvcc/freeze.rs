@@ -38,7 +38,7 @@ impl Store {
         while let Some(popped) = self.active.pop_above(at) {
             above.push(popped);
         }
-        let layer = std::mem::replace(&mut self.active, Layer::new());
+        let layer = std::mem::take(&mut self.active);
         self.frozen = Some(FrozenView::new(layer, at));
         for popped in above.into_iter().rev() {
             let id = popped.version.id();
@@ -63,7 +63,7 @@ impl Store {
         // Raise `highest` even if this store wrote nothing: it may later take ownership of keys
         // whose versions exist only in the checkpoint.
         self.highest = self.highest.max(at);
-        let before = self.checkpoint.set(checkpoint, self.collected.upto());
+        let before = self.checkpoint.set(checkpoint, self.collected());
         self.tally_new_checkpoint();
         let referenced = parts.into_iter().map(|part| part.layer).collect();
         ReplacedLayers { layer, referenced, checkpoint: before }
@@ -76,7 +76,7 @@ impl Store {
         self.highest = self.highest.max(checkpoint.at());
         self.restart_tallies();
         self.tallies.awaits_hand_over = false;
-        self.checkpoint.set(checkpoint, self.collected.upto());
+        self.checkpoint.set(checkpoint, self.collected());
     }
 
     pub fn checkpoint(&self) -> Option<&Arc<Checkpoint>> {
@@ -90,7 +90,7 @@ impl Store {
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.restart_tallies();
         self.counts.keep_within(&ranges);
-        self.tallies.awaits_hand_over = self.checkpoint.own(ranges, self.collected.upto());
+        self.tallies.awaits_hand_over = self.checkpoint.own(ranges, self.collected());
     }
 
     /// Visits every key whose latest version in the checkpoint has a lease. Reads only blocks that

@@ -8,6 +8,7 @@ use super::version::block_bytes;
 /// Slots per chunk. Chunks are never reallocated.
 const CHUNK_SLOTS: usize = 1024;
 
+#[derive(Default)]
 pub(super) struct HiddenBytes {
     chunks: Vec<Box<[HiddenValue; CHUNK_SLOTS]>>,
     garbage_bytes: usize,
@@ -22,10 +23,6 @@ struct HiddenValue {
 }
 
 impl HiddenBytes {
-    pub(super) fn new() -> HiddenBytes {
-        HiddenBytes { chunks: Vec::new(), garbage_bytes: 0 }
-    }
-
     /// Total size of the shadowed values that no reader can see any more.
     pub(super) fn garbage_bytes(&self) -> usize {
         self.garbage_bytes

@@ -87,11 +87,13 @@ pub(super) struct Visit<'a> {
     pub(super) relevant_only: bool,
 }
 
-impl Index {
-    pub(super) fn new() -> Index {
+impl Default for Index {
+    fn default() -> Index {
         Index { root: Node::Leaf(Box::new(Leaf::new())), sum: Sum::default(), nodes: 1 }
     }
+}
 
+impl Index {
     pub(super) fn sum(&self) -> Sum {
         self.sum
     }

@@ -22,6 +22,7 @@ use crate::types::{KeyRange, Revision};
 ///
 /// Only a store's top layer takes writes. A frozen layer is immutable and may be read by other
 /// threads.
+#[derive(Default)]
 pub struct Layer {
     pub(super) slots: Slots,
     index: Index,
@@ -68,17 +69,6 @@ impl fmt::Debug for Layer {
 }
 
 impl Layer {
-    pub(super) fn new() -> Layer {
-        Layer {
-            slots: Slots::new(),
-            index: Index::new(),
-            revisions: Revisions::new(),
-            heap_bytes: 0,
-            logical_bytes: 0,
-            hidden: HiddenBytes::new(),
-        }
-    }
-
     /// The number of keys, including those with only a tombstone.
     pub fn keys(&self) -> usize {
         self.index.sum().keys as usize

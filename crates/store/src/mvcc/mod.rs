@@ -98,6 +98,7 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 ///
 /// The store also holds versions that are not visible to clients yet, so readers specify a
 /// revision. Returned values borrow from the store.
+#[derive(Default)]
 pub struct Store {
     active: Layer,
     /// The slot that was last found in `active`, which may be stale. An update looks up its key
@@ -117,12 +118,6 @@ pub struct Store {
     grown_index_bytes: u64,
 }
 
-impl Default for Store {
-    fn default() -> Store {
-        Store::new()
-    }
-}
-
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store")
@@ -135,25 +130,6 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    pub fn new() -> Store {
-        Store {
-            active: Layer::new(),
-            recent: Cell::new(0),
-            frozen: None,
-            checkpoint: OwnedCheckpoint::default(),
-            highest: Revision::ZERO,
-            compacted: Revision::ZERO,
-            collected: GcProgress::default(),
-            counts: KnownCounts::default(),
-            key_set: KeySetRevision::default(),
-            tallies: Tallies::default(),
-            attempt: Attempt::default(),
-            put_bytes: 0,
-            grown_bytes: 0,
-            grown_index_bytes: 0,
-        }
-    }
-
     /// Puts a value as version `at`, and returns the key's create revision and version number.
     ///
     /// Every method that adds versions requires a key's version IDs to be ascending.

@@ -19,6 +19,7 @@ const CHUNK_JOINED_MAX: usize = 96;
 ///
 /// Nearly all inserts are at or near the end, so chunks are full and an entry takes 18 bytes, half
 /// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
+#[derive(Default)]
 pub(super) struct Revisions {
     /// Each chunk is keyed by a lower bound: at most its first ID, and above every ID
     /// in the previous chunk.
@@ -45,10 +46,6 @@ impl RevisionEntry {
 }
 
 impl Revisions {
-    pub(super) fn new() -> Revisions {
-        Revisions { chunks: BTreeMap::new(), len: 0 }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.len
     }

@@ -47,11 +47,13 @@ pub(super) struct Versions {
     older: Option<Box<VecDeque<Version>>>,
 }
 
-impl Slots {
-    pub(super) fn new() -> Slots {
+impl Default for Slots {
+    fn default() -> Slots {
         Slots { chunks: Vec::new(), free: NONE_FREE }
     }
+}
 
+impl Slots {
     pub(super) fn insert(&mut self, entry: KeyEntry) -> SlotId {
         if self.free != NONE_FREE {
             let id = self.free;

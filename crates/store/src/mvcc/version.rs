@@ -57,10 +57,6 @@ impl Header {
         header
     }
 
-    fn tombstone(at: VersionId) -> Header {
-        Header::fixed(at, TOMBSTONE)
-    }
-
     fn fixed(at: VersionId, flags: u8) -> Header {
         let mut header = Header { bytes: [0; HEADER_BYTES_MAX], len: 0 };
         header.push(&at.0.0.to_le_bytes());
@@ -106,7 +102,7 @@ impl Version {
     }
 
     pub(super) fn tombstone(at: VersionId) -> Version {
-        Version::Alone(ThinBytes::concat(Header::tombstone(at).bytes(), &[]))
+        Version::Alone(ThinBytes::concat(Header::fixed(at, TOMBSTONE).bytes(), &[]))
     }
 
     #[inline]

@@ -243,24 +243,15 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
             writes(out, changes);
         }
         Record::Control { at, control } => encode_control(out, *at, control, release),
-        Record::Members(Configuration {
-            version,
-            members,
-            joining,
-            directory_ids,
-            incarnation,
-        }) => {
+        Record::Members(list) => {
+            let Configuration { version, members, joining, directory_ids, incarnation } = list;
             out.push(if *incarnation == 0 { MEMBERS } else { MEMBERS_WITH_IDS });
             version.put(out);
             members.put(out);
             joining.put(out);
             if *incarnation != 0 {
                 incarnation.put(out);
-                directory_ids
-                    .iter()
-                    .map(|(member, directory_id)| (*member, *directory_id))
-                    .collect::<Vec<_>>()
-                    .put(out);
+                Vec::from_iter(directory_ids.clone()).put(out);
             }
         }
     }

@@ -76,9 +76,15 @@ pub(super) fn reads_value(compare: &pb::Compare) -> bool {
 /// equal to everything, and an unknown operator is always satisfied.
 fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
     let union = compare.target_union.as_ref();
-    let number = |field: fn(&VersionRef<'_>) -> i64, operand: Option<i64>| {
-        row.map_or(0, field).cmp(&operand.unwrap_or(0))
+    // An operand for another target counts as 0.
+    let operand = match (CompareTarget::try_from(compare.target), union) {
+        (Ok(CompareTarget::Version), Some(TargetUnion::Version(operand)))
+        | (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(operand)))
+        | (Ok(CompareTarget::Mod), Some(TargetUnion::ModRevision(operand)))
+        | (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(operand))) => *operand,
+        _ => 0,
     };
+    let number = |field: fn(&VersionRef<'_>) -> i64| row.map_or(0, field).cmp(&operand);
     let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Value) => match (row, union) {
             (None, _) => return false,
@@ -86,34 +92,10 @@ fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
             // A missing operand is the empty value, just as a missing integer is 0.
             (Some(row), _) => row.value.bytes().cmp(&[]),
         },
-        Ok(CompareTarget::Version) => number(
-            |row| row.version,
-            match union {
-                Some(TargetUnion::Version(version)) => Some(*version),
-                _ => None,
-            },
-        ),
-        Ok(CompareTarget::Create) => number(
-            |row| row.create.0,
-            match union {
-                Some(TargetUnion::CreateRevision(revision)) => Some(*revision),
-                _ => None,
-            },
-        ),
-        Ok(CompareTarget::Mod) => number(
-            |row| row.modified.0,
-            match union {
-                Some(TargetUnion::ModRevision(revision)) => Some(*revision),
-                _ => None,
-            },
-        ),
-        Ok(CompareTarget::Lease) => number(
-            |row| row.lease.0,
-            match union {
-                Some(TargetUnion::Lease(lease)) => Some(*lease),
-                _ => None,
-            },
-        ),
+        Ok(CompareTarget::Version) => number(|row| row.version),
+        Ok(CompareTarget::Create) => number(|row| row.create.0),
+        Ok(CompareTarget::Mod) => number(|row| row.modified.0),
+        Ok(CompareTarget::Lease) => number(|row| row.lease.0),
         Err(_) => Ordering::Equal,
     };
     match CompareResult::try_from(compare.result) {

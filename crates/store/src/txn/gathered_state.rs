@@ -5,7 +5,7 @@
 //! rows are gathered: its keys are only *listed*, as encoded tombstones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{Included, Unbounded};
 
 use bytes::Bytes;
 
@@ -92,11 +92,10 @@ impl GatheredState {
         range: &KeyRange,
         at: Option<Revision>,
     ) -> impl Iterator<Item = (&Bytes, &OwnedRow)> {
-        let start = Included(&range.start[..]);
-        let end = range.end.as_deref().map_or(Unbounded, Excluded);
+        let bounds = range.bounds();
         // `BTreeMap::range` panics on an inverted range.
         let rows = self.rows(at).filter(|_| !range.is_empty());
-        rows.into_iter().flat_map(move |rows| rows.range::<[u8], _>((start, end)))
+        rows.into_iter().flat_map(move |rows| rows.range::<[u8], _>(bounds))
     }
 }
 

@@ -25,7 +25,6 @@ pub use write_set::WriteSet;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use crate::limits::Limits;
 use bytes::Bytes;
@@ -433,8 +432,8 @@ impl Puts {
         if keys.is_empty() || self.0.is_empty() {
             return 0;
         }
-        let end = keys.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let rows = self.0.range::<[u8], _>((Bound::Included(&keys.start[..]), end));
+
+        let rows = self.0.range::<[u8], _>(keys.bounds());
         let count = rows.clone().count();
         meter.keys(count);
         if request.revision > 0 || request.count_only {
@@ -468,25 +467,17 @@ impl<S: State> Run<'_, S> {
         path: &mut std::slice::Iter<'_, bool>,
     ) -> pb::TxnResponse {
         let succeeded = *path.next().expect("one choice for each transaction");
-        let responses = branch(txn, succeeded)
-            .iter()
-            .map(|op| {
-                let response = match &op.request {
-                    Some(Request::RequestRange(range)) => {
-                        Some(Response::ResponseRange(self.range(range)))
-                    }
-                    Some(Request::RequestPut(put)) => Some(Response::ResponsePut(self.put(put))),
-                    Some(Request::RequestDeleteRange(delete)) => {
-                        Some(Response::ResponseDeleteRange(self.delete(delete)))
-                    }
-                    Some(Request::RequestTxn(nested)) => {
-                        Some(Response::ResponseTxn(self.txn(nested, path)))
-                    }
-                    None => None,
-                };
-                pb::ResponseOp { response }
-            })
-            .collect();
+        let mut run = |request: &Request| match request {
+            Request::RequestRange(range) => Response::ResponseRange(self.range(range)),
+            Request::RequestPut(put) => Response::ResponsePut(self.put(put)),
+            Request::RequestDeleteRange(delete) => {
+                Response::ResponseDeleteRange(self.delete(delete))
+            }
+            Request::RequestTxn(nested) => Response::ResponseTxn(self.txn(nested, path)),
+        };
+        let respond =
+            |op: &pb::RequestOp| pb::ResponseOp { response: op.request.as_ref().map(&mut run) };
+        let responses = branch(txn, succeeded).iter().map(respond).collect();
         let header = Some(pb::ResponseHeader::default());
         pb::TxnResponse { header, succeeded, responses }
     }

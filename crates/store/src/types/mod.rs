@@ -4,6 +4,7 @@ pub mod intervals;
 pub mod set;
 
 use std::fmt;
+use std::ops::Bound;
 
 /// The number of a write. A new store is at revision 1, and the first write gets 2.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -153,16 +154,16 @@ impl KeyRange {
 
     /// Returns the key if this is a single-key range.
     pub fn as_single(&self) -> Option<&[u8]> {
-        match &self.end {
-            Some(end)
-                if end.len() == self.start.len() + 1
-                    && end.last() == Some(&0)
-                    && end.starts_with(&self.start) =>
-            {
-                Some(&self.start)
-            }
-            _ => None,
-        }
+        let prefix = self.end.as_ref()?.strip_suffix(&[0])?;
+        (prefix == self.start).then_some(&self.start)
+    }
+
+    /// The bounds for `BTreeMap::range`, which may panic if this range is empty.
+    pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+        (
+            Bound::Included(&self.start),
+            self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded),
+        )
     }
 
     pub fn is_empty(&self) -> bool {

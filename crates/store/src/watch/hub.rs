@@ -138,7 +138,7 @@ pub struct Counts {
 }
 
 /// The watch streams of one core.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Hub {
     core: CoreId,
     config: HubConfig,
@@ -182,32 +182,8 @@ pub struct Hub {
 impl Hub {
     pub fn new(core: CoreId, config: HubConfig) -> Hub {
         let memory = ResponseMemory::default();
-        Hub {
-            core,
-            config,
-            shares: Shares::new(config.responses_bytes_max, config.watchers_max, memory.clone()),
-            memory,
-            term: 0,
-            w: Revision::ZERO,
-            compacted: Revision::ZERO,
-            streams: BTreeMap::new(),
-            watchers: NumberedSlots::default(),
-            pending: BTreeMap::new(),
-            pending_deliveries: 0,
-            overflowed: Vec::new(),
-            read_budget: ReadBudget::default(),
-            reads: BTreeSet::new(),
-            assembly: None,
-            pins: HistoryPins::default(),
-            awaiting_assembly: RoundRobin::default(),
-            awaiting_compaction: Vec::new(),
-            awaiting_watermark: Vec::new(),
-            progress_requests: BTreeSet::new(),
-            progress_check_due_ms: 0,
-            progress_at: None,
-            progress_due: BTreeSet::new(),
-            sent_events: 0,
-        }
+        let shares = Shares::new(config.responses_bytes_max, config.watchers_max, memory.clone());
+        Hub { core, config, memory, shares, ..Hub::default() }
     }
 
     pub fn set_term(&mut self, term: u64) {
@@ -414,11 +390,15 @@ impl Hub {
             forbidden.extend(stream.watchers.values().copied().filter(is_forbidden));
         }
         for index in forbidden {
-            let cancel_reason = reason.to_owned();
-            let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
-            self.send_canceled(index, canceled, out);
-            self.drop_watcher(index, out);
+            self.cancel_with_reason(index, reason, out);
         }
+    }
+
+    fn cancel_with_reason(&mut self, index: usize, reason: &str, out: &mut Vec<Action>) {
+        let cancel_reason = reason.to_owned();
+        let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
+        self.send_canceled(index, canceled, out);
+        self.drop_watcher(index, out);
     }
 
     /// The auth revision at which the stream's client last authenticated.

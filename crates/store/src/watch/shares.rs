@@ -56,7 +56,7 @@ impl ClientAccount {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Shares {
     /// Counts each response once, even if many clients get it.
     memory: ResponseMemory,
@@ -69,13 +69,8 @@ pub(super) struct Shares {
 
 impl Shares {
     pub(super) fn new(bytes_max: usize, watchers_max: usize, memory: ResponseMemory) -> Shares {
-        Shares {
-            memory,
-            unread_bytes: Pool::new(bytes_max),
-            watchers: Pool::new(watchers_max),
-            clients: BTreeMap::new(),
-            waiting: RoundRobin::default(),
-        }
+        let unread_bytes = Pool::new(bytes_max);
+        Shares { memory, unread_bytes, watchers: Pool::new(watchers_max), ..Shares::default() }
     }
 
     /// Returns the client's account for a new stream.

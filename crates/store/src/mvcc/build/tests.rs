@@ -38,7 +38,7 @@ fn garbage_from_is_the_lowest_compaction_that_removes_a_version() {
 
 /// A store with the keys `numbers` and `len`-byte values, written starting at revision `at`.
 fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for (n, number) in numbers.into_iter().enumerate() {
         let key = format!("key-{number:08}");
         store.put((Revision(at + n as i64), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
@@ -81,7 +81,7 @@ fn block_sizes_stay_uniform_across_checkpoints() {
         assert_eq!(small(&checkpoint), 0);
     }
     // A block that shrinks is merged with the next one, even though that is unchanged.
-    let mut layer = Store::new();
+    let mut layer = Store::default();
     let rows = checkpoints.checkpoint().expect("built").blocks().to_vec();
     let range =
         KeyRange { start: rows[5].first_key.to_vec(), end: Some(rows[6].first_key.to_vec()) };
@@ -108,7 +108,7 @@ fn block_sizes_stay_uniform_across_checkpoints() {
 fn a_new_version_rewrites_only_the_last_block_of_its_key() {
     let mut checkpoints = Checkpoints::of(BlockSizes { block: 2 << 10, part: 1 << 10 });
     let mut write = |from: i64, to, compacted| {
-        let mut store = Store::new();
+        let mut store = Store::default();
         for at in from..to {
             store.put((Revision(at), 0), b"key", &[1; 100], LeaseId::NONE);
         }
@@ -124,7 +124,7 @@ fn a_new_version_rewrites_only_the_last_block_of_its_key() {
 
 #[test]
 fn large_values_get_oversized_blocks() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for n in 0..40_i64 {
         let len = if n % 2 == 0 { 1 << 20 } else { 50 };
         let key = format!("key-{n:04}");
@@ -143,7 +143,7 @@ fn large_values_get_oversized_blocks() {
 
 #[test]
 fn a_checkpoint_has_little_space_overhead() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for n in 0..20_000_u64 {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], LeaseId::NONE);

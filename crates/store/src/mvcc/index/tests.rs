@@ -13,7 +13,7 @@ struct IndexAndModel {
 
 impl IndexAndModel {
     fn new() -> IndexAndModel {
-        IndexAndModel { slots: Slots::new(), index: Index::new(), list: Vec::new() }
+        IndexAndModel { slots: Slots::default(), index: Index::default(), list: Vec::new() }
     }
 
     fn locate(&self, key: &[u8]) -> Result<usize, usize> {

@@ -13,7 +13,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// A store frozen at revision 5. `a` is written on both sides of the freeze, `b` is deleted after
 /// it and `c` before it.
 fn frozen_at_5() -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "b", "1");
     put(&mut store, 4, "c", "1");
@@ -73,7 +73,7 @@ fn a_tombstone_is_kept_while_it_shadows_a_value() {
 
 #[test]
 fn permanently_shadowed_values_do_not_count_as_in_use() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     store.put((Revision(2), 0), b"a", &[0; 999], NONE);
     store.put((Revision(3), 0), b"b", &[0; 99], NONE);
     store.freeze(Revision(3));
@@ -90,7 +90,7 @@ fn permanently_shadowed_values_do_not_count_as_in_use() {
 #[test]
 #[should_panic(expected = "is already garbage collected")]
 fn freezing_below_the_collection_bound_panics() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "a", "2");
     collect_all(&mut store, 3);
@@ -125,7 +125,7 @@ fn a_checkpoint_does_not_change_read_results() {
 
 /// A store with only the checkpoint of `checkpointed_at_5`, whose block is corrupt.
 fn with_corrupt_checkpoint() -> Store {
-    let (mut checkpoints, mut store) = (Checkpoints::default(), Store::new());
+    let (mut checkpoints, mut store) = (Checkpoints::default(), Store::default());
     let frozen = frozen_at_5().frozen().expect("frozen").clone();
     let checkpoint = checkpoints.build(Revision(5), &[&*frozen], Revision::ZERO);
     checkpoints.disk.flip_bit(checkpoint.blocks()[0].file_id(), 0);
@@ -214,7 +214,7 @@ fn hand_over(from: &mut Store, to: &mut Store, keys: &KeyRange) {
 }
 
 fn empty_frozen_at(at: i64) -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     store.freeze(Revision(at));
     store
 }
@@ -246,7 +246,7 @@ fn swap_returns_the_layers_of_other_stores() {
 
 #[test]
 fn garbage_in_the_frozen_layer_of_another_store_does_not_count_as_in_use() {
-    let (mut from, mut to) = (Store::new(), empty_frozen_at(2));
+    let (mut from, mut to) = (Store::default(), empty_frozen_at(2));
     from.put((Revision(2), 0), b"a", &[0; 999], NONE);
     from.freeze(Revision(2));
     hand_over(&mut from, &mut to, &KeyRange::all());
@@ -258,7 +258,7 @@ fn garbage_in_the_frozen_layer_of_another_store_does_not_count_as_in_use() {
 
 #[test]
 fn a_hash_step_skips_a_bounded_number_of_moved_versions() {
-    let (mut from, mut to) = (Store::new(), empty_frozen_at(100));
+    let (mut from, mut to) = (Store::default(), empty_frozen_at(100));
     for at in 2..=100 {
         put(&mut from, at, if at < 99 { "b" } else { ["c", "a"][at as usize % 2] }, "1");
     }
@@ -272,12 +272,12 @@ fn a_hash_step_skips_a_bounded_number_of_moved_versions() {
 #[test]
 #[should_panic(expected = "must be frozen at the same revision")]
 fn a_move_from_a_frozen_to_an_unfrozen_store_panics() {
-    hand_over(&mut frozen_at_5(), &mut Store::new(), &range("b", "c"));
+    hand_over(&mut frozen_at_5(), &mut Store::default(), &range("b", "c"));
 }
 
 #[test]
 fn garbage_in_the_checkpoint_does_not_count_as_in_use() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for at in 2..12 {
         store.put((Revision(at), 0), b"a", &[0; 99], NONE);
         store.put((Revision(at), 1), b"b", &[0; 99], NONE);
@@ -296,13 +296,13 @@ fn garbage_in_the_checkpoint_does_not_count_as_in_use() {
 
 #[test]
 fn highest_covers_keys_acquired_through_the_checkpoint() {
-    let mut other = Store::new();
+    let mut other = Store::default();
     for at in 2..12 {
         other.put((Revision(at), 0), b"a", b"", NONE);
     }
     other.freeze(Revision(11));
     let frozen = other.frozen().expect("frozen").clone();
-    let mut store = Store::new();
+    let mut store = Store::default();
     store.own(Vec::new());
     store.freeze(Revision(11));
     store.swap(Checkpoints::default().build(Revision(11), &[&*frozen], Revision::ZERO));

@@ -110,7 +110,7 @@ impl World {
     fn new(seed: u64, keys: usize, value_max: usize) -> World {
         World {
             random: Random::new(seed),
-            store: Store::new(),
+            store: Store::default(),
             model: Model::default(),
             revision: Revision::FIRST,
             keys,
@@ -250,7 +250,7 @@ impl World {
     fn restart(&mut self) {
         let checkpoint = self.store.checkpoint().cloned();
         self.floor = checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at());
-        self.store = Store::new();
+        self.store = Store::default();
         if let Some(checkpoint) = checkpoint {
             self.store.set_checkpoint(checkpoint);
         }
@@ -268,7 +268,7 @@ impl World {
     /// Moves keys to another store and back, in randomly sized chunks.
     fn move_range_and_back(&mut self) {
         let (range, at) = (self.range(), self.readable());
-        let mut other = Store::new();
+        let mut other = Store::default();
         if let Some(checkpoint) = self.store.checkpoint() {
             other.set_checkpoint(checkpoint.clone());
         }

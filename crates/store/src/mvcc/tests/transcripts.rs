@@ -58,7 +58,7 @@ pub(super) fn collect_all(store: &mut Store, upto: i64) {
 
 #[test]
 fn versions_restart_when_a_key_is_recreated() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     assert_eq!(put(&mut store, 2, "a", "1"), (2, 1));
     assert_eq!(put(&mut store, 3, "a", "1"), (2, 2));
     delete(&mut store, 4, "a");
@@ -74,7 +74,7 @@ fn versions_restart_when_a_key_is_recreated() {
 
 #[test]
 fn a_redo_record_is_applied_verbatim() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     let change = Change::Put {
         value: Bytes::from_static(b"x"),
         create: Revision(3),
@@ -93,7 +93,7 @@ fn a_redo_record_is_applied_verbatim() {
 
 #[test]
 fn all_etcd_range_forms_are_supported() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for (at, key) in [(2, "b"), (3, "a"), (4, "bb"), (5, "c")] {
         put(&mut store, at, key, "v");
     }
@@ -115,7 +115,7 @@ fn all_etcd_range_forms_are_supported() {
 
 #[test]
 fn history_is_in_write_order() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for at in 2..600 {
         put(&mut store, at, if at % 100 == 0 { "rare" } else { "busy" }, "v");
     }
@@ -142,7 +142,7 @@ fn history_is_in_write_order() {
 
 #[test]
 fn before_returns_the_replaced_version() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "a", "2");
     delete(&mut store, 4, "a");
@@ -163,7 +163,7 @@ fn before_returns_the_replaced_version() {
 #[test]
 fn before_ignores_earlier_writes_in_the_same_revision() {
     // One transaction can delete a range and then put a key in it.
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "b", "old");
     store.delete((Revision(3), 0), b"b");
     assert_eq!(store.put((Revision(3), 1), b"b", b"new", NONE), (Revision(3), 1));
@@ -177,7 +177,7 @@ fn before_ignores_earlier_writes_in_the_same_revision() {
 
 #[test]
 fn compaction_keeps_the_latest_version_and_a_tombstone_at_its_revision() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "a", "2");
     put(&mut store, 4, "b", "1");
@@ -202,7 +202,7 @@ fn compaction_keeps_the_latest_version_and_a_tombstone_at_its_revision() {
 
 #[test]
 fn collection_is_incremental_and_stops_at_the_bound() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for at in 2..1_002 {
         put(&mut store, at, "busy", "v");
     }
@@ -218,7 +218,7 @@ fn collection_is_incremental_and_stops_at_the_bound() {
 
 #[test]
 fn a_rollback_leaves_no_trace() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "1");
     put(&mut store, 3, "b", "1");
     let (keys, bytes) = (store.keys(), store.bytes_in_use());
@@ -238,7 +238,7 @@ fn a_rollback_leaves_no_trace() {
 
 #[test]
 fn keys_move_in_chunks_with_their_history() {
-    let (mut from, mut to) = (Store::new(), Store::new());
+    let (mut from, mut to) = (Store::default(), Store::default());
     for at in 2..102 {
         put(&mut from, at, "busy", "some value");
     }
@@ -264,7 +264,7 @@ fn keys_move_in_chunks_with_their_history() {
     assert_eq!((from.versions(), to.versions()), (1, 151));
     assert_eq!(to.highest(), Revision(154));
     // Imported versions are collected like all others.
-    let mut collected = Store::new();
+    let mut collected = Store::default();
     collect_all(&mut collected, 154);
     while to.first_key(&keys).is_some() {
         collected.import(to.export(&keys, 500));
@@ -283,7 +283,7 @@ fn hashkv_matches_known_etcd_hashes() {
         assert_eq!(walk.next(), (at.next(), 0));
         digest.value()
     };
-    let mut store = Store::new();
+    let mut store = Store::default();
     assert_eq!(hash(&store, 1, 0), 1_084_519_789);
     put(&mut store, 2, "a", "1");
     assert_eq!(hash(&store, 2, 0), 2_587_454_935);
@@ -291,7 +291,7 @@ fn hashkv_matches_known_etcd_hashes() {
     assert_eq!(hash(&store, 3, 0), 3_520_211_144);
     assert_eq!(hash(&store, 2, 0), 2_587_454_935, "also at an old revision");
 
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "0");
     store.put((Revision(3), 0), b"a", b"1", NONE);
     store.put((Revision(3), 1), b"b", b"2", NONE);
@@ -312,7 +312,7 @@ fn hashkv_matches_known_etcd_hashes() {
 
 #[test]
 fn hashkv_includes_retained_versions_when_no_key_is_live() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 2, "a", "1");
     collect_all(&mut store, 2);
     delete(&mut store, 3, "a");
@@ -325,7 +325,7 @@ fn hashkv_includes_retained_versions_when_no_key_is_live() {
 
 #[test]
 fn a_single_version_key_has_little_overhead() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for n in 0..100_000_u64 {
         let key = n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], NONE);
@@ -338,7 +338,7 @@ fn a_single_version_key_has_little_overhead() {
 #[test]
 #[should_panic(expected = "a key's version IDs must be ascending")]
 fn a_version_id_below_the_keys_latest_panics() {
-    let mut store = Store::new();
+    let mut store = Store::default();
     put(&mut store, 5, "a", "1");
     put(&mut store, 4, "a", "2");
 }

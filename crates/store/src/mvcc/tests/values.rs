@@ -27,7 +27,7 @@ impl Member {
     fn new(cache_bytes: u64, keys: impl IntoIterator<Item = u16>) -> Member {
         let sizes = BlockSizes { block: 2 << 10, part: 1 << 10 };
         let checkpoints = Checkpoints::with_small_segments(sizes, cache_bytes);
-        let mut member = Member { store: Store::new(), checkpoints };
+        let mut member = Member { store: Store::default(), checkpoints };
         member.put(keys);
         member
     }
@@ -155,7 +155,7 @@ fn a_change_of_format_keeps_every_version() {
         assert_eq!(member.built().contents().segments.is_some(), has_segments);
         assert!(member.latest(5).stored().is_some(), "large values are not kept in memory");
         assert_eq!(member.history(), before);
-        member.store = Store::new();
+        member.store = Store::default();
         member.store.set_checkpoint(member.checkpoints.reopen());
         assert_eq!(member.history(), before, "after a restart");
     }

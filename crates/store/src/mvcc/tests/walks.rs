@@ -11,7 +11,7 @@ const AT: i64 = 9;
 /// A store whose checkpoint has one version of each key at revision [`AT`]. Its first block is
 /// corrupt.
 fn with_corrupt_block(keys: &[(&str, &str)]) -> Store {
-    let mut store = Store::new();
+    let mut store = Store::default();
     for (sub, (key, value)) in (0..).zip(keys) {
         store.put((Revision(AT), sub), key.as_bytes(), value.as_bytes(), LeaseId::NONE);
     }
@@ -20,7 +20,7 @@ fn with_corrupt_block(keys: &[(&str, &str)]) -> Store {
     let checkpoint = checkpoints.build(Revision(AT), &[&store.active], Revision::ZERO);
     assert_eq!(checkpoint.blocks().iter().map(|row| row.keys).collect::<Vec<_>>(), [1, 3]);
     checkpoints.disk.flip_bit(checkpoint.blocks()[0].file_id(), 0);
-    let mut store = Store::new();
+    let mut store = Store::default();
     store.set_checkpoint(checkpoints.reopen());
     store
 }

@@ -190,12 +190,7 @@ impl Hub {
             out.push(Action::Unregister { watcher });
         }
         if let Some(index) = index {
-            let canceled = pb::WatchResponse {
-                cancel_reason: reason.to_owned(),
-                ..pb::WatchResponse::default()
-            };
-            self.send_canceled(index, canceled, out);
-            self.drop_watcher(index, out);
+            self.cancel_with_reason(index, reason, out);
         }
         self.start_reads(out);
     }

@@ -20,7 +20,8 @@ struct World {
 impl World {
     /// Writes to layers with disjoint keys, and builds the next checkpoint.
     fn checkpoint(&mut self, writes: usize) {
-        let mut layers: Vec<Store> = (0..1 + self.random.index(4)).map(|_| Store::new()).collect();
+        let mut layers: Vec<Store> =
+            (0..1 + self.random.index(4)).map(|_| Store::default()).collect();
         // Sometimes only a few adjacent keys change.
         let keys = if self.random.percent(50) { self.keys } else { 1 + self.keys / 20 };
         for _ in 0..writes {
