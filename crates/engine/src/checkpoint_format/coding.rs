@@ -26,18 +26,15 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn u32(&mut self) -> Result<u32, DecodeError> {
-        self.need(4)?;
-        Ok(self.rest.get_u32_le())
+        self.rest.try_get_u32_le().map_err(|_| self.malformed())
     }
 
     pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.need(8)?;
-        Ok(self.rest.get_u64_le())
+        self.rest.try_get_u64_le().map_err(|_| self.malformed())
     }
 
     pub(super) fn i64(&mut self) -> Result<i64, DecodeError> {
-        self.need(8)?;
-        Ok(self.rest.get_i64_le())
+        self.rest.try_get_i64_le().map_err(|_| self.malformed())
     }
 
     pub(super) fn string(&mut self) -> Result<&'a [u8], DecodeError> {
@@ -46,10 +43,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
-        self.need(len)?;
-        let (string, rest) = self.rest.split_at(len);
-        self.rest = rest;
-        Ok(string)
+        self.rest.split_off(..len).ok_or_else(|| self.malformed())
     }
 
     /// Reads a four-byte count, then that many items. `least_bytes` is the minimum item size, used
@@ -60,7 +54,9 @@ impl<'a> Reader<'a> {
         mut one: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.u32()? as usize;
-        self.need(count.saturating_mul(least_bytes))?;
+        if self.rest.len() < count.saturating_mul(least_bytes) {
+            return Err(self.malformed());
+        }
         (0..count).map(|_| one(self)).collect()
     }
 
@@ -71,9 +67,5 @@ impl<'a> Reader<'a> {
 
     pub(super) fn malformed(&self) -> DecodeError {
         DecodeError { offset_bytes: self.len - self.rest.len() }
-    }
-
-    fn need(&self, bytes: usize) -> Result<(), DecodeError> {
-        if self.rest.len() < bytes { Err(self.malformed()) } else { Ok(()) }
     }
 }

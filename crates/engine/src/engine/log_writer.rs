@@ -15,6 +15,7 @@ use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
 /// seal, so that only one seal follows.
 const COMMIT_DELAY_MS: u64 = 800;
 
+#[derive(Default)]
 pub struct LogWriter {
     /// The number of the last turn that logged records.
     turn: u64,
@@ -56,17 +57,7 @@ pub struct LaneProgress {
 impl LogWriter {
     /// `members_version` is the membership version at startup.
     pub fn new(members_version: u64) -> LogWriter {
-        LogWriter {
-            turn: 0,
-            unpersisted: VecDeque::new(),
-            waiting_bytes: 0,
-            persisted_ms: 0,
-            members_version,
-            members_turn: 0,
-            comparison: DiskComparison::default(),
-            has_new_commits: true,
-            has_ended: false,
-        }
+        LogWriter { members_version, has_new_commits: true, ..LogWriter::default() }
     }
 
     /// Whether all records are durable.

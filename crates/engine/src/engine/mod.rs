@@ -370,7 +370,7 @@ impl Engine {
 
     /// Watch hub statistics. O(watchers).
     pub fn watch_counts(&self) -> Counts {
-        self.watches.counts()
+        self.watches.hub.counts()
     }
 
     /// Whether this core has finished all work after [`Input::Stop`].
@@ -428,7 +428,7 @@ impl Engine {
     pub fn check(&self) {
         let core = &self.core;
         let watermark = core.order.position();
-        for state in &core.lanes {
+        for state in core.lanes.iter() {
             state.proposals.check(watermark);
             state.shard.store().check_tallies();
             let is_quiet = state.proposals.bound().is_none();
@@ -539,7 +539,7 @@ impl Engine {
             leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),
             is_disk_full: coordinator.is_some_and(|it| it.disk.is_full),
             is_corrupt: coordinator.is_some_and(|it| it.corruption.is_corrupt),
-            events: self.watches.sent_events(),
+            events: self.watches.hub.sent_events(),
             has_newer_formats: coordinator
                 .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core, &it.releases)),
             decoded: self.core.decoded,
@@ -548,7 +548,7 @@ impl Engine {
             read_indexes_slow: self.forwarding.slow_read_indexes,
             ..CoreStats::default()
         };
-        for state in &self.core.lanes {
+        for state in self.core.lanes.iter() {
             stats.keys += state.shard.store().keys();
             let (hits, misses) = state.shard.store().cache_lookups();
             stats.cache_hits += hits;

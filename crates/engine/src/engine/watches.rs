@@ -8,11 +8,10 @@ use cored_store::auth::Principal;
 use cored_store::probe::probe;
 use cored_store::tenants::{Kind, WatcherQuota};
 use cored_store::types::{CoreId, KeyRange, Revision};
-use cored_store::watch::{
-    Action, Counts, Event, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId,
-};
+use cored_store::watch::{Action, Event, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
 use pb::watch_request::RequestUnion;
 
+use crate::engine::message::reads::ShardRead;
 use crate::engine::message::watches::Message;
 use crate::engine::reads::merging::WatcherRead;
 use crate::engine::reads::sharded::{ShardedReads, WatcherResult};
@@ -31,7 +30,7 @@ const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: perm
 const PENDING_TURNS: usize = 4;
 
 pub(super) struct Watches {
-    hub: Hub,
+    pub(super) hub: Hub,
     /// Stream inputs that arrived before this core could serve clients.
     early: Vec<(StreamId, WatchInput)>,
     /// For each watcher, the version of the range map when it was registered, and the cores that
@@ -62,24 +61,6 @@ impl Watches {
         let pins = partial.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
         pins.for_each(|pin| self.hub.pin(pin));
         self.hub.matched(events);
-    }
-
-    /// The lowest watermark at which the hub has something to send; see [`Hub::awaits`].
-    pub(super) fn awaits(&self) -> Option<Revision> {
-        self.hub.awaits()
-    }
-
-    /// When the hub needs a turn at the latest; see [`Hub::next_due_ms`].
-    pub(super) fn next_due_ms(&self) -> u64 {
-        self.hub.next_due_ms()
-    }
-
-    pub(super) fn counts(&self) -> Counts {
-        self.hub.counts()
-    }
-
-    pub(super) fn sent_events(&self) -> u64 {
-        self.hub.sent_events()
     }
 
     pub(super) fn input(
@@ -205,14 +186,16 @@ impl Watches {
                     owners.sort_unstable();
                     owners.dedup();
                     self.registered.insert(watcher, (map.version(), owners));
-                    let result =
-                        reads.begin_register(core, watcher, &range, (from, prev_kv, pin), fx);
+                    let read = ShardRead::Register { watcher, from, previous: prev_kv, pin };
+                    let result = reads.begin(core, watcher, &range, read, fx);
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Unregister { watcher } => self.unregister(core, watcher, fx),
-                Action::History { watcher, range, from, prev_kv, max_bytes, pin } => {
-                    let what = (from, prev_kv, max_bytes, pin);
-                    let result = reads.begin_history(core, watcher, &range, what, fx);
+                Action::History { watcher, range, from, prev_kv: previous, max_bytes, pin } => {
+                    let through = core.turn_watermark();
+                    let max_bytes = max_bytes / core.control.map.split(&range).len().max(1);
+                    let read = ShardRead::History { from, through, previous, max_bytes, pin };
+                    let result = reads.begin(core, watcher, &range, read, fx);
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Send { stream, responses } => fx.watch.push((stream, responses)),

@@ -315,12 +315,9 @@ impl Storage {
     }
 
     pub(super) fn evict(&mut self, index: u64) {
-        while let Some(entry) = self.entries.front()
-            && entry.index <= index
-        {
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
             (self.forgotten, self.evicted_term) = (entry.index, entry.term);
             self.bytes -= entry.data.len();
-            self.entries.pop_front();
         }
     }
 

@@ -24,6 +24,7 @@ const REMAINING_MAX: usize = 1000;
 const READERS_LEASES_MAX: i64 = 1000;
 
 /// The leader's lease state.
+#[derive(Default)]
 pub struct Leases {
     /// Leases whose grant is logged but not yet in effect.
     granting: BTreeSet<LeaseId>,
@@ -34,11 +35,7 @@ pub struct Leases {
 
 impl Leases {
     pub fn new(are_keys_known: bool) -> Leases {
-        Leases {
-            granting: BTreeSet::new(),
-            uncounted: BTreeMap::new(),
-            ends: LeaseRevocations::new(are_keys_known),
-        }
+        Leases { ends: LeaseRevocations::new(are_keys_known), ..Leases::default() }
     }
 
     /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.

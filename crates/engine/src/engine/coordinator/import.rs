@@ -36,11 +36,8 @@ impl Imports {
     }
 
     pub fn on_applied(&mut self, core: &mut Core) -> OperationProgress {
-        if !self.0.as_mut().is_some_and(|claims| claims.applied(core)) {
-            return OperationProgress::Waits;
-        }
-        self.0 = None;
-        OperationProgress::Ended
+        let applied = self.0.take_if(|claims| claims.applied(core));
+        if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
     }
 }
 

@@ -73,15 +73,6 @@ impl IndexMut<usize> for Lanes {
     }
 }
 
-impl<'a> IntoIterator for &'a Lanes {
-    type Item = &'a LaneState;
-    type IntoIter = slice::Iter<'a, LaneState>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.all.iter()
-    }
-}
-
 impl<'a> IntoIterator for &'a mut Lanes {
     type Item = &'a mut LaneState;
     type IntoIter = slice::IterMut<'a, LaneState>;

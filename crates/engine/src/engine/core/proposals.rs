@@ -171,11 +171,8 @@ impl Proposals {
     /// Marks the entries up to `index` as committed.
     pub fn commit(&mut self, index: u64) {
         self.committed = self.committed.max(index);
-        while let Some(&(entry, bytes)) = self.entries.front()
-            && entry <= index
-        {
+        while let Some((_, bytes)) = self.entries.pop_front_if(|(entry, _)| *entry <= index) {
             self.bytes_in_flight -= bytes;
-            self.entries.pop_front();
         }
     }
 

@@ -73,7 +73,7 @@ impl Engine {
         let core = &mut self.core;
         let coordinator = self.coordinator.as_deref();
         let here = core.waiting.first();
-        let watches = self.watches.awaits().map(Position::from);
+        let watches = self.watches.hub.awaits().map(Position::from);
         let frontier = coordinator.and_then(|it| it.leading.frontier.awaits(core));
         let awaited = here.into_iter().chain(watches).chain(frontier).min();
         core.order.await_from(core.id, awaited);

@@ -13,6 +13,7 @@ const IDLE_TICK_MS: u64 = 1000;
 /// follower notice that it has lost entries.
 const QUIET_TICKS: u64 = 9;
 
+#[derive(Default)]
 pub struct Timers {
     raft_tick_ms: u64,
     raft_tick_due_ms: u64,
@@ -24,13 +25,7 @@ pub struct Timers {
 
 impl Timers {
     pub fn new(raft_tick_ms: u64) -> Timers {
-        Timers {
-            raft_tick_ms,
-            raft_tick_due_ms: 0,
-            quiet_tick_due_ms: 0,
-            has_busy_lane: true,
-            late_heartbeats: 0,
-        }
+        Timers { raft_tick_ms, has_busy_lane: true, ..Timers::default() }
     }
 }
 
@@ -49,7 +44,7 @@ impl Engine {
             && self.log.is_quiet()
             && self.backpressure.is_empty()
             && !self.reports.is_busy(core)
-            && self.watches.next_due_ms() > core.now_ms() + IDLE_TICK_MS;
+            && self.watches.hub.next_due_ms() > core.now_ms() + IDLE_TICK_MS;
         if is_idle { IDLE_TICK_MS } else { TICK_MS }
     }
 

@@ -24,7 +24,7 @@ pub struct ShardedReads {
 }
 
 struct ShardedRead {
-    purpose: ReadPurpose,
+    watcher: WatcherId,
     read: ShardRead,
     parts: Vec<(KeyRange, Option<ShardReadReply>)>,
     missing: usize,
@@ -37,41 +37,10 @@ struct StatusRequest {
     missing: u16,
 }
 
-enum ReadPurpose {
-    History { watcher: WatcherId },
-    Register { watcher: WatcherId },
-}
-
 /// A result that the caller must pass to the watch hub.
 pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
 
 impl ShardedReads {
-    pub fn begin_history(
-        &mut self,
-        core: &mut Core,
-        watcher: WatcherId,
-        range: &KeyRange,
-        (from, previous, max_bytes, pin): (VersionId, bool, usize, Option<Pin>),
-        fx: &mut Effects,
-    ) -> WatcherResult {
-        let through = core.turn_watermark();
-        let max_bytes = max_bytes / core.control.map.split(range).len().max(1);
-        let read = ShardRead::History { from, through, previous, max_bytes, pin };
-        self.begin(core, ReadPurpose::History { watcher }, range, read, fx)
-    }
-
-    pub fn begin_register(
-        &mut self,
-        core: &mut Core,
-        watcher: WatcherId,
-        range: &KeyRange,
-        (from, previous, pin): (Revision, bool, Option<Pin>),
-        fx: &mut Effects,
-    ) -> WatcherResult {
-        let read = ShardRead::Register { watcher, from, previous, pin };
-        self.begin(core, ReadPurpose::Register { watcher }, range, read, fx)
-    }
-
     /// Starts collecting sizes and Raft indexes from all cores.
     pub fn begin_status(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
         let op = core.new_operation();
@@ -80,16 +49,17 @@ impl ShardedReads {
         core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Stats }, fx);
     }
 
-    fn begin(
+    /// Starts a history read or a registration on the shards that own `keys`.
+    pub fn begin(
         &mut self,
         core: &mut Core,
-        purpose: ReadPurpose,
+        watcher: WatcherId,
         keys: &KeyRange,
         read: ShardRead,
         fx: &mut Effects,
     ) -> WatcherResult {
         let op = core.new_operation();
-        let read = ShardedRead { purpose, read, parts: Vec::new(), missing: 0 };
+        let read = ShardedRead { watcher, read, parts: Vec::new(), missing: 0 };
         self.reads.insert(op, read);
         self.add_parts(core, op, keys, fx);
         self.end_if_complete(op)
@@ -159,16 +129,13 @@ impl ShardedReads {
             parts.filter_map(|(range, part)| Some((range.start, part?))).collect();
         parts.sort_by(|a, b| a.0.cmp(&b.0));
         let parts = parts.into_iter().map(|(_, part)| part);
-        match done.purpose {
-            ReadPurpose::History { watcher } => Some((watcher, merge_history(parts))),
-            ReadPurpose::Register { watcher } => {
-                let read = match merge_history(parts) {
-                    WatcherRead::History(events, _) => WatcherRead::Registered(events),
-                    rejected => rejected,
-                };
-                Some((watcher, read))
+        let read = match (&done.read, merge_history(parts)) {
+            (ShardRead::Register { .. }, WatcherRead::History(events, _)) => {
+                WatcherRead::Registered(events)
             }
-        }
+            (_, read) => read,
+        };
+        Some((done.watcher, read))
     }
 
     /// Adds one core's statistics, and responds to the client after the last core.
