@@ -34,7 +34,7 @@ use cored_wal::disk::direct::IoBackend;
 
 pub use core_log::CoreLog;
 pub use directory::{LogDirectory, WalDirectory};
-pub use startup::{EngineSettings, Logs, Startup};
+pub use startup::{Logs, Startup};
 
 use super::data_dir::DataDirectory;
 use crate::Error;

@@ -6,17 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use cored_engine::Setup;
 use cored_engine::lane::{LogRecord, RecoveredLane};
-use cored_engine::order::Order;
 use cored_engine::replay::{CheckpointState, RecoverError, Recovery, new_cluster};
+use cored_engine::{EngineSettings, Setup};
 use cored_proto::etcdserverpb as pb;
-use cored_store::limits::Limits;
 use cored_store::mvcc::{self, checkpoint::Checkpoint};
 use cored_store::probe::probe;
 use cored_store::redo::Configuration;
-use cored_store::types::{CoreId, LaneId, Retention};
-use cored_store::watch::HubConfig;
+use cored_store::types::{CoreId, LaneId};
 use cored_wal::{Log, Options, Record, RecoverySummary};
 
 use super::core_log::CoreLog;
@@ -62,22 +59,6 @@ pub struct Logs<D> {
     pub bytes: u64,
     /// Size of the logs including padding, or 0 if the latest checkpoint covers everything in them.
     used_bytes: u64,
-}
-
-/// The fields of [`Setup`] that are not recovered, and are the same for all cores.
-pub struct EngineSettings {
-    pub member: u64,
-    pub session: u64,
-    pub members: Configuration,
-    pub order: Arc<Order>,
-    pub checkpoint_bytes: u64,
-    pub scales_wal_limit: bool,
-    pub memory_bytes_max: u64,
-    pub chunk_bytes: usize,
-    pub raft_tick_ms: u64,
-    pub hub: HubConfig,
-    pub auto_compaction: Option<Retention>,
-    pub limits: Limits,
 }
 
 /// An open log and its lanes.
@@ -302,18 +283,7 @@ impl<D: cored_wal::Disk> Logs<D> {
             groups: lanes.extract_if(.., |(lane, _)| lane.0 % cores == core).collect(),
             checkpoint: checkpoint.clone(),
             log_bytes: used_bytes,
-            member: settings.member,
-            session: settings.session,
-            members: settings.members.clone(),
-            order: Arc::clone(&settings.order),
-            checkpoint_bytes: settings.checkpoint_bytes,
-            scales_wal_limit: settings.scales_wal_limit,
-            memory_bytes_max: settings.memory_bytes_max,
-            chunk_bytes: settings.chunk_bytes,
-            raft_tick_ms: settings.raft_tick_ms,
-            hub: settings.hub,
-            auto_compaction: settings.auto_compaction,
-            limits: settings.limits,
+            settings: settings.clone(),
         };
         (0..cores).map(setup).zip(open).collect()
     }

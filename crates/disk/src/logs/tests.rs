@@ -4,6 +4,7 @@ use std::fs;
 
 use bytes::Bytes;
 use cored_engine::Effects;
+use cored_engine::EngineSettings;
 use cored_engine::lane::{Cut, LogRecord, LogRecordKind};
 use cored_engine::order::Order;
 use cored_engine::replay::CheckpointState;

@@ -95,8 +95,8 @@ pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use stats::CoreStats;
 pub use turn::{
-    BackgroundWork, CheckpointBuild, Decision, Effect, Effects, Input, LoadId, LogEvent,
-    MembershipChange, Setup, Step,
+    BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input, LoadId,
+    LogEvent, MembershipChange, Setup, Step,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -132,13 +132,15 @@ impl Engine {
     /// Creates a core's engine from recovered state. It serves clients only after
     /// [`Effect::Serve`].
     pub fn new(setup: Setup) -> Engine {
+        let settings = setup.settings;
         let InitialState { at, control, cuts, members: known, committed } = setup.start;
-        let members = known.filter(|known| known.replaces(&setup.members));
-        let members = Membership::new(setup.member, Arc::new(members.unwrap_or(setup.members)));
+        let members = known.filter(|known| known.replaces(&settings.members));
+        let members =
+            Membership::new(settings.member, Arc::new(members.unwrap_or(settings.members)));
         let checkpoint = setup.checkpoint;
         let (in_use, mut are_keys_known) = (control.map.lanes(), true);
         let lanes = setup.groups.into_iter().map(|(lane, group)| {
-            let mut shard = Shard::new(setup.limits);
+            let mut shard = Shard::new(settings.limits);
             let owned = control.map.of_lane(lane).collect();
             shard.begin(owned, checkpoint.as_ref());
             if lane == LaneId(0) || in_use.contains(&lane) {
@@ -147,53 +149,51 @@ impl Engine {
                 are_keys_known &= shard.load_leases().is_ok();
             }
             shard.compact(control.compacted);
-            LaneState::new(
-                shard,
-                Group::new(lane, members.id, &members.voters, group, &setup.limits),
-                cuts[usize::from(lane.0)],
-                &setup.limits,
-            )
+            let group = Group::new(lane, members.id, &members.voters, group, &settings.limits);
+            LaneState::new(shard, group, cuts[usize::from(lane.0)], &settings.limits)
         });
         let lanes = lanes.collect();
         let merge = Merge::new(at, control.epoch.clone(), &cuts);
         let has_garbage = control.compacted > Revision::ZERO;
         let counts = (setup.cores, setup.lanes);
-        let bounds = (setup.limits, Timeouts::new(ELECTION_TICKS as u64 * setup.raft_tick_ms));
-        let mut core = Core::new(setup.core, counts, bounds, setup.order, members, control, lanes);
+        let bounds =
+            (settings.limits, Timeouts::new(ELECTION_TICKS as u64 * settings.raft_tick_ms));
+        let mut core =
+            Core::new(setup.core, counts, bounds, settings.order, members, control, lanes);
         core.update_tenants(&[]);
         let is_coordinator = core.is_coordinator();
         let members_version = core.members.configuration.version;
         let coordinator = is_coordinator.then(|| {
-            let compaction = Compaction::new(setup.cores, setup.auto_compaction);
+            let compaction = Compaction::new(setup.cores, settings.auto_compaction);
             let due = Growth {
-                log_bytes: setup.checkpoint_bytes,
-                memory_bytes: setup.memory_bytes_max,
+                log_bytes: settings.checkpoint_bytes,
+                memory_bytes: settings.memory_bytes_max,
                 index_bytes: 0,
             };
-            let director = CheckpointDirector::new(checkpoint, due, setup.scales_wal_limit);
+            let director = CheckpointDirector::new(checkpoint, due, settings.scales_wal_limit);
             let leases = Leases::new(are_keys_known);
             let (member_id, follower) =
-                (setup.hub.member_id, Follower::new(merge, &committed, setup.cores));
+                (settings.hub.member_id, Follower::new(merge, &committed, setup.cores));
             Box::new(Coordinator::new(&core, member_id, compaction, leases, director, follower))
         });
         Engine {
             coordinator,
             applier: Applier::new(&mut core, committed),
-            forwarding: Forwarding::new(setup.session),
+            forwarding: Forwarding::new(settings.session),
             requests: ShardRequests::default(),
             transactions: CrossShardTransactions::default(),
             reads: ShardedReads::default(),
-            watches: Watches::new(Hub::new(core.id, setup.hub)),
+            watches: Watches::new(Hub::new(core.id, settings.hub)),
             queries: ShardsQueries::default(),
             backpressure: Backpressure::default(),
             garbage: GarbageCollection::new(has_garbage),
             log: LogWriter::new(members_version),
             growth: GrowthMeter::new(if is_coordinator { setup.log_bytes } else { 0 }),
             reports: Reports::default(),
-            chunk_bytes: setup.chunk_bytes,
-            timers: Timers::new(setup.raft_tick_ms),
-            kept_bytes_max: setup.checkpoint_bytes.min(setup.memory_bytes_max) / 2,
-            copied_bytes_max: setup.memory_bytes_max,
+            chunk_bytes: settings.chunk_bytes,
+            timers: Timers::new(settings.raft_tick_ms),
+            kept_bytes_max: settings.checkpoint_bytes.min(settings.memory_bytes_max) / 2,
+            copied_bytes_max: settings.memory_bytes_max,
             core,
         }
     }

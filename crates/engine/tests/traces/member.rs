@@ -7,7 +7,7 @@ use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::{LogRecord, RecoveredLane};
 use cored_engine::order::{Order, Role};
 use cored_engine::replay::{CheckpointState, Recovery};
-use cored_engine::{CheckpointBuild, CoreMessage, Effects, Engine, Input, Setup};
+use cored_engine::{CheckpointBuild, CoreMessage, Effects, Engine, EngineSettings, Input, Setup};
 use cored_store::limits::Limits;
 use cored_store::mvcc::build::MemorySink;
 use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, FileId, Source, ValueSettings};
@@ -105,22 +105,24 @@ impl Member {
                 core: CoreId(core),
                 cores,
                 lanes,
-                member: self.id,
-                session: self.starts,
-                members: self.first_membership.clone(),
-                order: Arc::clone(&self.order),
                 start: recovery.start.clone(),
                 groups: groups.extract_if(.., |(lane, _)| lane.0 % cores == core).collect(),
                 checkpoint: checkpoint.clone(),
                 log_bytes: 0,
-                checkpoint_bytes: 1 << 30,
-                scales_wal_limit: false,
-                memory_bytes_max: 1 << 30,
-                chunk_bytes: 1 << 20,
-                raft_tick_ms: 100,
-                hub: HubConfig { member_id: self.id, ..HUB },
-                auto_compaction: None,
-                limits: Limits::SERVER,
+                settings: EngineSettings {
+                    member: self.id,
+                    session: self.starts,
+                    members: self.first_membership.clone(),
+                    order: Arc::clone(&self.order),
+                    checkpoint_bytes: 1 << 30,
+                    scales_wal_limit: false,
+                    memory_bytes_max: 1 << 30,
+                    chunk_bytes: 1 << 20,
+                    raft_tick_ms: 100,
+                    hub: HubConfig { member_id: self.id, ..HUB },
+                    auto_compaction: None,
+                    limits: Limits::SERVER,
+                },
             });
             Core {
                 engine,

@@ -65,9 +65,9 @@ const WRITING_LOG_BYTES: u64 = 1 << 20;
 /// one.
 #[derive(Default)]
 pub struct CheckpointDirector {
-    /// See `Setup::checkpoint_bytes` and `Setup::memory_bytes_max`.
+    /// See `EngineSettings::checkpoint_bytes` and `EngineSettings::memory_bytes_max`.
     pub due: Growth,
-    /// See `Setup::scales_wal_limit`.
+    /// See `EngineSettings::scales_wal_limit`.
     pub scales_wal_limit: bool,
     stage: Stage,
     /// Clients waiting for the current checkpoint.

@@ -30,14 +30,6 @@ pub struct Setup {
     pub cores: u16,
     /// The number of lanes. Lane k belongs to core k mod `cores`.
     pub lanes: u16,
-    /// This member's Raft ID, never 0.
-    pub member: u64,
-    /// Must differ on every restart, so that responses to earlier requests are ignored.
-    pub session: u64,
-    /// The initial membership, used unless the log or checkpoint has a newer one.
-    pub members: Configuration,
-    /// The revision counter and watermark, shared by all cores.
-    pub order: Arc<Order>,
     /// The recovered state that all cores start from.
     pub start: InitialState,
     /// This core's recovered lanes, in ascending order.
@@ -46,6 +38,20 @@ pub struct Setup {
     pub checkpoint: Option<Arc<Checkpoint>>,
     /// The size of the logs with records after that checkpoint, including padding.
     pub log_bytes: u64,
+    pub settings: EngineSettings,
+}
+
+/// The parameters that are not recovered, and are the same for all cores.
+#[derive(Clone, Debug)]
+pub struct EngineSettings {
+    /// This member's Raft ID, never 0.
+    pub member: u64,
+    /// Must differ on every restart, so that responses to earlier requests are ignored.
+    pub session: u64,
+    /// The initial membership, used unless the log or checkpoint has a newer one.
+    pub members: Configuration,
+    /// The revision counter and watermark, shared by all cores.
+    pub order: Arc<Order>,
     /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
     /// Whether that threshold scales with the store size. It is raised to the size of the last
