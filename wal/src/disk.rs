@@ -16,13 +16,11 @@ pub mod memory;
 
 /// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
 /// blocked for a second.
-fn write_fatal_message(message: &[&[u8]]) {
+fn write_fatal_message(message: &str) {
     let (stderr, timeout) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
     if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&timeout)) == Ok(1) {
-        for part in message {
-            // An error could not be reported anywhere.
-            let _ = rustix::io::write(stderr, part);
-        }
+        // An error could not be reported anywhere.
+        let _ = rustix::io::write(stderr, message.as_bytes());
     }
 }
 

@@ -521,6 +521,7 @@ impl Disk for DirectDisk {
         unsafe { self.backend.start(id, operation) }
     }
 
+    /// Processes backend completions until one has to be reported to the log.
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>> {
         while let Some((id, result)) = self.backend.next(wait)? {
             let cancelled = result.as_ref().is_err_and(is_cancelled);
@@ -531,7 +532,7 @@ impl Disk for DirectDisk {
                 continue;
             }
             if cancelled {
-                // SAFETY: as in `start_write`; the buffer was kept.
+                // SAFETY: as in `write`; the buffer was kept.
                 unsafe { self.backend.start(id, self.writes[&id].operation) }?;
                 continue;
             }
@@ -593,6 +594,6 @@ fn is_cancelled(error: &io::Error) -> bool {
 /// and there is no way to learn when it is done, so even unwinding would be unsound.
 fn abort_reading(error: &io::Error) -> ! {
     let message = format!("the WAL's io_uring failed with reads in flight: {error}\n");
-    write_fatal_message(&[message.as_bytes()]);
+    write_fatal_message(&message);
     std::process::abort();
 }

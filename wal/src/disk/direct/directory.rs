@@ -90,9 +90,8 @@ impl Directory {
 
     /// The IDs of the logs that have at least one segment here, in ascending order.
     pub fn logs(&self) -> Result<Vec<u16>, Error> {
-        let names = self.names().map_err(|source| {
-            Error::io("list directory", self.path.display().to_string(), 0, source)
-        })?;
+        let names =
+            self.names().map_err(|source| Error::io("list directory", self.name(), 0, source))?;
         let mut logs: Vec<u16> = names
             .iter()
             .filter_map(|name| segment::parse_name(name))
