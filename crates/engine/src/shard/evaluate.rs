@@ -6,7 +6,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::lease;
 use cored_store::limits::Limits;
 use cored_store::mvcc::VersionRef;
-use cored_store::redo;
+use cored_store::redo::{self, Change, Write};
 use cored_store::txn::Growth;
 use cored_store::txn::reads::Budget;
 use cored_store::txn::{self, State, TxnError, cost};
@@ -143,16 +143,10 @@ impl Shard {
         };
         txn::fill_headers(&mut executed.response, at.revision.prev());
         redo::begin_write(batch, at, changed.len());
-        for (sub, change) in (0_u32..).zip(&changed) {
-            self.sampler.record(&change.key);
-            match &change.put {
-                Some(put) => {
-                    redo::put(batch, &change.key, &put.value, put.create, put.version, put.lease)
-                }
-                None => redo::delete(batch, &change.key),
-            }
-            let lease = change.put.as_ref().map_or(LeaseId::NONE, |put| put.lease);
-            self.changed((at.revision, sub), &change.key, lease, outgoing);
+        for (sub, write) in (0_u32..).zip(&changed) {
+            self.sampler.record(&write.key);
+            redo::write(batch, write);
+            self.changed((at.revision, sub), &write.key, write.change.borrowed().lease(), outgoing);
         }
         Ok(Some(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at), kept_bytes }))
     }
@@ -177,23 +171,11 @@ fn any_delete(txn: &pb::TxnRequest, test: &mut dyn FnMut(&pb::DeleteRangeRequest
     })
 }
 
-struct ChangedKey {
-    key: Bytes,
-    put: Option<NewVersion>,
-}
-
-struct NewVersion {
-    value: Bytes,
-    create: Revision,
-    version: i64,
-    lease: LeaseId,
-}
-
 /// A shard's latest state, as a transaction reads and changes it.
 struct ShardState<'a, 'c> {
     shard: &'a mut Shard,
     context: Context<'c>,
-    changed: Vec<ChangedKey>,
+    changed: Vec<Write>,
 }
 
 impl<'a, 'c> ShardState<'a, 'c> {
@@ -253,14 +235,15 @@ impl State for ShardState<'_, '_> {
     fn put(&mut self, at: Revision, key: &Bytes, value: &Bytes, lease: LeaseId) {
         let sub = self.changed.len() as u32;
         let (create, version) = self.shard.store.put((at, sub), key, value, lease);
-        let put = Some(NewVersion { value: value.clone(), create, version, lease });
-        self.changed.push(ChangedKey { key: key.clone(), put });
+        let change = Change::Put { value: value.clone(), create, version, lease };
+        self.changed.push(Write { key: key.clone(), change });
     }
 
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
         let (store, first) = (&mut self.shard.store, self.changed.len());
         store.scan(range, None, &mut |row| {
-            self.changed.push(ChangedKey { key: Bytes::copy_from_slice(row.key), put: None });
+            self.changed
+                .push(Write { key: Bytes::copy_from_slice(row.key), change: Change::Delete });
             true
         });
         for (sub, deleted) in self.changed.iter().enumerate().skip(first) {

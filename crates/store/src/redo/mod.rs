@@ -222,7 +222,8 @@ fn writes(out: &mut Vec<u8>, writes: &[Write]) {
     writes.iter().for_each(|it| write(out, it));
 }
 
-fn write(out: &mut Vec<u8>, write: &Write) {
+/// Appends one put or delete of a write record.
+pub fn write(out: &mut Vec<u8>, write: &Write) {
     match &write.change {
         Change::Put { value, create, version, lease } => {
             put(out, &write.key, value, *create, *version, *lease);
