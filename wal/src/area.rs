@@ -51,6 +51,7 @@ impl Area {
     }
 
     /// Copies `bytes` to offset `from`.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn fill(&mut self, from: usize, bytes: &[u8]) {
         assert!(bytes.len() <= self.capacity() - from, "the area is too small");
         let to = self.target(from);

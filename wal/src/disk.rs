@@ -1,7 +1,7 @@
 //! The [`Disk`] trait: block I/O on a log's numbered files (*segments*), with completions that
 //! report durability. It knows nothing about the log's format. A segment that is no longer needed
 //! is *retired*: its file is removed, or kept as a *spare* for a later segment. Production uses
-//! `direct`, the simulation uses `memory`.
+//! `direct`, the simulation uses `testing::MemoryDisk`.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,7 +12,6 @@ use crate::area::{Area, ReceivedPart};
 use crate::buffer::Buffer;
 
 pub mod direct;
-pub mod memory;
 
 /// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
 /// blocked for a second.

@@ -29,6 +29,8 @@ mod options;
 pub mod record;
 pub mod recover;
 pub mod segment;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use area::{Area, ReceivedPart};
 pub use buffer::{BLOCK_BYTES, Buffer};

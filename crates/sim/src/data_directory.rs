@@ -14,7 +14,7 @@ use cored_disk::logs::{LogDirectory, Logs, Startup};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::Options;
-use cored_wal::disk::memory::{Crash, Fault, FaultRates, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, Fault, FaultRates, MemoryDisk, Pace};
 
 use super::Random;
 use super::file_system::{self, MemoryFileSystem};

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cored_disk::file_system::{Access, Advice, File, FileSystem};
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::Random;
 

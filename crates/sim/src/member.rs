@@ -17,7 +17,7 @@ use cored_store::format_version::Release;
 use cored_store::mvcc::ValueRead;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
-use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, FaultRates, MemoryDisk, Pace};
 
 use super::clock::Clock;
 use super::data_directory::{DataDirectory, StartupInput};

@@ -10,7 +10,7 @@ use cored_engine::request::{
 use cored_engine::{CoreMessage, PeerMessage};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::{DisplayKey, KeyRange, LaneId};
-use cored_wal::disk::memory::{InFlight, MemoryDisk};
+use cored_wal::testing::{InFlight, MemoryDisk};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Actor {

@@ -13,7 +13,7 @@ use cored_store::probe;
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, Revision};
 use cored_store::watch::{StreamId, WatchInput};
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 use prost::Message as _;
 
 use super::checker::{Checker, Violation};

@@ -27,7 +27,7 @@ use cored_store::redo::Configuration;
 use cored_store::types::Position;
 use cored_store::watch::HubConfig;
 use cored_wal::Options;
-use cored_wal::disk::memory::{Fault, MemoryDisk, Pace};
+use cored_wal::testing::{Fault, MemoryDisk, Pace};
 
 use super::*;
 

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use cored_wal::disk::memory::{Crash, MemoryDisk};
+use cored_wal::testing::{Crash, MemoryDisk};
 use cored_wal::{Error, Options};
 
 use crate::model::{Model, corruption_location, open, options, written};

@@ -2,7 +2,7 @@
 //! flight and during recycling.
 
 use cored_random::Random;
-use cored_wal::disk::memory::{Crash, FaultRates, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Log, Options, Sequence};
 
 use crate::model::{DATA, Model, OpenResult, STATE, corruption_location, open, options};

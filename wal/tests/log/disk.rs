@@ -1,7 +1,7 @@
 //! Tests the simulated disk itself: it is deterministic, and each fault behaves as documented.
 
-use cored_wal::disk::memory::{Crash, Fault, FaultRates, InFlight, MemoryDisk, Pace};
 use cored_wal::disk::{Completion, Disk};
+use cored_wal::testing::{Crash, Fault, FaultRates, InFlight, MemoryDisk, Pace};
 use cored_wal::{BLOCK_BYTES, Buffer};
 
 fn block(byte: u8) -> Buffer {

@@ -2,7 +2,7 @@
 //! must be detected if a later record or seal proves that something is missing.
 
 use cored_random::Random;
-use cored_wal::disk::memory::{Crash, Fault, FaultRates, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, Fault, FaultRates, MemoryDisk, Pace};
 use cored_wal::{Error, Log};
 
 use crate::model::{DATA, Model, OpenResult, STATE, corruption_location, open, options};

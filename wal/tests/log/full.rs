@@ -1,7 +1,7 @@
 //! A disk with no space for the next segment. The log continues in the current segment, and moves
 //! on as soon as there is space.
 
-use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, Fault, MemoryDisk, Pace};
 use cored_wal::{Error, Log};
 
 use crate::model::{DATA, Model, open, options};

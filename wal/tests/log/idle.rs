@@ -1,7 +1,7 @@
 //! Tests the order in which concurrent writes become durable, how records are batched, and the
 //! *seal*: the empty frame with which an idle log marks its last records as durable.
 
-use cored_wal::disk::memory::{Crash, InFlight, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, InFlight, MemoryDisk, Pace};
 use cored_wal::{Options, Sequence};
 
 use crate::model::{DATA, Model, open, options};

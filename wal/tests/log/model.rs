@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use cored_random::Random;
-use cored_wal::disk::memory::MemoryDisk;
+use cored_wal::testing::MemoryDisk;
 use cored_wal::{Error, Log, Options, Owner, RecoverySummary, Sequence};
 
 /// Ordinary records.

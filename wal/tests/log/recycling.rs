@@ -2,7 +2,7 @@
 //! (see `Log::set_carry`), which is repeated at the head of each segment, must never be lost.
 
 use cored_random::Random;
-use cored_wal::disk::memory::{Crash, Fault, MemoryDisk, Pace};
+use cored_wal::testing::{Crash, Fault, MemoryDisk, Pace};
 use cored_wal::{Error, Log, Options};
 
 use crate::model::{DATA, Model, STATE, open, options};

@@ -1,6 +1,6 @@
 //! Tests of allocating and releasing reserves, and of how logs react.
 
-use cored_wal::disk::memory::MemoryDisk;
+use cored_wal::testing::MemoryDisk;
 
 use super::*;
 

@@ -11,7 +11,7 @@ use cored_disk::checkpoints::transfer::{Purpose, Request, Upload, UploadStep};
 use cored_disk::checkpoints::{BuildError, Part};
 use cored_engine::{BackgroundWork, CheckpointBuild, Input, NeedsCheckpoint};
 use cored_handshake::CHECKPOINT;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
 use crate::file_system::Fault;

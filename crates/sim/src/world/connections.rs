@@ -7,7 +7,7 @@ use cored_engine::request::{Error, MemberChange, Request};
 use cored_engine::{Input, PeerMessage};
 use cored_handshake::{CHECKPOINT, Exchange, Greeting, Hello, Rejection};
 use cored_store::redo::Configuration;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::World;
 use crate::member::Member;

@@ -7,7 +7,7 @@ use cored_engine::Input;
 use cored_engine::replay::RecoverError;
 use cored_store::format_version::Release;
 use cored_store::types::LaneId;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::World;
 use crate::clock::Clock;

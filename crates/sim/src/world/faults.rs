@@ -1,7 +1,7 @@
 //! The faults of the random phase: their kinds, whom they hit, and when they expire.
 
 use cored_store::types::LaneId;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
 use crate::Plan;

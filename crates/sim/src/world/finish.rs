@@ -7,7 +7,7 @@ use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::{LeaseId, Position};
-use cored_wal::disk::memory::{Crash, FaultRates};
+use cored_wal::testing::{Crash, FaultRates};
 
 use super::{CoreIndex, World};
 use crate::checker::Violation;

@@ -3,7 +3,7 @@
 //! and not from before anything that it has exposed.
 
 use cored_store::types::Position;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::World;
 use super::finish::EarlyStop;

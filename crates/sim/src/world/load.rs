@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 use pb::request_op::Request as Op;
 
 use super::World;

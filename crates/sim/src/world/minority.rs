@@ -7,7 +7,7 @@ use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Configuration;
-use cored_wal::disk::memory::{Crash, FaultRates};
+use cored_wal::testing::{Crash, FaultRates};
 
 use super::finish::EarlyStop;
 use super::{Fault, World};

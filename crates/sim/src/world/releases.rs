@@ -5,7 +5,7 @@
 use cored_engine::request::Request;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::types::LeaseId;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 
 use super::World;
 use super::finish::EarlyStop;

@@ -15,7 +15,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use cored_store::types::LeaseId;
 use cored_store::watch::{StreamId, WatchInput};
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 use pb::watch_request::RequestUnion;
 
 use crate::Random;

@@ -7,7 +7,7 @@ use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::LeaseId;
-use cored_wal::disk::memory::Crash;
+use cored_wal::testing::Crash;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
