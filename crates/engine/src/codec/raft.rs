@@ -95,14 +95,7 @@ pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, DecodeError> {
     }
     if mask & ENTRIES != 0 {
         // Copy the data, so that a long-lived entry does not keep its whole frame in memory.
-        let entries = Vec::<CommittedEntry>::get(from)?.into_iter();
-        let entries = entries.map(|CommittedEntry { index, term, data }| Entry {
-            index,
-            term,
-            data,
-            ..Entry::default()
-        });
-        message.entries = entries.collect();
+        message.entries = Vec::<CommittedEntry>::get(from)?.into_iter().map(Entry::from).collect();
     }
     Ok(message)
 }

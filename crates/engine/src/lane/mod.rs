@@ -287,7 +287,7 @@ impl Group {
         }
         // Stop accepting messages from earlier leaders, which may rely on a truncated entry.
         self.node.raft.become_follower(term, INVALID_ID);
-        let entries: Vec<Entry> = entries.into_iter().map(entry).collect();
+        let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
         let log = &mut self.node.raft.raft_log;
         // raft-rs panics if asked to replace a committed entry.
         let replaced = log.find_conflict(&entries);
@@ -507,8 +507,10 @@ fn committed(entry: Entry) -> CommittedEntry {
     CommittedEntry { index: entry.index, term: entry.term, data: entry.data }
 }
 
-fn entry(of: CommittedEntry) -> Entry {
-    Entry { index: of.index, term: of.term, data: of.data, ..Default::default() }
+impl From<CommittedEntry> for Entry {
+    fn from(of: CommittedEntry) -> Entry {
+        Entry { index: of.index, term: of.term, data: of.data, ..Default::default() }
+    }
 }
 
 #[cfg(test)]

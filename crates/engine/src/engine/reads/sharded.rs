@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use cored_store::mvcc::VersionId;
 use cored_store::probe::{probe, probe_if};
 use cored_store::types::{KeyRange, Revision};
 use cored_store::watch::WatcherId;
@@ -12,7 +11,6 @@ use super::merging::{WatcherRead, merge_history};
 use super::ranges::RangeReads;
 use crate::engine::message::reads::{Message, PartRead, ShardRead, ShardReadReply, ShardsQuery};
 use crate::engine::{core::Core, message::Origin, stats::CoreStats, turn::Effects};
-use crate::order::Pin;
 use crate::request::{Reply, ReplyBody, RequestId, StatusReply};
 
 /// The reads in progress, by operation ID.

@@ -412,7 +412,7 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
     let compact = Request::Compact { revision: third.revision.0, physical: false };
     before.call(0, compact).expect("a compaction");
     let third = third.next_control();
-    let lanes = before.engines.iter().flat_map(|engine| &engine.core.lanes);
+    let lanes = before.engines.iter().flat_map(|engine| engine.core.lanes.iter());
     let commits: Arc<[u64]> = lanes.map(|state| state.group.last_index()).collect();
     let (epoch, replicated) = (before.order.epoch(), vec![0; 2].into());
     let frontier = |at| {

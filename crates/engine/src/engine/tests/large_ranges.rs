@@ -46,7 +46,7 @@ fn a_large_range_is_read_at_one_revision_despite_concurrent_changes() {
     let versions = |node: &Node| -> usize {
         node.engines
             .iter()
-            .flat_map(|it| &it.core.lanes)
+            .flat_map(|it| it.core.lanes.iter())
             .map(|it| it.shard.store().versions())
             .sum()
     };

@@ -24,7 +24,7 @@ fn delete_all() -> pb::DeleteRangeRequest {
 }
 
 fn versions(node: &Node) -> usize {
-    let lanes = node.engines.iter().flat_map(|engine| &engine.core.lanes);
+    let lanes = node.engines.iter().flat_map(|engine| engine.core.lanes.iter());
     lanes.map(|state| state.shard.store().versions()).sum()
 }
 
