@@ -464,7 +464,13 @@ impl Hub {
 
     fn head(&self, revision: Revision) -> EncodedHeader {
         let HubConfig { cluster_id, member_id, .. } = self.config;
-        EncodedHeader::new(cluster_id, member_id, self.term, revision, &self.memory)
+        let header = pb::ResponseHeader {
+            cluster_id,
+            member_id,
+            revision: revision.0,
+            raft_term: self.term,
+        };
+        EncodedHeader::new(&header, &self.memory)
     }
 
     fn watcher_id(&self, number: u64) -> WatcherId {

@@ -10,7 +10,6 @@ use prost::Message as _;
 use super::Event;
 use super::run::{id_len, put_id};
 use crate::sizes::MESSAGE_BYTES_MAX;
-use crate::types::Revision;
 
 /// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
 const COPIED_BYTES_MAX: usize = 8 << 20;
@@ -59,19 +58,7 @@ pub(super) struct EncodedHeader {
 }
 
 impl EncodedHeader {
-    pub(super) fn new(
-        cluster: u64,
-        member: u64,
-        term: u64,
-        revision: Revision,
-        memory: &ResponseMemory,
-    ) -> EncodedHeader {
-        let header = pb::ResponseHeader {
-            cluster_id: cluster,
-            member_id: member,
-            revision: revision.0,
-            raft_term: term,
-        };
+    pub(super) fn new(header: &pb::ResponseHeader, memory: &ResponseMemory) -> EncodedHeader {
         let mut bytes = vec![HEADER_TAG];
         header.encode_length_delimited(&mut bytes).expect("a Vec grows as needed");
         EncodedHeader { bytes, memory: memory.clone() }
