@@ -100,10 +100,7 @@ impl<W: Write> Dump<W> {
     fn checkpoints(&mut self, directory: &Path) {
         let numbers = match published(&OsFileSystem, directory) {
             Ok(numbers) => numbers,
-            Err(source) => {
-                let path = directory.to_owned();
-                return self.fail("checkpoints", Error::Directory { path, source });
-            }
+            Err(source) => return self.fail("checkpoints", Error::directory(directory)(source)),
         };
         if numbers.is_empty() {
             self.line(format_args!("no checkpoint"));

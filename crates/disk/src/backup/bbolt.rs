@@ -99,7 +99,7 @@ impl<'a> Database<'a> {
     pub fn has_magic(bytes: &[u8]) -> bool {
         let magic = |at: u64| {
             let at = usize::try_from(at).ok()? + PAGE_HEADER_BYTES;
-            Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?) == MAGIC)
+            Some(u32_at(bytes, at)? == MAGIC)
         };
         magic(0) == Some(true) || second_meta_offsets().any(|at| magic(at) == Some(true))
     }

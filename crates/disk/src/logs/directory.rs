@@ -69,8 +69,7 @@ impl LogDirectory for WalDirectory {
     }
 
     fn retain(&self, logs: Range<u16>) -> Result<(), Error> {
-        let failed = |source| Error::Directory { path: self.path().to_owned(), source };
-        self.directory.retain(logs).map_err(failed)
+        self.directory.retain(logs).map_err(Error::directory(self.path()))
     }
 }
 
