@@ -417,10 +417,6 @@ impl Checkpoints {
         Throttle::new(self.hurry.clone())
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     pub fn file(&self, file: FileId) -> PathBuf {
         self.path.join(file.to_string())
     }

@@ -201,11 +201,6 @@ impl Store {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }
 
-    /// Whether this store is newer than `change`.
-    pub fn is_after(&self, change: &Auth) -> bool {
-        self.noop_record().version() > change.version()
-    }
-
     /// A record that only increments the auth revision.
     fn next(&self) -> Auth {
         Auth { revision: self.revision + 1, ..self.noop_record() }

@@ -18,12 +18,6 @@ pub(super) struct GcProgress {
 }
 
 impl Store {
-    /// The revision of the last compaction, or zero if there was none. Reads below it are not
-    /// possible.
-    pub fn compacted(&self) -> Revision {
-        self.compacted
-    }
-
     /// The revision up to which garbage collection has run or is running. Versions below it may be
     /// missing.
     pub fn collected(&self) -> Revision {

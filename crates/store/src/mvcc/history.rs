@@ -23,7 +23,7 @@ impl Store {
     /// including tombstones, until `each` returns false.
     ///
     /// Either scans the revision index or merges the keys' version lists, whichever is cheaper.
-    /// O(log n + versions visited) for a single key. Versions below [`Store::compacted`] may be
+    /// O(log n + versions visited) for a single key. Versions below the last compaction may be
     /// missing.
     pub fn history(
         &self,

@@ -107,6 +107,8 @@ pub struct Store {
     frozen: Option<FrozenView>,
     checkpoint: OwnedCheckpoint,
     highest: Revision,
+    /// The revision of the last compaction, or zero if there was none. Reads below it are not
+    /// possible.
     compacted: Revision,
     collected: GcProgress,
     counts: KnownCounts,

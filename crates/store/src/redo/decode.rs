@@ -104,10 +104,6 @@ impl<'a> Writes<'a> {
         (self.part.map_or(0, |part| part.first_sub)..).zip(self)
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.first.is_none() && self.left == 0
-    }
-
     /// Approximate size of the remaining writes.
     pub fn len_bytes(&self) -> usize {
         let first = self.first.map_or(0, |(key, change)| key.len() + change.value().len());

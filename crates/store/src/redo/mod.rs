@@ -151,14 +151,6 @@ pub struct Auth {
     pub roles: Changes<Role>,
 }
 
-impl Auth {
-    /// A number that increases with every change. The revision alone does not: as in etcd, enabling
-    /// auth leaves it unchanged.
-    pub fn version(&self) -> i128 {
-        2 * i128::from(self.revision.max(1)) + i128::from(self.enabled)
-    }
-}
-
 crate::fields! {
     Auth { enabled, revision, users, roles }
     Epoch { number, resume, barriers }

@@ -113,17 +113,12 @@ impl<'a> KeyRef<'a> {
         self.view.key(self.number)
     }
 
-    pub fn len(&self) -> usize {
+    pub(in crate::mvcc) fn len(&self) -> usize {
         let own = self.view.versions_of(self.number).len();
         own + self
             .earlier()
             .map(|block| self.checkpoint.blocks()[block].versions as usize)
             .sum::<usize>()
-    }
-
-    /// Always false: every key of the checkpoint has a version.
-    pub fn is_empty(&self) -> bool {
-        false
     }
 
     /// The version at `index`, counting from the oldest.

@@ -30,12 +30,6 @@ impl Contents {
     pub fn segments(&self) -> &[SegmentRef] {
         self.segments.as_deref().unwrap_or_default()
     }
-
-    /// The file of each block and segment.
-    pub fn files(&self) -> impl Iterator<Item = FileId> {
-        let segments = self.segments().iter().map(SegmentRef::file_id);
-        self.blocks.iter().map(BlockRef::file_id).chain(segments)
-    }
 }
 
 /// How a member stores values.

@@ -70,7 +70,10 @@ impl Checkpoints {
         self.disk.checkpoint += 1;
         let contents = Build { sizes, has_segments, cleans, ..build }.run(&mut self.disk);
         let contents = contents.expect("the data to rewrite is intact");
-        self.disk.files.retain(|id, _| contents.files().any(|used| used == *id));
+        let blocks = contents.blocks.iter().map(|row| row.file_id());
+        let used: Vec<_> =
+            blocks.chain(contents.segments().iter().map(|row| row.file_id())).collect();
+        self.disk.files.retain(|id, _| used.contains(id));
         self.open(at, contents)
     }
 

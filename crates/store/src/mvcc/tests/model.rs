@@ -196,7 +196,7 @@ impl World {
         let at = self.readable();
         self.store.compact(at);
         self.model.compacted = at;
-        assert_eq!(self.store.compacted(), at);
+        assert_eq!(self.store.compacted, at);
     }
 
     fn collect(&mut self) {

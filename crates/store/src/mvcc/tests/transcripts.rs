@@ -185,11 +185,11 @@ fn compaction_keeps_the_latest_version_and_a_tombstone_at_its_revision() {
     put(&mut store, 6, "c", "1");
     delete(&mut store, 7, "c");
     put(&mut store, 8, "a", "3");
-    assert_eq!(store.compacted(), Revision::ZERO);
+    assert_eq!(store.compacted, Revision::ZERO);
     assert!(!store.collect(Revision(7), 100), "nothing is garbage before a compaction");
     assert_eq!(store.versions(), 7);
     collect_all(&mut store, 7);
-    assert_eq!(store.compacted(), Revision(7));
+    assert_eq!(store.compacted, Revision(7));
     assert_eq!(history(&store, &KeyRange::all(), 1, 8), "a=2 2/3/2, -c 7, a=3 2/8/3");
     assert_eq!(scan(&store, &KeyRange::all(), Some(7)), "a=2 2/3/2");
     put(&mut store, 9, "d", "1");
@@ -197,7 +197,7 @@ fn compaction_keeps_the_latest_version_and_a_tombstone_at_its_revision() {
     assert_eq!(history(&store, &KeyRange::all(), 1, 9), "a=3 2/8/3, d=1 9/9/1");
     assert_eq!(store.first_key(&range("b", "d")), None);
     collect_all(&mut store, 3);
-    assert_eq!(store.compacted(), Revision(8), "the compaction revision never decreases");
+    assert_eq!(store.compacted, Revision(8), "the compaction revision never decreases");
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn hashkv_includes_retained_versions_when_no_key_is_live() {
     collect_all(&mut store, 2);
     delete(&mut store, 3, "a");
     let mut digest = Digest::new();
-    let compacted = store.compacted();
+    let compacted = store.compacted;
     let mut walk = HashWalk::new(Revision(3), compacted, compacted);
     store.hash_records(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
     assert_eq!(digest.value(), 3_520_211_144, "both records, as without a compaction");

@@ -45,7 +45,7 @@ impl Member {
 
     /// Returns what the checkpoint wrote to segments.
     fn checkpoint(&mut self) -> Vec<u8> {
-        let (at, compacted) = (self.store.highest(), self.store.compacted());
+        let (at, compacted) = (self.store.highest(), self.store.compacted);
         self.store.freeze(at);
         let checkpoint =
             self.checkpoints.build(at, &[&**self.store.frozen().expect("frozen")], compacted);
