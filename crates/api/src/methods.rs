@@ -7,11 +7,11 @@ use bytes::Bytes;
 use cored_engine::request::ReadLimits;
 use cored_proto::{Method, etcdserverpb as pb};
 
-use crate::BoxFuture;
 use crate::call::Call;
+use crate::services::auth::IntoCommand as _;
 use crate::status::Status;
 use crate::stream::{Requests, Responses};
-use crate::{Api, Response, decode, encode, single_request};
+use crate::{Api, BoxFuture, Response, decode, encode, single_request};
 
 /// What admission knows about a method.
 #[derive(Clone, Copy)]
@@ -150,13 +150,7 @@ macro_rules! command {
         Handler::Unary(0, |api, call, request| {
             Box::pin(async move {
                 let request: pb::$request = decode(request)?;
-                Ok(encode(
-                    &api.change_auth(
-                        call,
-                        crate::services::auth::IntoCommand::into_command(request),
-                    )
-                    .await?,
-                ))
+                Ok(encode(&api.change_auth(call, request.into_command()).await?))
             })
         })
     };

@@ -7,7 +7,7 @@ use cored_engine::request::{self, MemberError};
 use cored_store::auth;
 use cored_store::txn::TxnError;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
 #[repr(u8)]
 pub enum Code {
     Ok = 0,
@@ -32,27 +32,7 @@ pub enum Code {
 impl Code {
     /// Converts a numeric code. Unrecognized ones map to `Unknown`.
     pub fn from_number(number: u32) -> Code {
-        use Code::*;
-        let all = [
-            Ok,
-            Canceled,
-            Unknown,
-            InvalidArgument,
-            DeadlineExceeded,
-            NotFound,
-            AlreadyExists,
-            PermissionDenied,
-            ResourceExhausted,
-            FailedPrecondition,
-            Aborted,
-            OutOfRange,
-            Unimplemented,
-            Internal,
-            Unavailable,
-            DataLoss,
-            Unauthenticated,
-        ];
-        all.get(number as usize).copied().unwrap_or(Unknown)
+        Code::try_from(number.cast_signed()).unwrap_or(Code::Unknown)
     }
 }
 

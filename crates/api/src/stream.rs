@@ -51,13 +51,7 @@ impl Shared {
             self.queue.shrink_to(KEPT_RUNS);
         }
         if self.bytes <= WAITING_BYTES_MAX {
-            self.wake_producer();
-        }
-    }
-
-    fn wake_producer(&mut self) {
-        if let Some(waker) = self.producer.take() {
-            waker.wake();
+            self.producer.take().into_iter().for_each(Waker::wake);
         }
     }
 }
@@ -133,7 +127,7 @@ impl Drop for Requests {
         let mut shared = self.0.borrow_mut();
         shared.closed = true;
         shared.queue.clear();
-        shared.wake_producer();
+        shared.producer.take().into_iter().for_each(Waker::wake);
         shared.on_close.take().into_iter().for_each(Waker::wake);
     }
 }

@@ -139,16 +139,12 @@ impl Api {
 
     async fn authorize_user(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
         let permitted = self.permit_latest(who, Store::check_authenticated).await;
-        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
-        self.or_permitted_at_source(call, Method::MemberList, permitted, false)
-            .await
-            .map(|()| permit)
+        self.or_permitted_at_source(call, Method::MemberList, permitted, false).await
     }
 
     async fn authorize_root(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
         let permitted = self.permit_latest(who, Store::check_admin).await;
-        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
-        self.check_root_at_source(call, permitted).await.map(|()| permit)
+        self.check_root_at_source(call, permitted).await
     }
 
     /// The largest message in bytes. If only the lack of an identity limits it, also returns the

@@ -323,13 +323,13 @@ impl Api {
         method: Method,
         permitted: Result<Permit, Status>,
         must_proxy: bool,
-    ) -> Result<(), Status> {
-        let permitted = permitted.map(drop);
+    ) -> Result<Permit, Status> {
         let requests = permitted.is_err() || must_proxy;
         let Some(source) = self.followed().filter(|_| requests) else { return permitted };
+        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
         match ask(source, method, caller, Bytes::new()).await {
             Err(status) if status.code == Code::Unavailable => permitted,
-            response => response.map(drop),
+            response => response.map(|_| permit),
         }
     }
 
@@ -340,7 +340,7 @@ impl Api {
         &self,
         caller: &Caller,
         permitted: Result<Permit, Status>,
-    ) -> Result<(), Status> {
+    ) -> Result<Permit, Status> {
         let must_proxy = !self.queue.auth().is_enabled();
         self.or_permitted_at_source(caller, Method::UserList, permitted, must_proxy).await
     }

@@ -95,7 +95,7 @@ impl Api {
     }
 
     async fn verify(&self, token: &str, client: Option<SocketAddr>) -> Option<SignedToken> {
-        let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.view().now_ms);
+        let (issuer, now_ms) = (Arc::clone(&self.settings.issuer), self.queue.view().now_ms);
         let signed = if issuer.is_slow() {
             // A job that outlives its call does not keep the token.
             let token = Arc::new(token.to_owned());
@@ -111,7 +111,7 @@ impl Api {
 
     async fn identify_later(&self, caller: &Caller) -> Credential {
         let token = caller.token.as_deref().unwrap_or_default();
-        let Some(arrival) = self.tokens.issuer().arrival(token) else { return Credential::Invalid };
+        let Some(arrival) = self.settings.issuer.arrival(token) else { return Credential::Invalid };
         let timeout = async {
             let timeout_ms = self.settings.timeouts().token_arrival_ms;
             (self.settings.sleep)(Duration::from_millis(timeout_ms)).await;

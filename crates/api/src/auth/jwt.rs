@@ -26,7 +26,7 @@ use crate::status::{Code, Status};
 
 /// Verifies tokens, and issues them if there is a private key.
 pub struct Jwt {
-    method: &'static str,
+    method: String,
     signer: Option<Signer>,
     verifier: Verifier,
     ttl: Duration,
@@ -60,7 +60,7 @@ pub enum Error {
     #[error("{path} contains no key: {source}")]
     Pem { path: PathBuf, source: pem::Error },
     #[error("{path}: invalid key for {method}: {source}")]
-    Key { path: PathBuf, method: &'static str, source: KeyRejected },
+    Key { path: PathBuf, method: String, source: KeyRejected },
 }
 
 /// A family of signature methods, with the crypto library's parameters.
@@ -71,49 +71,33 @@ enum Family {
     Ed25519,
 }
 
-fn method(name: &str) -> Option<(&'static str, Family, &'static dyn VerificationAlgorithm)> {
+/// Looks up a signature method by its name in RFC 7518.
+fn algorithms(method: &str) -> Option<(Family, &'static dyn VerificationAlgorithm)> {
     use Family::{Ecdsa, Ed25519, Hmac, Rsa};
+    use signature::*;
     // HMAC has no public key, so its verification algorithm is an unused placeholder.
-    Some(match name {
-        "HS256" => ("HS256", Hmac(hmac::HMAC_SHA256), &signature::ED25519),
-        "HS384" => ("HS384", Hmac(hmac::HMAC_SHA384), &signature::ED25519),
-        "HS512" => ("HS512", Hmac(hmac::HMAC_SHA512), &signature::ED25519),
-        "RS256" => {
-            ("RS256", Rsa(&signature::RSA_PKCS1_SHA256), &signature::RSA_PKCS1_2048_8192_SHA256)
-        }
-        "RS384" => {
-            ("RS384", Rsa(&signature::RSA_PKCS1_SHA384), &signature::RSA_PKCS1_2048_8192_SHA384)
-        }
-        "RS512" => {
-            ("RS512", Rsa(&signature::RSA_PKCS1_SHA512), &signature::RSA_PKCS1_2048_8192_SHA512)
-        }
-        "PS256" => ("PS256", Rsa(&signature::RSA_PSS_SHA256), &signature::RSA_PSS_2048_8192_SHA256),
-        "PS384" => ("PS384", Rsa(&signature::RSA_PSS_SHA384), &signature::RSA_PSS_2048_8192_SHA384),
-        "PS512" => ("PS512", Rsa(&signature::RSA_PSS_SHA512), &signature::RSA_PSS_2048_8192_SHA512),
-        "ES256" => (
-            "ES256",
-            Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
-            &signature::ECDSA_P256_SHA256_FIXED,
-        ),
-        "ES384" => (
-            "ES384",
-            Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
-            &signature::ECDSA_P384_SHA384_FIXED,
-        ),
-        "ES512" => (
-            "ES512",
-            Ecdsa(&signature::ECDSA_P521_SHA512_FIXED_SIGNING),
-            &signature::ECDSA_P521_SHA512_FIXED,
-        ),
-        "EdDSA" => ("EdDSA", Ed25519, &signature::ED25519),
+    Some(match method {
+        "HS256" => (Hmac(hmac::HMAC_SHA256), &ED25519),
+        "HS384" => (Hmac(hmac::HMAC_SHA384), &ED25519),
+        "HS512" => (Hmac(hmac::HMAC_SHA512), &ED25519),
+        "RS256" => (Rsa(&RSA_PKCS1_SHA256), &RSA_PKCS1_2048_8192_SHA256),
+        "RS384" => (Rsa(&RSA_PKCS1_SHA384), &RSA_PKCS1_2048_8192_SHA384),
+        "RS512" => (Rsa(&RSA_PKCS1_SHA512), &RSA_PKCS1_2048_8192_SHA512),
+        "PS256" => (Rsa(&RSA_PSS_SHA256), &RSA_PSS_2048_8192_SHA256),
+        "PS384" => (Rsa(&RSA_PSS_SHA384), &RSA_PSS_2048_8192_SHA384),
+        "PS512" => (Rsa(&RSA_PSS_SHA512), &RSA_PSS_2048_8192_SHA512),
+        "ES256" => (Ecdsa(&ECDSA_P256_SHA256_FIXED_SIGNING), &ECDSA_P256_SHA256_FIXED),
+        "ES384" => (Ecdsa(&ECDSA_P384_SHA384_FIXED_SIGNING), &ECDSA_P384_SHA384_FIXED),
+        "ES512" => (Ecdsa(&ECDSA_P521_SHA512_FIXED_SIGNING), &ECDSA_P521_SHA512_FIXED),
+        "EdDSA" => (Ed25519, &ED25519),
         _ => return None,
     })
 }
 
 impl Jwt {
     pub fn open(options: &JwtOptions) -> Result<Jwt, Error> {
-        let (method, family, verification) = method(&options.method).ok_or(Error::Method)?;
-        let ttl = options.ttl;
+        let (family, verification) = algorithms(&options.method).ok_or(Error::Method)?;
+        let (method, ttl) = (options.method.clone(), options.ttl);
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|source| Error::File { path: path.clone(), source })
         };
@@ -126,24 +110,24 @@ impl Jwt {
             let (signer, verifier) = (Some(Signer::Hmac(key.clone())), Verifier::Hmac(key));
             return Ok(Jwt { method, signer, verifier, ttl });
         }
-        let rejected = |path: &PathBuf| {
-            let path = path.clone();
-            move |source| Error::Key { path, method, source }
+        let no_key = |path: &PathBuf, source| Error::Pem { path: path.clone(), source };
+        let rejected = |path: &PathBuf, source| Error::Key {
+            path: path.clone(),
+            method: method.clone(),
+            source,
         };
         let signer = match private {
-            Some((path, pem)) => Some(family.signer(&pem).map_err(|error| match error {
-                KeyError::Pem(source) => Error::Pem { path: path.clone(), source },
-                KeyError::Key(source) => rejected(path)(source),
-            })?),
+            Some((path, pem)) => {
+                let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|it| no_key(path, it))?;
+                Some(family.signer(&key).map_err(|it| rejected(path, it))?)
+            }
             None => None,
         };
         let own = signer.as_ref().and_then(Signer::public_key);
         let given = match public {
             Some((path, pem)) => {
-                let source = pem::Error::NoItemsFound;
-                let der =
-                    public_key(&pem).ok_or_else(|| Error::Pem { path: path.clone(), source })?;
-                Some(ParsedPublicKey::new(verification, &der).map_err(rejected(path))?)
+                let der = public_key(&pem).ok_or_else(|| no_key(path, pem::Error::NoItemsFound))?;
+                Some(ParsedPublicKey::new(verification, &der).map_err(|it| rejected(path, it))?)
             }
             None => None,
         };
@@ -188,7 +172,7 @@ impl Jwt {
         let (header, claims) = message.split_once('.')?;
         let json = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
         // The cheap checks come first.
-        if json(header)?.get("alg")? != self.method {
+        if json(header)?.get("alg")? != self.method.as_str() {
             return None;
         }
         let claims = json(claims)?;
@@ -223,17 +207,11 @@ fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
     Some(certificate.map_or_else(|| contents.clone(), |(_, it)| it.public_key().raw.to_vec()))
 }
 
-enum KeyError {
-    Pem(pem::Error),
-    Key(KeyRejected),
-}
-
 impl Family {
-    fn signer(&self, pem: &[u8]) -> Result<Signer, KeyError> {
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(KeyError::Pem)?;
+    fn signer(&self, key: &PrivateKeyDer<'_>) -> Result<Signer, KeyRejected> {
         let der = key.secret_der();
         let is_pkcs8 = matches!(key, PrivateKeyDer::Pkcs8(_));
-        let signer = match self {
+        match self {
             Family::Hmac(_) => unreachable!("an HMAC key is not in PEM format"),
             Family::Rsa(encoding) => {
                 let pair = match is_pkcs8 {
@@ -248,8 +226,7 @@ impl Family {
             }
             .map(Signer::Ecdsa),
             Family::Ed25519 => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Signer::Ed25519),
-        };
-        signer.map_err(KeyError::Key)
+        }
     }
 }
 

@@ -4,15 +4,12 @@
 //! The queue is fair. Waiting jobs with the same password and hash are
 //! coalesced: after a restart, all clients authenticate simultaneously, often as one user.
 
-use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
-use std::task::Poll;
 
-use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use cored_store::auth::Hash;
+use futures_channel::oneshot;
 
 use crate::auth::work_queue::WorkQueue;
 use crate::status::{Code, Status};
@@ -31,22 +28,14 @@ pub struct Passwords {
 struct Job {
     password: Vec<u8>,
     work: Work,
-    done: Arc<ResultSlot>,
+    /// Takes the password's hash, or `None` if hashing failed or the comparison did not match. The
+    /// job is skipped if the caller has dropped the receiver.
+    done: oneshot::Sender<Option<Hash>>,
 }
 
 enum Work {
     Hash,
     Compare(Bytes),
-}
-
-/// The password's hash, or `None` if hashing failed or the comparison did not match.
-type Outcome = Result<Option<Hash>, Status>;
-
-/// A job's result slot, shared with the caller. The job is skipped if the caller has dropped it.
-#[derive(Default)]
-struct ResultSlot {
-    outcome: Mutex<Option<Outcome>>,
-    waker: AtomicWaker,
 }
 
 /// Truncates a password to the part that bcrypt uses, so that a huge one does not stay in memory
@@ -107,20 +96,11 @@ impl Passwords {
         client: Option<SocketAddr>,
         password: Vec<u8>,
         work: Work,
-    ) -> Outcome {
-        let done = Arc::new(ResultSlot::default());
-        let job = Job { password, work, done: Arc::clone(&done) };
-        if let Some(rejected) = self.waiting.add(user, client, job) {
-            rejected.done.set(Err(Status::TOO_MANY_REQUESTS));
-        }
-        poll_fn(|cx| {
-            done.waker.register(cx.waker());
-            match done.outcome.lock().expect("panics abort the process").take() {
-                Some(outcome) => Poll::Ready(outcome),
-                None => Poll::Pending,
-            }
-        })
-        .await
+    ) -> Result<Option<Hash>, Status> {
+        let (done, outcome) = oneshot::channel();
+        // Dropping a rejected job tells its caller.
+        drop(self.waiting.add(user, client, Job { password, work, done }));
+        outcome.await.map_err(|_| Status::TOO_MANY_REQUESTS)
     }
 
     pub fn work(&self) -> ! {
@@ -132,21 +112,15 @@ impl Passwords {
     /// Waits for a job and runs it, also completing all identical jobs in the queue.
     fn run_next(&self) {
         let job = self.waiting.take();
-        if Arc::strong_count(&job.done) == 1 {
+        if job.done.is_canceled() {
             return;
         }
         let outcome = job.run(self.cost);
         let same = self.waiting.extract(|other| job.is_same(other));
-        for job in same.iter().chain([&job]) {
-            job.done.set(Ok(outcome.clone()));
+        for job in same.into_iter().chain([job]) {
+            // The caller may have gone meanwhile.
+            let _ = job.done.send(outcome.clone());
         }
-    }
-}
-
-impl ResultSlot {
-    fn set(&self, outcome: Outcome) {
-        *self.outcome.lock().expect("panics abort the process") = Some(outcome);
-        self.waker.wake();
     }
 }
 
@@ -183,7 +157,8 @@ impl Job {
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Waker};
+    use std::sync::Arc;
+    use std::task::{Context, Poll, Waker};
     use std::thread;
 
     use futures_lite::future::block_on;

@@ -127,10 +127,6 @@ impl TokenCache {
         TokenCache { issuer, known: RefCell::default(), salts: RandomState::new() }
     }
 
-    pub(crate) fn issuer(&self) -> &Arc<Issuer> {
-        &self.issuer
-    }
-
     /// Looks up a simple token.
     pub(crate) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
         let Issuer::Simple(sessions) = &*self.issuer else { return None };

@@ -85,8 +85,8 @@ impl Api {
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
         let who =
             self.identify_first(&mut Caller { json: false, ..caller.clone() }.into(), false).await;
-        let checked =
-            self.check_root_at_source(caller, self.permit(&who, Store::check_admin)).await;
+        let permitted = self.permit(&who, Store::check_admin);
+        let checked = self.check_root_at_source(caller, permitted).await.map(drop);
         let (method, is_admin) = match name {
             "take-over" => ("/debug/take-over", true),
             "reseed" => ("/debug/reseed", true),

@@ -12,7 +12,7 @@ use cored_store::auth::Permit;
 use cored_store::format_version::Release;
 use cored_store::standby::is_fence;
 
-use crate::services::maintenance::{FULL_DISK, alarm_name, is_raised};
+use crate::services::maintenance::{FULL_DISK, alarm_name};
 use crate::status::{Code, FENCED, Status};
 use crate::{Api, Caller, ETCD_CLUSTER_VERSION};
 
@@ -116,12 +116,7 @@ impl Api {
         };
         let healthy = reason.is_none();
         let reason = reason.or_else(|| status.is_disk_full.then(|| FULL_DISK.to_owned()));
-        let counts = &self.metrics.health;
-        if healthy {
-            counts.success.add(1)
-        } else {
-            counts.error.add(1)
-        }
+        count_result(&self.metrics.health, healthy);
         let mut body = serde_json::json!({
             "health": if healthy { "true" } else { "false" },
             "reason": reason.unwrap_or_default(),
@@ -143,7 +138,11 @@ impl Api {
             if matches!(check, Check::DiskWrite | Check::Standby) && result.is_ok() {
                 continue;
             }
-            self.count(root, check, result.is_ok());
+            let at = cored_metrics::CHECKS.iter().position(|known| *known == (root, check.name()));
+            count_result(
+                &self.metrics.checks[at.expect("every check has a metric")],
+                result.is_ok(),
+            );
             let line = match result {
                 Ok(()) => writeln!(lines, "[+]{} ok", check.name()),
                 Err(error) => {
@@ -167,12 +166,6 @@ impl Api {
         Page { status, content_type: TEXT, body: body.into() }
     }
 
-    fn count(&self, root: &str, check: Check, holds: bool) {
-        let at = cored_metrics::CHECKS.iter().position(|known| *known == (root, check.name()));
-        let counts = &self.metrics.checks[at.expect("every check has a metric")];
-        if holds { counts.success.add(1) } else { counts.error.add(1) }
-    }
-
     async fn has_no_leader(&self) -> bool {
         self.engine_status().await.is_ok_and(|(_, status)| status.leader == 0)
     }
@@ -188,19 +181,15 @@ impl Api {
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
             Check::DataCorruption => {
-                let status =
-                    self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
                 let corrupt = pb::AlarmType::Corrupt;
-                if is_raised(&status.alarms, corrupt) {
+                if self.alarms().await.is_ok_and(|alarms| alarms.is_raised(corrupt)) {
                     let message = format!("alarm activated: {}", corrupt.as_str_name());
                     return Err(Status { code: Code::DataLoss, message: message.into() });
                 }
                 Ok(())
             }
             Check::NonLearner => {
-                let status =
-                    self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
-                match self.is_learner(&status) {
+                match self.engine_status().await.is_ok_and(|(_, status)| self.is_learner(&status)) {
                     true => Err(Status::fixed(Code::FailedPrecondition, "member is a learner")),
                     false => Ok(()),
                 }
@@ -226,6 +215,10 @@ impl Api {
             None => self.call_range(Permit::MEMBER, range).await.map(drop),
         }
     }
+}
+
+fn count_result(counts: &cored_metrics::CheckResults, is_ok: bool) {
+    if is_ok { counts.success.add(1) } else { counts.error.add(1) }
 }
 
 fn version_page(cluster: Release) -> Page {

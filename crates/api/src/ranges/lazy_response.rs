@@ -12,8 +12,7 @@ use cored_store::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::stream;
 use prost::encoding::{WireType, decode_varint, encode_varint};
 
-use crate::ranges::large::range_response;
-use crate::ranges::large::{LargeResponse, RangeSummary, Response, Rows};
+use crate::ranges::large::{LargeResponse, RangeSummary, Response, Rows, range_response};
 use crate::request_queue::RequestQueue;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;

@@ -18,8 +18,7 @@ use cored_store::types::Revision;
 use pb::request_op::Request as Op;
 use prost::Message;
 
-use crate::ranges::large::range_response;
-use crate::ranges::large::{Response, Rows};
+use crate::ranges::large::{Response, Rows, range_response};
 use crate::ranges::lazy_response::{Parts, RESPONSE_RANGE};
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
@@ -103,7 +102,20 @@ impl Api {
                 revision => self.settings.pins.pin(Revision(revision)),
             };
             let pin = pin.ok_or_else(|| Error::from(TxnError::Compacted))?;
-            self.add_range(at, range, pin, body, &mut parts, held).await?;
+            // As in etcd, an operation's header contains only the revision.
+            let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
+            let response = match body {
+                RangeResult::Whole(body) if parts.can_keep(body.kvs.len()) => {
+                    Parts::of(range_response(header, body))
+                }
+                RangeResult::Whole(RangeReply { count, .. }) => {
+                    let rows =
+                        LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
+                    Parts::range(&self.queue, header, rows, held).await?
+                }
+                RangeResult::Large(rows) => Parts::range(&self.queue, header, rows, held).await?,
+            };
+            parts.add_operation(RESPONSE_RANGE, response);
         }
         Ok(Some(parts))
     }
@@ -148,30 +160,5 @@ impl Api {
             }
         }
         Ok(Some(verdict))
-    }
-
-    async fn add_range(
-        &self,
-        at: &PinnedRevision,
-        range: &pb::RangeRequest,
-        pin: Pin,
-        body: RangeResult,
-        parts: &mut Parts,
-        held: &mut Reservation,
-    ) -> Result<(), Status> {
-        // As in etcd, an operation's header contains only the revision.
-        let header = Some(pb::ResponseHeader { revision: at.revision.0, ..Default::default() });
-        let response = match body {
-            RangeResult::Whole(body) if parts.can_keep(body.kvs.len()) => {
-                Parts::of(range_response(header, body))
-            }
-            RangeResult::Whole(RangeReply { count, .. }) => {
-                let rows = LargeRange { request: Arc::new(range.clone()), pin, count: Some(count) };
-                Parts::range(&self.queue, header, rows, held).await?
-            }
-            RangeResult::Large(rows) => Parts::range(&self.queue, header, rows, held).await?,
-        };
-        parts.add_operation(RESPONSE_RANGE, response);
-        Ok(())
     }
 }

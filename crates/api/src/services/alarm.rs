@@ -18,11 +18,6 @@ pub async fn change(
     action: AlarmAction,
 ) -> Result<(), Error> {
     let change = pb::AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
-    loop {
-        match queue.call(Permit::MEMBER, Request::Alarm(change)).await {
-            // The outcome is unknown, but the request is idempotent, so retry.
-            Err(Error::LeaderChanged) => {}
-            reply => return reply.map(drop),
-        }
-    }
+    // After a leader change the outcome is unknown, but the request is idempotent, so it is retried.
+    queue.call_any_leader(Permit::MEMBER, Request::Alarm(change)).await.map(drop)
 }

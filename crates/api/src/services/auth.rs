@@ -68,7 +68,8 @@ impl Api {
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
             if self.queue.auth().is_token_valid(&name, checked) {
-                let (issuer, now_ms) = (Arc::clone(self.tokens.issuer()), self.queue.view().now_ms);
+                let (issuer, now_ms) =
+                    (Arc::clone(&self.settings.issuer), self.queue.view().now_ms);
                 let is_slow = issuer.is_slow();
                 let issue = move || issuer.issue(&name, auth_revision, revision.0, now_ms);
                 let (token, credentials) = match is_slow {
@@ -132,9 +133,9 @@ impl Api {
         call: &Call,
         _: pb::AuthUserListRequest,
     ) -> Result<pb::AuthUserListResponse, Status> {
-        let (header, users) = self
-            .list_names(call, |auth| auth.users().map(|user| text(&user.name)).collect())
-            .await?;
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        self.permit(&call.who, Store::check_admin)?;
+        let users = self.queue.auth().users().map(|user| text(&user.name)).collect();
         Ok(pb::AuthUserListResponse { header, users })
     }
 
@@ -143,9 +144,9 @@ impl Api {
         call: &Call,
         _: pb::AuthRoleListRequest,
     ) -> Result<pb::AuthRoleListResponse, Status> {
-        let (header, roles) = self
-            .list_names(call, |auth| auth.roles().map(|role| text(&role.name)).collect())
-            .await?;
+        let header = Some(self.queue.header(self.read_index().await?.0));
+        self.permit(&call.who, Store::check_admin)?;
+        let roles = self.queue.auth().roles().map(|role| text(&role.name)).collect();
         Ok(pb::AuthRoleListResponse { header, roles })
     }
 
@@ -185,17 +186,6 @@ impl Api {
             role.key_permission.clone()
         };
         Ok(pb::AuthRoleGetResponse { header, perm })
-    }
-
-    /// Lists user or role names. Only administrators may call this.
-    async fn list_names(
-        &self,
-        call: &Call,
-        names: impl FnOnce(&Store) -> Vec<String>,
-    ) -> Result<(Option<pb::ResponseHeader>, Vec<String>), Status> {
-        let header = Some(self.queue.header(self.read_index().await?.0));
-        self.permit(&call.who, Store::check_admin)?;
-        Ok((header, names(&self.queue.auth())))
     }
 }
 

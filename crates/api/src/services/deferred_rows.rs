@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::order::Pin;
-use cored_engine::request::{LargeRange, Request};
+use cored_engine::request::{LargeRange, Reply, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::txn::WriteSet;
@@ -57,8 +57,10 @@ impl Api {
         let permit = self.permit_write(who, &Request::DeleteRange(delete.clone())).await?;
         let _history = self.pin_history().await?;
         let keys = KeyRange::from_request(&delete.key, &delete.range_end);
-        let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
-        let (response, held) = self.call_delete(permit, Request::DeleteRange(delete), held).await?;
+        let delete = Request::DeleteRange(pb::DeleteRangeRequest { prev_kv: false, ..delete });
+        let (reply, held) = self.queue.call_with_reservation(permit, delete, held).await?;
+        let Reply { revision, body: mut response } = reply.typed::<pb::DeleteRangeResponse>();
+        response.header = Some(self.queue.header(revision.0));
         let mut completion =
             ResponseBuilder::new(self, response.header, response.deleted > 0, held)?;
         let parts = completion.with_previous(encode(&response), PREV_KVS, &keys).await?;

@@ -50,11 +50,11 @@ impl Api {
         value: Bytes,
     ) -> Result<pb::ResponseHeader, Status> {
         let leader = leader.ok_or(Status::ELECTION_LEADER_MISSING)?;
-        let txn = pb::TxnRequest {
-            compare: vec![created_at(&leader.key, leader.rev)],
-            success: vec![put(&leader.key, &value, LeaseId(leader.lease))],
-            failure: Vec::new(),
-        };
+        let compare = vec![created_at(&leader.key, leader.rev)];
+        let put =
+            pb::PutRequest { key: leader.key, value, lease: leader.lease, ..Default::default() };
+        let txn =
+            pb::TxnRequest { compare, success: vec![op(Op::RequestPut(put))], failure: Vec::new() };
         let response = self.checked_txn(caller, txn).await?;
         if !response.succeeded {
             return Err(Status::ELECTION_NOT_LEADER);
@@ -67,10 +67,8 @@ impl Api {
         let first = self.read_one(call, KeyQueue::new(&name).first()).await;
         let (revision, kv, held) = first.map_err(Status::into_unknown)?;
         let (header, kv) = (self.queue.header(revision.0), kv.ok_or(Status::ELECTION_NO_LEADER)?);
-        Ok(Response::whole(
-            encode(&electionpb::LeaderResponse { header: Some(header), kv: Some(kv) }),
-            held,
-        ))
+        let response = electionpb::LeaderResponse { header: Some(header), kv: Some(kv) };
+        Ok(Response::whole(encode(&response), held))
     }
 
     pub(crate) async fn resign(
@@ -176,11 +174,6 @@ async fn send_leader(
         drop(held);
     }
     Ok(responses.ready().await)
-}
-
-fn put(key: &Bytes, value: &Bytes, lease: LeaseId) -> pb::RequestOp {
-    let (key, value) = (key.clone(), value.clone());
-    op(Op::RequestPut(pb::PutRequest { key, value, lease: lease.0, ..Default::default() }))
 }
 
 #[cfg(test)]

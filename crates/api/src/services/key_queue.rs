@@ -128,7 +128,8 @@ impl Api {
         if lease.is_some() {
             return Ok(lease);
         }
-        Ok(LeaseId(self.grant(caller, LeaseId::NONE, SESSION_TTL_S).await?.id))
+        let grant = pb::LeaseGrantRequest { id: LeaseId::NONE.0, ttl: SESSION_TTL_S };
+        Ok(LeaseId(self.lease_grant(caller, grant).await?.id))
     }
 
     /// Runs a transaction with the same checks as a client's.
@@ -201,7 +202,7 @@ impl Api {
         }
 
         let leave = Request::Txn(delete_if(modified_at(&key, entered.0)));
-        let on_disconnect = SendOnDrop { queue: &self.queue, request: Some(leave) };
+        let mut on_disconnect = SendOnDrop { queue: &self.queue, request: Some(leave) };
         self.wait_for_older_keys(caller, keys, created).await?;
         let (seen, own, _) = self.read_one(caller, get).await?;
         // Another call with the same lease may have recreated the key further back in the queue.
@@ -214,7 +215,7 @@ impl Api {
             }
             own => own.is_some(),
         };
-        on_disconnect.cancel();
+        on_disconnect.request = None;
         Ok(is_head.then_some(Head { key, created, entered, seen }))
     }
 
@@ -300,16 +301,10 @@ impl Changes {
     }
 }
 
-/// Sends a request to the engine on drop, unless it was cancelled.
+/// Sends a request to the engine on drop, unless it was removed.
 struct SendOnDrop<'a> {
     queue: &'a RequestQueue,
     request: Option<Request>,
-}
-
-impl SendOnDrop<'_> {
-    fn cancel(mut self) {
-        self.request = None;
-    }
 }
 
 impl Drop for SendOnDrop<'_> {

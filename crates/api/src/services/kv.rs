@@ -239,30 +239,6 @@ impl Api {
         Ok((response.revision, reply))
     }
 
-    /// Runs an already validated delete. Returns the memory reservation with the response.
-    pub(crate) async fn delete_range(
-        &self,
-        who: &Credential,
-        delete: pb::DeleteRangeRequest,
-        held: Reservation,
-    ) -> Result<(pb::DeleteRangeResponse, Reservation), Status> {
-        let delete = Request::DeleteRange(delete);
-        let permit = self.permit_write(who, &delete).await?;
-        self.call_delete(permit, delete, held).await
-    }
-
-    pub(crate) async fn call_delete(
-        &self,
-        permit: Permit,
-        delete: Request,
-        held: Reservation,
-    ) -> Result<(pb::DeleteRangeResponse, Reservation), Status> {
-        let (reply, held) = self.queue.call_with_reservation(permit, delete, held).await?;
-        let Reply { revision, body: mut response } = reply.typed::<pb::DeleteRangeResponse>();
-        response.header = Some(self.queue.header(revision.0));
-        Ok((response, held))
-    }
-
     /// Runs an already validated transaction. Returns the memory reservation with the response.
     pub(crate) async fn txn(
         &self,
@@ -275,23 +251,6 @@ impl Api {
         self.call_txn(who, permit, txn, held).await
     }
 
-    async fn call_write(
-        &self,
-        who: &Credential,
-        permit: Permit,
-        write: Request,
-        held: Reservation,
-    ) -> Result<(Reply, Reservation), Status> {
-        let replied = match self.limit_of(who, Kind::WriteBytes).is_some() {
-            true => Box::pin(self.call_limited(who, permit, write, held)).await?,
-            false => self.queue.call_with_reservation(permit, write, held).await,
-        };
-        match replied {
-            Ok(replied) => Ok(replied),
-            Err(error) => Err(self.write_error(error).await),
-        }
-    }
-
     pub(crate) async fn call_txn(
         &self,
         who: &Credential,
@@ -299,7 +258,14 @@ impl Api {
         txn: Request,
         held: Reservation,
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
-        let (reply, held) = self.call_write(who, permit, txn, held).await?;
+        let replied = match self.limit_of(who, Kind::WriteBytes).is_some() {
+            true => Box::pin(self.call_limited(who, permit, txn, held)).await?,
+            false => self.queue.call_with_reservation(permit, txn, held).await,
+        };
+        let (reply, held) = match replied {
+            Ok(replied) => replied,
+            Err(error) => return Err(self.write_error(error).await),
+        };
         let Reply { revision, body: mut response } = reply.typed::<pb::TxnResponse>();
         response.header = Some(self.queue.header(revision.0));
         Ok((response, held))

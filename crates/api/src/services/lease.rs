@@ -22,14 +22,6 @@ use crate::{Api, Caller, Response, decode, decode_streamed, encode, validate};
 const LEASE_KEYS_BYTES: usize = 24 << 20;
 
 impl Api {
-    pub(crate) async fn lease_grant(
-        &self,
-        call: &Call,
-        request: pb::LeaseGrantRequest,
-    ) -> Result<pb::LeaseGrantResponse, Status> {
-        self.grant(call, LeaseId(request.id), request.ttl).await
-    }
-
     pub(crate) async fn lease_revoke(
         &self,
         call: &Call,
@@ -143,11 +135,10 @@ impl Api {
     }
 
     /// Grants a lease, raising its TTL to the minimum and generating an ID if the caller gave none.
-    pub(crate) async fn grant(
+    pub(crate) async fn lease_grant(
         &self,
         caller: &Caller,
-        wanted: LeaseId,
-        ttl_s: i64,
+        request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Status> {
         let who = self.identify(caller);
         let permit = self.permit(&who, Store::check_authenticated);
@@ -159,7 +150,7 @@ impl Api {
             return Err(Status::NO_SPACE);
         }
         let permit = permit?;
-        let ttl_s = match validate::lease_ttl_s(ttl_s, self.settings.min_lease_ttl_s) {
+        let ttl_s = match validate::lease_ttl_s(request.ttl, self.settings.min_lease_ttl_s) {
             Ok(ttl_s) => ttl_s,
             // etcd checks the alarms before the TTL.
             Err(status) => {
@@ -167,7 +158,8 @@ impl Api {
                 return Err(rejected.map_or(status, Status::from));
             }
         };
-        let id = if wanted.is_some() { wanted } else { random_lease_id() };
+        let id =
+            Some(LeaseId(request.id)).filter(|id| id.is_some()).unwrap_or_else(random_lease_id);
         let grant = request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
         let reply = self.queue.call(permit, grant).await.map_err(|error| match error {
             Error::Rejected(TxnError::TooManyLeases) => self.exceeded_by(&who, Kind::Leases),

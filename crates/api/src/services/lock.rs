@@ -2,12 +2,12 @@
 //! and watches like any client. As in etcd, their errors are returned with the code `Unknown`.
 
 use bytes::Bytes;
+use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::v3lockpb as lockpb;
 use cored_store::types::LeaseId;
 
 use crate::services::key_queue::{Head, KeyQueue};
-use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::{Api, Caller, validate};
 
@@ -31,11 +31,9 @@ impl Api {
     ) -> Result<lockpb::UnlockResponse, Status> {
         let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
         validate::delete_range(&delete)?;
-        let header = self
-            .delete_range(&self.identify(caller), delete, Reservation::default())
-            .await?
-            .0
-            .header;
+        let delete = Request::DeleteRange(delete);
+        let permit = self.permit_write(&self.identify(caller), &delete).await?;
+        let header = Some(self.call_for_header(permit, delete).await?);
         Ok(lockpb::UnlockResponse { header })
     }
 }

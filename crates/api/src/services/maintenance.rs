@@ -233,10 +233,6 @@ fn is_version(text: &str) -> bool {
         && [release, metadata].into_iter().all(|part| part.chars().all(is_part))
 }
 
-pub(crate) fn is_raised(alarms: &[pb::AlarmMember], kind: pb::AlarmType) -> bool {
-    alarms.iter().any(|alarm| alarm.alarm == kind as i32)
-}
-
 /// Formats an alarm as Go does, omitting a member ID or type of 0.
 fn format_alarm(alarm: &pb::AlarmMember) -> String {
     if cored_store::standby::is_fence(alarm) {

@@ -12,7 +12,7 @@ use crate::{Caller, Settings};
 
 /// Writes a private key for the given method to `directory`, and its public key if it has one.
 fn write_keys(directory: &Path, name: &str) -> (PathBuf, Option<PathBuf>) {
-    let (_, family, _) = method(name).expect("a method");
+    let (family, _) = algorithms(name).expect("a method");
     let (private, public) = (directory.join("private"), directory.join("public"));
     let pem = |kind: &str, der: &[u8]| {
         let text = BASE64_STANDARD.encode(der);
