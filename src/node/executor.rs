@@ -21,7 +21,7 @@ use cored_disk::logs::{self, CoreLog};
 use cored_engine::order::Order;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, EngineSettings, Setup};
-use cored_frontend::{FrontEvent, FrontLimits, Incoming};
+use cored_frontend::{FrontLimits, Incoming, Meters};
 use cored_metrics::{Facts, LimitUse, Process, StorageUse};
 use cored_net::runtime;
 use cored_os::Clock;
@@ -273,8 +273,10 @@ fn front_config(
         },
         metrics: page(shared, queue),
         vars: vars(shared),
-        on_event: count_events(Arc::clone(metrics)),
-        measures_durations: shared.config.metrics_extensive,
+        meters: Rc::new(Meters {
+            core: Arc::clone(metrics),
+            measures_durations: shared.config.metrics_extensive,
+        }),
     }
 }
 
@@ -413,26 +415,5 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
             },
         });
         format!("{vars}\n")
-    })
-}
-
-/// Returns a closure that records front-end events in the metrics.
-fn count_events(core: Arc<cored_metrics::CoreMetrics>) -> Rc<dyn Fn(FrontEvent)> {
-    Rc::new(move |event| match event {
-        FrontEvent::Started { method } => core.durations.calls[method as usize].started.add(1),
-        FrontEvent::Handled { method, code } => {
-            core.durations.calls[method as usize].handled[code as usize].add(1)
-        }
-        FrontEvent::Took { method, took } => {
-            core.durations.calls[method as usize].took.observe(took)
-        }
-        FrontEvent::MessageReceived { method } => {
-            core.durations.calls[method as usize].received.add(1)
-        }
-        FrontEvent::MessagesSent { method, count } => {
-            core.durations.calls[method as usize].sent.add(count as u64)
-        }
-        FrontEvent::BytesReceived { count } => core.client_received_bytes.add(count as u64),
-        FrontEvent::BytesSent { count } => core.client_sent_bytes.add(count as u64),
     })
 }

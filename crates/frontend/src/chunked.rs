@@ -27,14 +27,15 @@ pub(super) struct ChunkedBody {
     call: Option<CallMeter>,
 }
 
-enum Format {
+pub(super) enum Format {
     Grpc {
         /// The message length, until the frame header has been written.
         len_bytes: Option<u32>,
         left_bytes: usize,
     },
     Json(json::ChunkedJson),
-    /// The bare value of a single key, already read (see `raw`).
+    /// The bare value of a single key, already read (see `raw`). The response has no more rows,
+    /// but keeps its memory reserved until the value is sent.
     Value(Option<Bytes>),
 }
 
@@ -44,21 +45,7 @@ impl ChunkedBody {
         ChunkedBody::new(response, Format::Grpc { len_bytes, left_bytes }, call)
     }
 
-    pub(super) fn json(
-        response: LargeResponse,
-        json: json::ChunkedJson,
-        call: CallMeter,
-    ) -> ChunkedBody {
-        ChunkedBody::new(response, Format::Json(json), call)
-    }
-
-    /// Sends a bare value. `response` has no more rows, but keeps its memory reserved until `value`
-    /// is sent.
-    pub(super) fn value(response: LargeResponse, value: Bytes, call: CallMeter) -> ChunkedBody {
-        ChunkedBody::new(response, Format::Value(Some(value)), call)
-    }
-
-    fn new(response: LargeResponse, form: Format, call: CallMeter) -> ChunkedBody {
+    pub(super) fn new(response: LargeResponse, form: Format, call: CallMeter) -> ChunkedBody {
         ChunkedBody {
             chunks: response.chunks,
             form,
@@ -115,20 +102,21 @@ impl ChunkedBody {
 #[cfg(test)]
 mod tests {
     use std::rc::Rc;
+    use std::sync::Arc;
     use std::task::Waker;
 
     use futures_lite::stream;
 
     use super::*;
-    use crate::FrontEvent;
+    use crate::Meters;
 
     #[test]
     fn a_response_finishes_only_after_its_last_chunk_is_sent() {
         let chunks = ["ab", "c"].map(|chunk| Ok::<_, Status>(Bytes::from(chunk)));
         let chunks = Box::pin(stream::iter(chunks));
-        let on_event = Rc::new(|_: FrontEvent| ());
+        let meters = Rc::new(Meters { core: Arc::default(), measures_durations: false });
         let method = cored_proto::Method::Range;
-        let call = CallMeter { on_event, method, code: Code::Canceled, began: None };
+        let call = CallMeter { meters, method, code: Code::Canceled, began: None };
         let mut response = ChunkedBody::grpc(LargeResponse { len_bytes: 3, chunks }, call);
         let mut next = || match response.poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => Some(frame.expect("a frame").expect("it is all there")),

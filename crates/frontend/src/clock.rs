@@ -17,7 +17,7 @@ pub(super) const TICK: Duration = Duration::from_millis(50);
 
 /// One core's clock, shared by its clones. The mutex exists only because hyper requires `Send`; it
 /// is never contended.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Clock(Arc<Mutex<Deadlines>>);
 
 #[derive(Debug, Default)]
@@ -32,10 +32,6 @@ struct Deadlines {
 }
 
 impl Clock {
-    pub(super) fn new() -> Clock {
-        Clock(Arc::default())
-    }
-
     pub(super) fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(Instant::now() + duration)
     }

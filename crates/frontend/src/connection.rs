@@ -26,7 +26,7 @@ use super::listen::Connection;
 use super::listener::Protocols;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Owner, Socket};
-use super::{ConnectionInfo, Front, FrontEvent, Service, http2, route, websocket};
+use super::{ConnectionInfo, Front, Service, http2, route, websocket};
 
 /// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
 /// more by default, but no client needs it.
@@ -44,11 +44,11 @@ impl<C> Owner for Front<C> {
 
     fn received(&self, count: usize) {
         self.received.set(Instant::now());
-        self.report(FrontEvent::BytesReceived { count });
+        self.config.meters.core.client_received_bytes.add(count as u64);
     }
 
     fn sent(&self, count: usize) {
-        self.report(FrontEvent::BytesSent { count });
+        self.config.meters.core.client_sent_bytes.add(count as u64);
     }
 }
 

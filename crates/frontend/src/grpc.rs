@@ -22,7 +22,7 @@ use super::body::{Body, FRAME_HEAD_BYTES};
 use super::deadline;
 use super::http2::{Exchange, GrpcCall, fields};
 use super::relay::{Frames, Relay};
-use super::{CallMeter, ConnectionInfo, Front, FrontEvent, Service, gzip, receiving, spawn};
+use super::{CallMeter, ConnectionInfo, Front, Service, gzip, receiving, spawn};
 
 const GRPC: &str = "application/grpc";
 
@@ -41,10 +41,8 @@ static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Whether a content type is gRPC's, with or without a subtype (`+proto`) or parameters (`;…`).
 pub(super) fn is_grpc(content_type: &[u8]) -> bool {
-    match content_type.strip_prefix(GRPC.as_bytes()) {
-        Some(rest) => matches!(rest.first(), None | Some(b'+' | b';')),
-        None => false,
-    }
+    let rest = content_type.strip_prefix(GRPC.as_bytes());
+    matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
 /// Shared headers and trailers, used by nearly all responses.
@@ -153,10 +151,10 @@ fn call_with_message<C: Service>(
 ) -> usize {
     message.advance(FRAME_HEAD_BYTES);
     let (method, len_bytes) = (call.method, message.len());
-    let on_event = Rc::clone(&front.config.on_event);
+    let meters = Rc::clone(&front.config.meters);
     let receive = async move |len_max| {
         check_size(len_bytes, len_max)?;
-        on_event(FrontEvent::MessageReceived { method });
+        meters.of(method).received.add(1);
         Ok(message)
     };
     let start = || Rc::clone(&front.calls).unary(call, receive);
@@ -175,12 +173,12 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
     messages.is_gzip = client.headers.is_gzip;
     let calls = Rc::clone(&front.calls);
     if method.kind() == Kind::Unary {
-        let on_event = Rc::clone(&front.config.on_event);
+        let meters = Rc::clone(&front.config.meters);
         let receive = async move |len_max| {
             let mut messages = messages;
             let message = messages.next(len_max).await?;
             let message = message.ok_or(Status::fixed(Code::Unknown, "EOF"))?;
-            on_event(FrontEvent::MessageReceived { method });
+            meters.of(method).received.add(1);
             Ok(message)
         };
         return client.spawn(Box::pin(calls.unary(call, receive)));
@@ -318,15 +316,11 @@ pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
 
 /// Percent-encodes every byte for which `stays` returns false.
 pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
-        if stays(byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push('%');
-            out.push(char::from(HEX[usize::from(byte >> 4)]));
-            out.push(char::from(HEX[usize::from(byte & 15)]));
+        match stays(byte) {
+            true => out.push(char::from(byte)),
+            false => out += &format!("%{byte:02X}"),
         }
     }
     out
@@ -347,10 +341,7 @@ pub struct Messages<B> {
     held: PartialRequest,
 }
 
-impl<B> Messages<B>
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-{
+impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
     pub fn new(body: B, held: PartialRequest) -> Messages<B> {
         let (chunk, partial) = (Bytes::new(), BytesMut::new());
         Messages { body, len_max: 0, is_gzip: false, chunk, partial, held }
@@ -368,8 +359,9 @@ where
                 let inflated = gzip::inflate(message, self.len_max, &mut self.held);
                 return Box::pin(inflated).await.map(Some);
             }
-            self.keep_rest()?;
-            match self.chunk().await? {
+            self.fill(self.partial.len() + self.chunk.len())?;
+            let broken = Status::fixed(Code::Canceled, "context canceled");
+            match receiving::next_chunk(&mut self.body, &self.held, broken).await? {
                 Some(chunk) => self.chunk = chunk,
                 None if self.partial.is_empty() => return Ok(None),
                 None => return Err(Status::fixed(Code::Unknown, "unexpected EOF")),
@@ -430,14 +422,5 @@ where
         self.held.add(count)?;
         self.partial.extend_from_slice(&self.chunk.split_to(count));
         Ok(())
-    }
-
-    fn keep_rest(&mut self) -> Result<(), Status> {
-        self.fill(self.partial.len() + self.chunk.len())
-    }
-
-    async fn chunk(&mut self) -> Result<Option<Bytes>, Status> {
-        let broken = Status::fixed(Code::Canceled, "context canceled");
-        receiving::next_chunk(&mut self.body, &self.held, broken).await
     }
 }

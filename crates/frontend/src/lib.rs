@@ -68,6 +68,7 @@ use cored_api::shares::{Pools, Share, Shares};
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
 use cored_api::{Api, Call, Caller, Progress};
+use cored_metrics::{Calls, CoreMetrics};
 use cored_net::runtime;
 use cored_proto::Method;
 
@@ -133,34 +134,17 @@ impl Default for FrontLimits {
     }
 }
 
-/// A metrics event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FrontEvent {
-    Started {
-        method: Method,
-    },
-    Handled {
-        method: Method,
-        code: Code,
-    },
-    /// A call's duration. Only reported with [`Config::measures_durations`].
-    Took {
-        method: Method,
-        took: Duration,
-    },
-    MessageReceived {
-        method: Method,
-    },
-    MessagesSent {
-        method: Method,
-        count: usize,
-    },
-    BytesReceived {
-        count: usize,
-    },
-    BytesSent {
-        count: usize,
-    },
+/// Where a core counts its calls and bytes.
+pub struct Meters {
+    pub core: Arc<CoreMetrics>,
+    /// `--metrics extensive`.
+    pub measures_durations: bool,
+}
+
+impl Meters {
+    fn of(&self, method: Method) -> &Calls {
+        &self.core.durations.calls[method as usize]
+    }
 }
 
 /// The frontend's settings and callbacks.
@@ -172,8 +156,7 @@ pub struct Config {
     pub metrics: Box<dyn Fn() -> String>,
     /// Renders `/debug/vars`.
     pub vars: Box<dyn Fn() -> String>,
-    pub on_event: Rc<dyn Fn(FrontEvent)>,
-    pub measures_durations: bool,
+    pub meters: Rc<Meters>,
 }
 
 /// The service behind the frontend: a core's [`Api`], or a stub in tests.
@@ -262,12 +245,6 @@ struct ConnectionInfo {
     memory: Account,
 }
 
-impl<C> Front<C> {
-    fn report(&self, event: FrontEvent) {
-        (self.config.on_event)(event);
-    }
-}
-
 /// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
 /// clients, waits up to [`FrontLimits::grace`] for in-flight calls, and closes the remaining
 /// connections.
@@ -281,7 +258,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
         config,
         calls,
         methods: Method::ALL.iter().map(|method| (method.path(), *method)).collect(),
-        clock: clock::Clock::new(),
+        clock: clock::Clock::default(),
         buffers: Rc::default(),
         stop: shutdown::Shutdown::default(),
         routes: routes(),
@@ -299,14 +276,14 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
         let memory = front.responses.account(listen::remote_address(&connection.stream));
         spawn(&memory.clone(), connection::serve(Rc::clone(&front), connection, memory));
     }
-    front.stop.drain();
+    front.stop.advance(shutdown::Stage::Draining);
     let mut grace_timer = front.clock.sleep(grace);
     poll_fn(|cx| match front.stop.poll_empty(cx) {
         std::task::Poll::Pending => std::pin::Pin::new(&mut grace_timer).poll(cx),
         done => done,
     })
     .await;
-    front.stop.close_all();
+    front.stop.advance(shutdown::Stage::Closing);
     poll_fn(|cx| front.stop.poll_empty(cx)).await;
 }
 
@@ -329,7 +306,7 @@ fn spawn(memory: &Account, task: impl Future<Output = ()> + 'static) {
 /// Tracks an in-flight call for the metrics, reporting its status on drop. If no status was set,
 /// the client must have cancelled it, so it reports `Canceled`.
 struct CallMeter {
-    on_event: Rc<dyn Fn(FrontEvent)>,
+    meters: Rc<Meters>,
     method: Method,
     code: Code,
     /// `None` if durations are not measured.
@@ -338,9 +315,10 @@ struct CallMeter {
 
 impl CallMeter {
     fn begin(config: &Config, method: Method) -> CallMeter {
-        (config.on_event)(FrontEvent::Started { method });
-        let began = config.measures_durations.then(Instant::now);
-        CallMeter { on_event: Rc::clone(&config.on_event), method, code: Code::Canceled, began }
+        let meters = Rc::clone(&config.meters);
+        meters.of(method).started.add(1);
+        let began = meters.measures_durations.then(Instant::now);
+        CallMeter { meters, method, code: Code::Canceled, began }
     }
 
     /// Sets the final status code. Assigning the field in a closure or `async move` block would
@@ -350,20 +328,20 @@ impl CallMeter {
     }
 
     fn message_received(&self) {
-        (self.on_event)(FrontEvent::MessageReceived { method: self.method });
+        self.meters.of(self.method).received.add(1);
     }
 
     fn messages_sent(&self, count: usize) {
-        (self.on_event)(FrontEvent::MessagesSent { method: self.method, count });
+        self.meters.of(self.method).sent.add(count as u64);
     }
 }
 
 impl Drop for CallMeter {
     fn drop(&mut self) {
-        let method = self.method;
-        (self.on_event)(FrontEvent::Handled { method, code: self.code });
+        let calls = self.meters.of(self.method);
+        calls.handled[self.code as usize].add(1);
         if let Some(began) = self.began {
-            (self.on_event)(FrontEvent::Took { method, took: began.elapsed() });
+            calls.took.observe(began.elapsed());
         }
     }
 }

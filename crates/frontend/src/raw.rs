@@ -34,12 +34,12 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
-use http_body::Body as HttpBody;
+use http_body::Body as _;
 use prost::Message as _;
 
 use super::body::Body;
-use super::chunked::ChunkedBody;
-use super::receiving::{self, UNEXPECTED_EOF};
+use super::chunked::{ChunkedBody, Format};
+use super::receiving::{self, IncomingBody, UNEXPECTED_EOF};
 use super::{CallMeter, ConnectionInfo, Front, Service, cross_site, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
@@ -51,17 +51,13 @@ const MISSING: Status = Status::fixed(Code::NotFound, "etcdserver: key not found
 const PRECONDITION_FAILED: Status =
     Status::fixed(Code::FailedPrecondition, "the key does not satisfy If-Match or If-None-Match");
 
-pub(super) async fn respond<C, B>(
+pub(super) async fn respond<C: Service, B: IncomingBody>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     key: Bytes,
     parts: Parts,
     body: B,
-) -> Response<Body>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin,
-{
+) -> Response<Body> {
     let result = match parts.method {
         Verb::GET | Verb::HEAD => read(front, origin, key, &parts).await,
         Verb::PUT | Verb::DELETE if cross_site::is_cross_site(&parts.headers, &parts.uri) => {
@@ -134,7 +130,9 @@ async fn read<C: Service>(
             call.messages_sent(1);
             Body::Whole(kv.value, held)
         }
-        Err(large) => Body::Chunked(Box::new(ChunkedBody::value(large, kv.value, call))),
+        Err(large) => {
+            Body::Chunked(Box::new(ChunkedBody::new(large, Format::Value(Some(kv.value)), call)))
+        }
     };
     Ok(response)
 }
@@ -177,17 +175,13 @@ fn is_known(headers: &HeaderMap, mod_revision: i64) -> bool {
     })
 }
 
-async fn write<C, B>(
+async fn write<C: Service, B: IncomingBody>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     key: Bytes,
     parts: &Parts,
     mut body: B,
-) -> Result<Response<Body>, Status>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin,
-{
+) -> Result<Response<Body>, Status> {
     let compare = conditions(&parts.headers, &key)?;
     let lease = if parts.method == Verb::PUT { Some(number(parts, "lease")?) } else { None };
     let receive = async |bytes_max| {
@@ -263,10 +257,11 @@ fn revision(tag: &str) -> Option<i64> {
     tag.trim_matches('"').parse().ok()
 }
 
-async fn whole<B>(origin: &ConnectionInfo, body: &mut B, bytes_max: usize) -> Result<Bytes, Status>
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-{
+async fn whole(
+    origin: &ConnectionInfo,
+    body: &mut impl IncomingBody,
+    bytes_max: usize,
+) -> Result<Bytes, Status> {
     let (mut held, mut buffer) = (origin.memory.partial_request(), BytesMut::new());
     while let Some(chunk) = receiving::next_chunk(body, &held, UNEXPECTED_EOF).await? {
         grpc::check_size(buffer.len() + chunk.len(), bytes_max)?;

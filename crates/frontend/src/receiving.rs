@@ -13,6 +13,11 @@ const DISCARDED_BYTES_MAX: usize = 4 << 20;
 
 pub(super) const UNEXPECTED_EOF: Status = Status::fixed(Code::InvalidArgument, "unexpected EOF");
 
+/// The body of a request over HTTP/1.1, HTTP/2 or WebSocket.
+pub(super) trait IncomingBody: Body<Data = Bytes> + Unpin + 'static {}
+
+impl<B: Body<Data = Bytes> + Unpin + 'static> IncomingBody for B {}
+
 /// Waits for the body's next non-empty chunk, ignoring trailers. Fails if the request that `held`
 /// covers is evicted, or with `broken` if reading the body fails.
 pub(super) async fn next_chunk<B: Body<Data = Bytes> + Unpin>(

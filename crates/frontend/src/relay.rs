@@ -102,20 +102,16 @@ impl Relay {
     }
 
     /// Waits for the first message or the end of the stream. The gateway needs this to choose the
-    /// HTTP status. The message is kept for [`Relay::poll_frame`].
-    pub(super) fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<FirstEvent> {
-        match self.poll_output(cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Some(Ok(()))) => Poll::Ready(FirstEvent::Message),
-            Poll::Ready(Some(Err(status))) => {
-                self.call.finish(status.code);
-                Poll::Ready(FirstEvent::Failed(status))
-            }
-            Poll::Ready(None) => {
-                self.call.finish(Code::Ok);
-                Poll::Ready(FirstEvent::Nothing)
-            }
+    /// HTTP status. The message is kept for [`Relay::poll_frame`]. `None` if the stream has
+    /// finished without any messages.
+    pub(super) fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
+        let first = ready!(self.poll_output(cx));
+        match &first {
+            Some(Ok(())) => {}
+            Some(Err(status)) => self.call.finish(status.code),
+            None => self.call.finish(Code::Ok),
         }
+        Poll::Ready(first)
     }
 
     /// Returns the body's next chunk. For backpressure, the handler is polled only when
@@ -167,8 +163,7 @@ impl Relay {
             && let Some(stop) = &mut self.stop
             && stop.stage(cx) != Stage::Serving
         {
-            let text = "etcdserver: server stopped";
-            return Poll::Ready(Some(Err(Status::fixed(Code::Unavailable, text))));
+            return Poll::Ready(Some(Err(Status::STOPPED)));
         }
         polled
     }
@@ -184,12 +179,4 @@ impl Relay {
         }
         trailers.map(Frame::trailers)
     }
-}
-
-pub(super) enum FirstEvent {
-    /// A message, which starts the body.
-    Message,
-    Failed(Status),
-    /// The stream finished without any messages.
-    Nothing,
 }

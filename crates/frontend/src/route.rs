@@ -5,15 +5,15 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cored_http2::{End, NewRequest};
+use cored_http2::{End, NewRequest, percent_decoded};
 use http::header::{HeaderMap, HeaderValue, LOCATION};
 use http::{Method as Verb, Request, Response, StatusCode};
-use http_body::Body as HttpBody;
 
 use super::body::{Body, with_reservation};
 use super::grpc::CallHeaders;
 use super::http2::Exchange;
 use super::listener::Protocols;
+use super::receiving::IncomingBody;
 use super::{ConnectionInfo, Front, Service, endpoints, grpc, json, raw, spawn, websocket};
 
 /// Longer paths get a 404 instead of a redirect. A redirect echoes the path, so with HPACK a tiny
@@ -51,28 +51,20 @@ pub(super) fn of_http2<C: Service>(
 }
 
 /// Serves any non-gRPC request, over HTTP/1.1 or HTTP/2.
-pub(super) async fn serve<C, B>(
+pub(super) async fn serve<C: Service, B: IncomingBody>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
     request: Request<B>,
-) -> Response<Body>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
+) -> Response<Body> {
     let response = respond(front, origin, request).await;
     with_reservation(response, &origin.memory).await
 }
 
-async fn respond<C, B>(
+async fn respond<C: Service, B: IncomingBody>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
     request: Request<B>,
-) -> Response<Body>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
+) -> Response<Body> {
     let path = decoded(request.uri().path()).into_owned();
     if origin.offer == Protocols::Monitoring {
         return match endpoints::is_monitoring(&path) {
@@ -89,7 +81,7 @@ where
     let allowed = access.origin(request.headers());
     let has_gateway = !access.no_gateway;
     if has_gateway && let Some(key) = request.uri().path().strip_prefix(raw::PATH) {
-        let key = Bytes::from(unescaped(key));
+        let key = Bytes::from(percent_decoded(key.as_bytes()));
         let (parts, body) = request.into_parts();
         return raw::respond(front, origin, key, parts, body).await;
     }
@@ -133,26 +125,7 @@ fn decoded(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
     }
-    String::from_utf8(unescaped(path)).map_or(Cow::Borrowed(path), Cow::Owned)
-}
-
-fn unescaped(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let hex = after.first_chunk::<2>().and_then(|hex| std::str::from_utf8(hex).ok());
-        match hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(escaped) if byte == b'%' => {
-                bytes.push(escaped);
-                rest = &after[2..];
-            }
-            _ => {
-                bytes.push(byte);
-                rest = after;
-            }
-        }
-    }
-    bytes
+    String::from_utf8(percent_decoded(path.as_bytes())).map_or(Cow::Borrowed(path), Cow::Owned)
 }
 
 /// Returns where Go's router would redirect a path with `.`, `..` or empty segments, or `None` if

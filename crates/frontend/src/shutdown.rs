@@ -36,14 +36,6 @@ impl Shutdown {
         Ticket { shared: Rc::clone(&self.0), id, registered: None }
     }
 
-    pub(super) fn drain(&self) {
-        self.advance(Stage::Draining);
-    }
-
-    pub(super) fn close_all(&self) {
-        self.advance(Stage::Closing);
-    }
-
     pub(super) fn poll_empty(&self, cx: &Context<'_>) -> Poll<()> {
         if self.0.live.borrow().is_empty() {
             return Poll::Ready(());
@@ -52,7 +44,7 @@ impl Shutdown {
         Poll::Pending
     }
 
-    fn advance(&self, stage: Stage) {
+    pub(super) fn advance(&self, stage: Stage) {
         self.0.stage.set(stage);
         for waker in self.0.live.borrow_mut().values_mut().filter_map(Option::take) {
             waker.wake();

@@ -159,7 +159,7 @@ impl<O: Owner> Socket<O> {
         }
     }
 
-    /// Resets the [`READ_MAX`] budget. CallMeter at the start of each poll of the connection.
+    /// Resets the [`READ_MAX`] budget. Call at the start of each poll of the connection.
     pub(super) fn reset_read_budget(&self) {
         self.state.borrow_mut().read = 0;
     }

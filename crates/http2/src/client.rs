@@ -406,7 +406,8 @@ fn check_head(head: &Head) -> Result<(), Error> {
 }
 
 fn check_status(trailers: Option<&Head>) -> Result<(), Error> {
-    let text = |name: &str| trailers?.get(name).map(percent_decoded);
+    let decoded = |value| String::from_utf8_lossy(&crate::percent_decoded(value)).into_owned();
+    let text = |name: &str| trailers?.get(name).map(decoded);
     match text("grpc-status").as_deref() {
         Some("0") => Ok(()),
         Some(code) => {
@@ -415,26 +416,6 @@ fn check_status(trailers: Option<&Head>) -> Result<(), Error> {
         }
         None => Err(Error::NotGrpc("missing status".to_owned())),
     }
-}
-
-fn percent_decoded(text: &[u8]) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((&byte, after)) = rest.split_first() {
-        let code = (byte == b'%').then(|| after.get(..2)).flatten();
-        let code = code.and_then(|code| std::str::from_utf8(code).ok());
-        match code.and_then(|code| u8::from_str_radix(code, 16).ok()) {
-            Some(decoded) => {
-                bytes.push(decoded);
-                rest = &after[2..];
-            }
-            None => {
-                bytes.push(byte);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Splits received bytes into messages. A message that arrives in one chunk is not copied. Any other

@@ -16,23 +16,22 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::shares::request_memory::PartialRequest;
-use cored_api::shares::response_memory;
+use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
 use cored_api::{Call, Caller, Response as Message};
 use cored_proto::Kind;
 use cored_proto::shape::{self, Shape};
 use futures_lite::future::or;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
-use http_body::Body as HttpBody;
 
 use super::body::{Body, Chunk};
-use super::chunked::ChunkedBody;
+use super::chunked::{ChunkedBody, Format};
 use super::clock::Sleep;
-use super::receiving::{self, UNEXPECTED_EOF};
-use super::relay::{FirstEvent, Relay, StreamEncoder};
+use super::receiving::{self, IncomingBody, UNEXPECTED_EOF};
+use super::relay::{Relay, StreamEncoder};
 use super::{CallMeter, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
 use split::Splitter;
@@ -48,25 +47,23 @@ const JSON_PER_MESSAGE: usize = 2;
 const DISCARDED_AFTER_BYTES: usize = 64 << 10;
 
 /// Serves a request for `/v3/<path>`.
-pub(super) async fn respond<C, B>(
+pub(super) async fn respond<C: Service, B: IncomingBody>(
     front: &Rc<Front<C>>,
     origin: &ConnectionInfo,
     path: &str,
     parts: Parts,
     body: B,
-) -> Response<Body>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
+) -> Response<Body> {
     let Some(&method) = front.routes.get(path) else {
         return failed(&NOT_FOUND);
     };
     if parts.method != Verb::POST {
         return failed(&Status::fixed(Code::Unimplemented, "Method Not Allowed"));
     }
-    if let Some(rejection) = check_access(front, origin, &parts) {
-        return failed(&rejection);
+    // Other cross-site requests are allowed, because they carry none of the user's credentials.
+    if origin.has_certificate && front.config.access.is_cross_site(&parts) {
+        let text = "cross-site requests must not use the browser's certificate";
+        return failed(&Status::fixed(Code::PermissionDenied, text));
     }
     let encoding = match Encoding::of(parts.uri.query()) {
         Ok(encoding) => encoding,
@@ -91,14 +88,6 @@ where
 /// The status for an unknown path.
 pub(super) const NOT_FOUND: Status = Status::fixed(Code::NotFound, "Not Found");
 
-/// Rejects a cross-site request if the browser presented the user's certificate. Other cross-site
-/// requests are allowed, because they carry none of the user's credentials.
-fn check_access<C>(front: &Front<C>, origin: &ConnectionInfo, request: &Parts) -> Option<Status> {
-    let text = "cross-site requests must not use the browser's certificate";
-    let is_rejected = origin.has_certificate && front.config.access.is_cross_site(request);
-    is_rejected.then_some(Status::fixed(Code::PermissionDenied, text))
-}
-
 /// How a call's messages map to JSON.
 #[derive(Clone, Copy)]
 struct JsonSchema {
@@ -107,18 +96,14 @@ struct JsonSchema {
     encoding: Encoding,
 }
 
-async fn unary<C, B>(
+async fn unary<C: Service, B: IncomingBody>(
     front: &Rc<Front<C>>,
     mut call: CallMeter,
     caller: Caller,
     mut values: ValueReader<B>,
     forms: JsonSchema,
     due: Option<Sleep>,
-) -> Response<Body>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
+) -> Response<Body> {
     let result = async {
         let receive = async |bytes_max| {
             // An empty body is an empty message.
@@ -156,7 +141,7 @@ where
         }
         Ok(Err(large)) => {
             let json = ChunkedJson::new(forms.output, forms.encoding);
-            succeeded(Body::Chunked(Box::new(ChunkedBody::json(large, json, call))))
+            succeeded(Body::Chunked(Box::new(ChunkedBody::new(large, Format::Json(json), call))))
         }
         Err(status) => {
             call.finish(status.code);
@@ -165,18 +150,14 @@ where
     }
 }
 
-async fn streaming<C, B>(
+async fn streaming<C: Service, B: IncomingBody>(
     front: &Rc<Front<C>>,
     call: CallMeter,
     caller: Caller,
     mut values: ValueReader<B>,
     forms: JsonSchema,
     due: Option<Sleep>,
-) -> Response<Body>
-where
-    C: Service,
-    B: HttpBody<Data = Bytes> + Unpin + 'static,
-{
+) -> Response<Body> {
     let (responses, replies) = stream::pair();
     // Invalid JSON fails the stream.
     let receive = async move |bytes_max| {
@@ -196,13 +177,12 @@ where
     // Delay the status line until the first message, so that a stream that fails before then gets
     // an HTTP error status.
     match poll_fn(|cx| relay.poll_first(cx)).await {
-        FirstEvent::Message => succeeded(Body::Stream(Box::new(relay))),
-        FirstEvent::Nothing => Response::new(Body::Nothing),
-        FirstEvent::Failed(status) => {
+        Some(Ok(())) => succeeded(Body::Stream(Box::new(relay))),
+        None => Response::new(Body::Nothing),
+        Some(Err(status)) => {
             let mut line = BytesMut::new();
             error_line(&status, &mut line);
-            let mut response =
-                json(Body::Whole(line.freeze(), response_memory::Reservation::default()));
+            let mut response = json(Body::Whole(line.freeze(), Reservation::default()));
             *response.status_mut() = http_status(status.code);
             response
         }
@@ -241,10 +221,7 @@ struct ValueReader<B> {
     is_unread: bool,
 }
 
-impl<B> ValueReader<B>
-where
-    B: HttpBody<Data = Bytes> + Unpin,
-{
+impl<B: IncomingBody> ValueReader<B> {
     fn new(body: B, origin: &ConnectionInfo) -> ValueReader<B> {
         let (have, splitter) = Default::default();
         ValueReader { body, have, splitter, held: origin.memory.partial_request(), is_unread: true }
@@ -345,10 +322,8 @@ fn json(body: Body) -> Response<Body> {
 
 fn succeeded(body: Body) -> Response<Body> {
     let mut response = json(body);
-    response.headers_mut().insert(
-        HeaderName::from_static("grpc-metadata-content-type"),
-        HeaderValue::from_static("application/grpc"),
-    );
+    let value = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert("grpc-metadata-content-type", value);
     response
 }
 
@@ -356,7 +331,7 @@ fn succeeded(body: Body) -> Response<Body> {
 pub(super) fn failed(status: &Status) -> Response<Body> {
     let mut out = BytesMut::with_capacity(status.text().len() + 64);
     error_object(status, &mut out);
-    let mut response = json(Body::Whole(out.freeze(), response_memory::Reservation::default()));
+    let mut response = json(Body::Whole(out.freeze(), Reservation::default()));
     *response.status_mut() = http_status(status.code);
     if status.code == Code::Unauthenticated
         && let Ok(value) = HeaderValue::from_str(&status.message)

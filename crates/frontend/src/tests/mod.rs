@@ -19,7 +19,7 @@ use cored_http2::client::{self, Channel};
 use cored_net::testing::wait::{TIMEOUT, wait_until};
 use futures_lite::future::or;
 
-use super::{FrontEvent, FrontLimits};
+use super::FrontLimits;
 use test_server::{TestServer, call, request};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -36,26 +36,9 @@ fn a_unary_call_returns_a_frame_and_a_status() {
     assert!(response.headers.get("content-length").is_none());
     assert_eq!(response.end(), ("0".into(), String::new()));
     assert_eq!(response.trailers["grpc-status"], "0");
-    wait_until("the server has logged the event", || {
-        server
-            .events
-            .lock()
-            .expect("not poisoned")
-            .iter()
-            .any(|t| matches!(t, FrontEvent::Handled { .. }))
-    });
-    let events = server.events.lock().expect("not poisoned").clone();
-    let calls = events
-        .iter()
-        .filter(|t| !matches!(t, FrontEvent::BytesReceived { .. } | FrontEvent::BytesSent { .. }));
-    let method = cored_proto::Method::Put;
-    let expected = [
-        FrontEvent::Started { method },
-        FrontEvent::MessageReceived { method },
-        FrontEvent::MessagesSent { method, count: 1 },
-        FrontEvent::Handled { method, code: Code::Ok },
-    ];
-    assert!(calls.eq(&expected), "{events:?}");
+    let calls = &server.metrics[0].durations.calls[cored_proto::Method::Put as usize];
+    let counts = [&calls.started, &calls.received, &calls.sent, &calls.handled[Code::Ok as usize]];
+    wait_until("the server has counted the call", || counts.map(|count| count.get()) == [1; 4]);
 }
 
 #[test]
@@ -183,10 +166,8 @@ fn a_stream_reset_cancels_its_call() {
 #[test]
 fn a_stream_pauses_until_large_messages_are_received() {
     let server = TestServer::open();
-    let received = || {
-        let is_one = |event: &&FrontEvent| matches!(event, FrontEvent::MessageReceived { .. });
-        server.events.lock().expect("not poisoned").iter().filter(is_one).count()
-    };
+    let received =
+        || server.metrics[0].durations.calls.iter().map(|calls| calls.received.get()).sum::<u64>();
     test_server::client(&server, async |client| {
         let mut opened = client.clone().ready().await.expect("open");
         let watch = request("/etcdserverpb.Watch/Watch").body(()).expect("a request");

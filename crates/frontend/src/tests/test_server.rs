@@ -16,6 +16,7 @@ use cored_api::http::endpoints::Page;
 use cored_api::status::{Code, Status};
 use cored_api::stream::Responses;
 use cored_api::{Call, Caller, LargeResponse, Progress, Response};
+use cored_metrics::CoreMetrics;
 use cored_net::runtime;
 use cored_net::testing::wait::{Deadline, TIMEOUT};
 use cored_net::tls;
@@ -25,7 +26,7 @@ use http::{HeaderMap, Request};
 
 use super::raw;
 use crate::{
-    Acceptor, Access, Config, FrontEvent, FrontLimits, Incoming, Listener, Protocols, Security,
+    Acceptor, Access, Config, FrontLimits, Incoming, Listener, Meters, Protocols, Security,
     Service, serve,
 };
 
@@ -166,7 +167,8 @@ pub(super) struct TestServer {
     /// The core that has all keys.
     pub(super) keys: Arc<AtomicUsize>,
     pub(super) heard: EventLog,
-    pub(super) events: Arc<Mutex<Vec<FrontEvent>>>,
+    /// By core.
+    pub(super) metrics: Vec<Arc<CoreMetrics>>,
     acceptor: RefCell<Option<Acceptor>>,
     done: mpsc::Receiver<()>,
 }
@@ -187,10 +189,11 @@ impl TestServer {
     pub(super) fn build(limits: FrontLimits, tls: Option<tls::Server>, cores: usize) -> TestServer {
         let keys = Arc::default();
         let (address, acceptor, incoming) = accept(tls, cores, Arc::clone(&keys), &limits);
-        let (heard, events) = (EventLog::default(), Arc::new(Mutex::new(Vec::new())));
+        let heard = EventLog::default();
+        let metrics: Vec<Arc<CoreMetrics>> = (0..cores).map(|_| Arc::default()).collect();
         let (finished, done) = mpsc::channel();
-        for incoming in incoming {
-            let (of_echo, of_config) = (Arc::clone(&heard), Arc::clone(&events));
+        for (incoming, core) in incoming.into_iter().zip(metrics.clone()) {
+            let of_echo = Arc::clone(&heard);
             let (limits, finished) = (limits.clone(), finished.clone());
             std::thread::spawn(move || {
                 let served =
@@ -200,10 +203,7 @@ impl TestServer {
                             access: Access::default(),
                             metrics: Box::new(|| "up 1\n".into()),
                             vars: Box::new(|| "{}\n".into()),
-                            on_event: Rc::new(move |event| {
-                                of_config.lock().expect("not poisoned").push(event)
-                            }),
-                            measures_durations: false,
+                            meters: Rc::new(Meters { core, measures_durations: false }),
                         };
                         serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
                     });
@@ -212,7 +212,7 @@ impl TestServer {
                 let _ = finished.send(());
             });
         }
-        TestServer { address, keys, heard, events, acceptor: RefCell::new(Some(acceptor)), done }
+        TestServer { address, keys, heard, metrics, acceptor: RefCell::new(Some(acceptor)), done }
     }
 
     pub(super) fn stop(&self) {

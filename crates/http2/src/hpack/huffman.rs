@@ -86,16 +86,11 @@ fn long(bits: u64) -> Result<(u8, usize), DecodeError> {
         let ((first, place), (_, next_place)) = (CODES.first[len], CODES.first[len + 1]);
         if code >= first && code - first < next_place - place {
             let symbol = CODES.symbols[(place + code - first) as usize];
-            // EOS does not fit into a byte, but is never output: see `end_len`.
-            return Ok((u8::try_from(symbol).unwrap_or_default(), end_len(symbol, len)));
+            // EOS is reported as longer than any input, so that it is accepted only as padding.
+            return Ok(u8::try_from(symbol).map_or((0, usize::MAX), |symbol| (symbol, len)));
         }
     }
     Err(DecodeError)
-}
-
-/// Reports EOS as longer than any input, so that it is accepted only as padding.
-fn end_len(symbol: u16, len: usize) -> usize {
-    if usize::from(symbol) == END { usize::MAX } else { len }
 }
 
 /// Code lengths for every byte and for EOS.
