@@ -429,7 +429,7 @@ impl From<Failure> for StopReason {
 
 fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
     let file = BackupFile::open(path)?;
-    let backup = match file.kind() {
+    let backup = match file.kind {
         Kind::Own => file.own()?.backup,
         Kind::Etcd => file.etcd()?.backup,
     };

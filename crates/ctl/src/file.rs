@@ -27,9 +27,9 @@ pub enum Kind {
 /// A mapped backup file. The file must not change while it is mapped.
 #[derive(Debug)]
 pub struct BackupFile {
-    path: PathBuf,
+    pub path: PathBuf,
     mapped: Bytes,
-    kind: Kind,
+    pub kind: Kind,
 }
 
 impl BackupFile {
@@ -61,14 +61,6 @@ impl BackupFile {
         Ok(BackupFile { path, mapped, kind })
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub fn kind(&self) -> Kind {
-        self.kind
-    }
-
     /// The file's contents without the trailing checksum.
     pub fn bytes(&self) -> &[u8] {
         match has_checksum(self.mapped.len() as u64) {
@@ -91,11 +83,6 @@ impl BackupFile {
     /// Opens an etcd backup.
     pub fn etcd(&self) -> Result<etcd::Snapshot<'_>, Failure> {
         etcd::Snapshot::open(self.bytes()).map_err(Failure::etcd(&self.path))
-    }
-
-    /// Verifies the checksum, if the file has one. Reads the whole file.
-    pub fn check_checksum(&self) -> Result<(), Failure> {
-        self.digest(true).map(drop)
     }
 
     /// Returns the first eight bytes of the file's SHA-256. With `check`, also verifies the
@@ -129,16 +116,12 @@ pub fn begin(path: &Path) -> Result<(Part, File), Failure> {
 /// An incomplete file, which is removed on drop.
 #[derive(Debug)]
 pub struct Part {
-    path: PathBuf,
+    pub path: PathBuf,
     target: PathBuf,
     is_done: bool,
 }
 
 impl Part {
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Syncs the file and renames it to its final name.
     pub fn finish(mut self) -> Result<(), Failure> {
         let synced = File::open(&self.path).and_then(|file| file.sync_all());

@@ -88,12 +88,8 @@ impl<'a> Links<'a> {
     }
 
     fn names<'i>(&self, ids: impl IntoIterator<Item = &'i str>) -> String {
-        ids.into_iter()
-            .map(|id| self.name(id))
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect::<Vec<_>>()
-            .join(", ")
+        let names: BTreeSet<_> = ids.into_iter().map(|id| self.name(id)).collect();
+        Vec::from_iter(names).join(", ")
     }
 
     /// All links, ordered by the names of their members.

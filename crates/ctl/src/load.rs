@@ -206,12 +206,10 @@ pub fn time(ms: f64) -> String {
         1.0..1000.0 => (ms, "ms"),
         _ => (ms / 1000.0, "s"),
     };
-    let digits = if value >= 100.0 {
-        0
-    } else if value >= 10.0 {
-        1
-    } else {
-        2
+    let digits = match value {
+        100.0.. => 0,
+        10.0.. => 1,
+        _ => 2,
     };
     format!("{value:.digits$} {unit}")
 }

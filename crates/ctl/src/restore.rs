@@ -62,7 +62,7 @@ pub fn restore(
     }
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
-    match file.kind() {
+    match file.kind {
         Kind::Etcd => {
             let snapshot = file.etcd()?;
             let backup = changed(snapshot.backup.clone(), &later, options)?;
@@ -77,7 +77,7 @@ pub fn restore(
                 match later.is_empty() {
                     true => snapshot.copy_to(blocks).map_err(|error| match error {
                         native::Error::Io(error) => Failure::file(&config.data_dir)(error),
-                        error => Failure::own(file.path())(error),
+                        error => Failure::own(&file.path)(error),
                     }),
                     false => {
                         build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks)

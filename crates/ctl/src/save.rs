@@ -18,7 +18,7 @@ pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String
         Error::Server(source) => {
             Failure::Server { endpoint: client.settings().endpoints.join(","), source }
         }
-        Error::File(error) => Failure::file(part.path())(error),
+        Error::File(error) => Failure::file(&part.path)(error),
         Error::Corrupt(why) => Failure::Corrupt { path: path.to_owned(), why },
     })?;
     part.finish()?;

@@ -30,8 +30,9 @@ pub struct Status {
 /// Reads and verifies the backup at `path`. A missing checksum is not an error.
 pub fn status(path: &Path) -> Result<Status, Failure> {
     let file = BackupFile::open(path)?;
-    file.check_checksum()?;
-    match file.kind() {
+    // This verifies the checksum.
+    file.digest(true)?;
+    match file.kind {
         Kind::Etcd => of_etcd(&file).map_err(Failure::etcd(path)),
         Kind::Own => {
             let snapshot = file.own()?;
@@ -85,9 +86,13 @@ impl Status {
 
     fn row(&self) -> Vec<String> {
         let Status { hash, revision, keys, bytes, version } = self;
-        let numbers = [format!("{hash:x}"), revision.to_string(), keys.to_string()];
-        let [hash, revision, keys] = numbers;
-        vec![hash, revision, keys, size(*bytes), version.clone()]
+        vec![
+            format!("{hash:x}"),
+            revision.to_string(),
+            keys.to_string(),
+            size(*bytes),
+            version.clone(),
+        ]
     }
 }
 

@@ -137,7 +137,7 @@ fn a_cored_backup_is_summarized_converted_and_restored() {
     let directory = temporary();
     let path = directory.path().join("own.snap");
     fs::write(&path, with_checksum(cored_backup())).expect("written");
-    assert_eq!(BackupFile::open(&path).expect("a backup").kind(), Kind::Own);
+    assert_eq!(BackupFile::open(&path).expect("a backup").kind, Kind::Own);
     let summary = status(&path).expect("valid");
     assert_eq!((summary.hash, summary.revision, summary.keys), (HASH_KV, REVISION, 13));
     assert!(summary.show(Format::Simple).is_some_and(|text| text.ends_with(", cored-1\n")));

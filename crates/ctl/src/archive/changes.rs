@@ -106,7 +106,7 @@ impl Extent {
 /// A memory-mapped change file.
 #[derive(Debug)]
 pub struct ChangeFile {
-    path: PathBuf,
+    pub path: PathBuf,
     map: Mmap,
     pub first: i64,
     /// The source's cluster ID.
@@ -176,10 +176,6 @@ impl ChangeFile {
         }
         let why = format!("the record at {} is corrupt", records.at);
         Err(Failure::Corrupt { path: self.path.clone(), why })
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.path
     }
 
     pub fn last_changes(&self) -> Option<Changes> {

@@ -33,7 +33,7 @@ impl<'a> MergedKeys<'a> {
         snapshot: &etcd::Snapshot<'a>,
         later: LaterChanges<'a>,
     ) -> Result<MergedKeys<'a>, Failure> {
-        let mut by_key = snapshot.by_key().map_err(Failure::etcd(file.path()))?;
+        let mut by_key = snapshot.by_key().map_err(Failure::etcd(&file.path))?;
         let read: KeyReader<'a> = Box::new(move |versions| {
             by_key.next_into(versions);
             Ok(())
@@ -48,9 +48,9 @@ impl<'a> MergedKeys<'a> {
     ) -> MergedKeys<'a> {
         let mut cursor = snapshot.checkpoint().cursor(&KeyRange::all());
         let read: KeyReader<'a> = Box::new(move |versions| {
-            if let Some(key) = cursor.peek().map_err(Failure::own(file.path()))? {
+            if let Some(key) = cursor.peek().map_err(Failure::own(&file.path))? {
                 for version in key.versions() {
-                    versions.push(snapshot.load(version).map_err(Failure::own(file.path()))?);
+                    versions.push(snapshot.load(version).map_err(Failure::own(&file.path))?);
                 }
                 cursor.advance();
             }
@@ -85,7 +85,7 @@ pub async fn compare(
 ) -> Result<Result<(), Error>, Failure> {
     let (file, later) = (BackupFile::open(&point.snapshot)?, point.later()?);
     let own;
-    let mut keys = match file.kind() {
+    let mut keys = match file.kind {
         Kind::Etcd => MergedKeys::of_etcd(&file, &file.etcd()?, later)?,
         Kind::Own => {
             own = file.own()?;

@@ -96,7 +96,7 @@ impl RestorePoint {
                             && record.revision <= self.revision =>
                     {
                         later.add(&record).ok_or_else(|| Failure::Corrupt {
-                            path: file.path().to_owned(),
+                            path: file.path.clone(),
                             why: format!("revision {} cannot be read", record.revision),
                         })?;
                     }

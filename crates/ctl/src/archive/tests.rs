@@ -100,19 +100,19 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     assert_eq!((open.extent.last, last), (5, changes(5, "a")));
     File::options()
         .write(true)
-        .open(open.path())
+        .open(&open.path)
         .and_then(|file| file.set_len(open.valid_bytes - 1))
         .expect("a shorter file");
-    let torn = ChangeFile::open(open.path(), false).expect("a header");
+    let torn = ChangeFile::open(&open.path, false).expect("a header");
     assert_eq!(torn.extent.last, 4);
     let mut writer = Writer::resume(&torn).expect("an open file");
     writer.changes(&changes(5, "b"), 14_000).expect("written");
     writer.sync().expect("written");
     assert_eq!(RestorePoint::find(archive.path(), RestoreTarget::End).expect("no gap").revision, 5);
 
-    let mut bytes = fs::read(complete.path()).expect("a file");
+    let mut bytes = fs::read(&complete.path).expect("a file");
     bytes[90] ^= 1;
-    fs::write(complete.path(), bytes).expect("a file");
+    fs::write(&complete.path, bytes).expect("a file");
     let moment = RestorePoint::find(archive.path(), RestoreTarget::Revision(3))
         .expect("the end record is intact");
     assert!(matches!(moment.later(), Err(Failure::Corrupt { .. })));
