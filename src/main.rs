@@ -107,7 +107,7 @@ fn run() -> ExitCode {
                     if silent || is_human_readable {
                         print_stderr(&format!("cored: {failure}\n"));
                     }
-                    ExitCode::from(&failure)
+                    ExitCode::from(code)
                 }
             }
         }

@@ -43,20 +43,14 @@ const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_MAX: usize = 2;
 
 /// Serves backups of a directory's latest checkpoint.
-pub(crate) struct Backups {
-    latest: LatestCheckpoint,
-}
+pub(crate) struct Backups(pub LatestCheckpoint);
 
 impl Backups {
-    pub(crate) fn new(latest: LatestCheckpoint) -> Backups {
-        Backups { latest }
-    }
-
     /// Spawns the thread, and waits until it has measured the output.
     async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
-        let slot = self.latest.reader_slot(BACKUPS_MAX);
+        let slot = self.0.reader_slot(BACKUPS_MAX);
         let slot = slot.ok_or_else(|| io::Error::other(Status::TOO_MANY_REQUESTS.message))?;
-        let found = self.latest.get().ok_or(io::ErrorKind::NotFound)?;
+        let found = self.0.get().ok_or(io::ErrorKind::NotFound)?;
         // The channel's capacity is its argument plus one per sender.
         let (mut sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
         let (measured, len_bytes) = oneshot::channel();

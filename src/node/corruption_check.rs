@@ -295,7 +295,8 @@ async fn peer_digests(
 ) -> Vec<PeerDigest> {
     let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
     let mut responses = Vec::new();
-    for member in others(queue, local).await {
+    let members = status(queue).await.map(|status| status.members).unwrap_or_default();
+    for member in members.iter().map(|member| member.id).filter(|id| *id != local) {
         let request = request::PeerHash { member, revision, within_ms };
         let reply = queue.call(Permit::MEMBER, request).await;
         if let Err(error) = &reply {
@@ -310,11 +311,6 @@ async fn peer_digests(
         responses.push((member, reply.ok().map(read)));
     }
     responses
-}
-
-async fn others(queue: &RequestQueue, local: u64) -> Vec<u64> {
-    let Ok(status) = status(queue).await else { return Vec::new() };
-    status.members.iter().map(|member| member.id).filter(|id| *id != local).collect()
 }
 
 async fn status(queue: &RequestQueue) -> Result<StatusReply, Error> {

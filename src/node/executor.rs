@@ -167,7 +167,7 @@ async fn live(
         RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = Engine::new(setup.engine);
-    let backups = Rc::new(Backups::new(shared.latest.clone()));
+    let backups = Rc::new(Backups(shared.latest.clone()));
     let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
     let front_config = front_config(shared, &queue, &metrics);
     let shutdown = Arc::clone(&shared.shutdown);

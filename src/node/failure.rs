@@ -4,7 +4,6 @@
 use std::io;
 use std::panic;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
@@ -101,10 +100,6 @@ fn user(holder: &Option<String>) -> String {
 }
 
 impl Failure {
-    pub(crate) fn follow(error: crate::standby::Error) -> Failure {
-        Failure::Follow(Box::new(error))
-    }
-
     /// Adds advice on replacing the member, if this is corruption and the member has peers.
     pub(super) fn in_cluster(self, is_member: bool) -> Failure {
         match self.code() {
@@ -152,12 +147,6 @@ pub fn exit_on_panic() {
         print(panicked);
         end()
     }));
-}
-
-impl From<&Failure> for ExitCode {
-    fn from(failure: &Failure) -> ExitCode {
-        ExitCode::from(failure.code())
-    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ impl IoMethods {
     /// is unavailable.
     pub(crate) fn choose(requested: Io) -> Result<IoMethods, Failure> {
         let (io, uring_error) = match requested {
-            Io::Auto => IoMethods::best(),
+            Io::Auto => limits::uring().map_or_else(|why| (THREADS, Some(why)), |()| (URING, None)),
             Io::Uring => limits::uring().map(|()| (URING, None))?,
             Io::Threads => (THREADS, None),
             Io::Mixed => limits::uring().map(|()| (MIXED, None))?,
@@ -32,14 +32,6 @@ impl IoMethods {
         let why = uring_error.map(tracing::field::display);
         tracing::info!(sockets, logs, why, "selected the I/O methods");
         Ok(io)
-    }
-
-    /// Returns the fastest backends available, and the reason if io_uring is not.
-    pub(crate) fn best() -> (IoMethods, Option<Failure>) {
-        match limits::uring() {
-            Ok(()) => (URING, None),
-            Err(why) => (THREADS, Some(why)),
-        }
     }
 
     pub(crate) fn names(self) -> (&'static str, &'static str) {

@@ -89,7 +89,7 @@ fn sample(time: Duration, is_wanted: impl Fn() -> bool) -> io::Result<Profile> {
         Some(socket) => socket,
         none => none.insert(install()?),
     };
-    let mut callers = Unwinder::new();
+    let mut callers = Unwinder::default();
     let mut buffer = vec![0; size_of::<Registers>() + STACK_BYTES];
     let mut stacks = HashMap::new();
     let (began, began_at, before) = (Instant::now(), SystemTime::now(), Process::read());

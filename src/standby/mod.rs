@@ -186,9 +186,9 @@ pub async fn serve(queue: Rc<RequestQueue>, EngineRequests(mut requests): Engine
         let queue = Rc::clone(&queue);
         executor::spawn(async move {
             let response = queue.call(Permit::MEMBER, request).await;
-            let (follows, epoch, users) =
-                (queue.view().follows, queue.view().term, queue.view().auth.clone());
-            let source = queue.view().source_record.clone();
+            let view = queue.view();
+            let (follows, epoch) = (view.follows, view.term);
+            let (users, source) = (view.auth.clone(), view.source_record.clone());
             // The thread may have stopped waiting.
             let _ = reply.send(EngineReply { reply: response, follows, epoch, users, source });
         });

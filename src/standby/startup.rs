@@ -29,7 +29,7 @@ pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
         return Ok(());
     }
     let settings = discovery::settings(service)?;
-    seed::copy(config, settings).map_err(Failure::follow)
+    seed::copy(config, settings).map_err(|error| Failure::Follow(Box::new(error)))
 }
 
 /// Returns whether this is a new standby member that must copy the first member's checkpoint.

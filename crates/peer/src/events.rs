@@ -45,6 +45,16 @@ pub(super) enum Cause {
 }
 
 impl Event {
+    /// Whether this report makes an `older` one obsolete.
+    fn replaces(&self, older: &Event) -> bool {
+        match (self, older) {
+            (Event::Members(member, _), Event::Members(of, _))
+            | (Event::DirectoryId(member, _), Event::DirectoryId(of, _))
+            | (Event::Release(member, _), Event::Release(of, _)) => member == of,
+            _ => matches!((self, older), (Event::Replaced(_), Event::Replaced(_))),
+        }
+    }
+
     /// Whether this event opens or closes a connection with `member`.
     fn is_connection_of(&self, member: u64) -> bool {
         use Event::{Accepted, Connected, Disconnected};
@@ -74,25 +84,13 @@ impl EventQueues {
     pub(super) fn push(&self, core: u16, event: Event) {
         let queue = &self.0[usize::from(core)];
         let mut events = queue.events.lock().unwrap_or_else(PoisonError::into_inner);
-        match &event {
-            Event::Members(member, _) => {
-                events.retain(|it| !matches!(it, Event::Members(of, _) if of == member));
+        if let Event::Disconnected(member, cause) = &event {
+            let latest = events.iter().rev().find(|it| it.is_connection_of(*member));
+            if matches!(latest, Some(Event::Disconnected(_, known)) if known >= cause) {
+                return;
             }
-            Event::DirectoryId(member, _) => {
-                events.retain(|it| !matches!(it, Event::DirectoryId(of, _) if of == member));
-            }
-            Event::Release(member, _) => {
-                events.retain(|it| !matches!(it, Event::Release(of, _) if of == member));
-            }
-            Event::Replaced(_) => events.retain(|it| !matches!(it, Event::Replaced(_))),
-            Event::Disconnected(member, cause) => {
-                let latest = events.iter().rev().find(|it| it.is_connection_of(*member));
-                if matches!(latest, Some(Event::Disconnected(_, known)) if known >= cause) {
-                    return;
-                }
-            }
-            Event::Joined(_) | Event::Connected(..) | Event::Accepted(..) | Event::Removed(_) => {}
         }
+        events.retain(|older| !event.replaces(older));
         events.push(event);
         drop(events);
         queue.waker.wake();

@@ -37,7 +37,7 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
 }
 
 fn backups(latest: &LatestCheckpoint) -> Backups {
-    Backups::new(latest.clone())
+    Backups(latest.clone())
 }
 
 #[test]

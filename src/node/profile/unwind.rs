@@ -58,13 +58,10 @@ unsafe extern "C" {
 }
 
 /// An unwinder with reusable scratch space.
+#[derive(Default)]
 pub(super) struct Unwinder(UnwindContext<usize>);
 
 impl Unwinder {
-    pub(super) fn new() -> Unwinder {
-        Unwinder(UnwindContext::new())
-    }
-
     /// Returns a sample's return addresses, innermost first. The first refers to the interrupted
     /// instruction.
     pub(super) fn of(&mut self, sample: &[u8]) -> Vec<u64> {

@@ -1,15 +1,14 @@
 //! The epoll executor: a single-threaded tokio runtime.
 
 use std::io;
-use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::thread::{CpuSet, sched_setaffinity};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncRead as _, AsyncWrite as _, Interest, ReadBuf};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::task;
 use tokio::time::{Instant, Sleep};
@@ -42,37 +41,6 @@ impl Timer {
         if self.0.as_mut().poll(cx).is_ready() {
             cx.waker().wake_by_ref();
         }
-    }
-}
-
-pub(super) struct Stream(pub(super) tokio::net::TcpStream);
-
-impl Stream {
-    pub(super) fn new(stream: TcpStream) -> io::Result<Stream> {
-        stream.set_nonblocking(true)?;
-        tokio::net::TcpStream::from_std(stream).map(Stream)
-    }
-
-    pub(super) fn into_socket(self) -> io::Result<TcpStream> {
-        self.0.into_std()
-    }
-
-    pub(super) fn poll_read(
-        &mut self,
-        cx: &mut Context<'_>,
-        buffer: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        let mut buffer = ReadBuf::new(buffer);
-        ready!(Pin::new(&mut self.0).poll_read(cx, &mut buffer))?;
-        Poll::Ready(Ok(buffer.filled().len()))
-    }
-
-    pub(super) fn poll_write(
-        &mut self,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 }
 

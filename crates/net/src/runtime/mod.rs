@@ -17,10 +17,12 @@ use std::cell::Cell;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustix::net::{Shutdown, shutdown};
+use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
 pub use glommio::{MEMLOCK_BYTES, prepare};
 
@@ -118,7 +120,7 @@ pub struct Stream(StreamOf);
 
 enum StreamOf {
     Uring(ring::Stream),
-    Epoll(epoll::Stream),
+    Epoll(tokio::net::TcpStream),
 }
 
 impl Stream {
@@ -126,7 +128,10 @@ impl Stream {
     pub fn new(stream: TcpStream) -> io::Result<Stream> {
         Ok(Stream(match current() {
             Driver::Uring => StreamOf::Uring(ring::Stream::new(glommio::ring(), stream)),
-            Driver::Epoll => StreamOf::Epoll(epoll::Stream::new(stream)?),
+            Driver::Epoll => {
+                stream.set_nonblocking(true)?;
+                StreamOf::Epoll(tokio::net::TcpStream::from_std(stream)?)
+            }
         }))
     }
 
@@ -134,7 +139,7 @@ impl Stream {
     pub fn into_socket(self) -> io::Result<TcpStream> {
         match self.0 {
             StreamOf::Uring(stream) => Ok(stream.into_socket()),
-            StreamOf::Epoll(stream) => stream.into_socket(),
+            StreamOf::Epoll(stream) => stream.into_std(),
         }
     }
 
@@ -146,7 +151,10 @@ impl Stream {
     ) -> Poll<io::Result<usize>> {
         match &mut self.0 {
             StreamOf::Uring(stream) => stream.poll_read(cx, buffer),
-            StreamOf::Epoll(stream) => stream.poll_read(cx, buffer),
+            StreamOf::Epoll(stream) => {
+                let mut buffer = ReadBuf::new(buffer);
+                Pin::new(stream).poll_read(cx, &mut buffer).map_ok(|()| buffer.filled().len())
+            }
         }
     }
 
@@ -154,7 +162,7 @@ impl Stream {
     pub fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &mut self.0 {
             StreamOf::Uring(stream) => stream.poll_write(cx, bytes),
-            StreamOf::Epoll(stream) => stream.poll_write(cx, bytes),
+            StreamOf::Epoll(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
     }
 
@@ -168,7 +176,7 @@ impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.0 {
             StreamOf::Uring(stream) => stream.socket.as_fd(),
-            StreamOf::Epoll(stream) => stream.0.as_fd(),
+            StreamOf::Epoll(stream) => stream.as_fd(),
         }
     }
 }
