@@ -9,6 +9,7 @@
 //!
 //! **This crate must not decide** the content or order of data: that is the engine's job.
 
+pub mod allocator;
 mod background;
 pub mod node;
 pub mod standby;

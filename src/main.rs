@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand as _};
+use cored::allocator::Allocator;
 use cored::node::huge_pages::HugePages;
 use cored::node::logging::{self, print_stderr};
 use cored::node::{self, dev};
@@ -15,10 +16,8 @@ use cored_config::{EarlyExit, Level, LogConfig, Notice};
 use cored_disk::{dump, verify};
 use cored_store::types::Revision;
 
-/// The server allocates and frees many buffers of a few KiB. glibc's allocator searches and
-/// coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 unsafe extern "C" {
     /// From mimalloc. Returns memory that has been free for at least a second to the OS.
