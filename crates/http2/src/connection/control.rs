@@ -23,6 +23,39 @@ const HEAD_BYTES_MAX: u16 = 6;
 const ALIVE: [u8; 8] = *b"alive?\0\0";
 const LEAVE: [u8; 8] = *b"leaving\0";
 
+/// The ping with which grpc-go estimates the bandwidth-delay product (`bdp_estimator.go`).
+const BDP_PING: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
+
+/// grpc-go enlarges its windows only if it receives 43 KiB or more before that ping's acknowledgement.
+const BDP_SAMPLE_BYTES: usize = 32 << 10;
+
+/// Delays the acknowledgement of a [`BDP_PING`] until enough data has been sent to matter. A client
+/// sends the next one with the first data after it, so at a low rate every response would cost the
+/// server another wake-up, read and write. The ping has no timeout.
+#[derive(Clone, Copy, Default)]
+pub(super) struct BdpPing {
+    is_pending: bool,
+    /// Since the last acknowledgement.
+    sent_bytes: usize,
+}
+
+impl BdpPing {
+    /// Call this after a whole frame has been written to `out`.
+    #[inline]
+    pub(super) fn note_sent(&mut self, bytes: usize, out: &mut Vec<u8>) {
+        self.sent_bytes += bytes;
+        if self.is_pending && self.sent_bytes >= BDP_SAMPLE_BYTES {
+            *self = BdpPing::default();
+            acknowledge_ping(&BDP_PING, out);
+        }
+    }
+}
+
+fn acknowledge_ping(payload: &[u8], out: &mut Vec<u8>) {
+    frame::begin(out, 8, frame::PING, frame::ACK, 0);
+    out.extend_from_slice(payload);
+}
+
 impl<D: Buf> Connection<D> {
     pub(super) fn send_preface(&mut self) {
         let mut settings = vec![
@@ -171,8 +204,12 @@ impl<D: Buf> Connection<D> {
             }
             return self.spend(1);
         }
-        frame::begin(&mut self.out, 8, frame::PING, frame::ACK, 0);
-        self.out.extend_from_slice(payload);
+        if self.side == Side::Server && payload == BDP_PING && !self.bdp.is_pending {
+            self.bdp.is_pending = true;
+            self.bdp.note_sent(0, &mut self.out);
+        } else {
+            acknowledge_ping(payload, &mut self.out);
+        }
         if self.side == Side::Server {
             let (is_idle, interval_min) = (self.streams.is_empty(), self.limits.ping_interval_min);
             self.flood_limit.ping(interval_min, is_idle).map_err(|_| Fault::TooManyPings)?;

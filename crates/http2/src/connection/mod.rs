@@ -19,6 +19,7 @@ use crate::frame::{self, Fault, FrameHead, HEAD_BYTES, PAYLOAD_MAX, Reason};
 use crate::head::Head;
 use crate::hpack::{Decoder, EncodedHeads, Encoder, HeadCache};
 use crate::stream::{Credit, Streams};
+use control::BdpPing;
 
 pub use suspend::Suspended;
 
@@ -102,6 +103,7 @@ pub struct Connection<D> {
     sent_heads: EncodedHeads,
     streams: Streams<D>,
     flood_limit: FloodLimit,
+    bdp: BdpPing,
 
     /// The highest stream ID the peer has opened.
     last: u32,
@@ -161,6 +163,7 @@ impl<D: Buf> Connection<D> {
             sent_heads: EncodedHeads::default(),
             streams: Streams::default(),
             flood_limit: FloodLimit::default(),
+            bdp: BdpPing::default(),
             last: 0,
             ended: VecDeque::new(),
             credit: Credit::new(limits.connection_bytes_max),

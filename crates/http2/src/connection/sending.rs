@@ -94,6 +94,7 @@ impl<D: Buf> Connection<D> {
             }
             frame::begin(&mut self.out, len, frame::DATA, flags, id);
             self.out.put(chunk.take(len));
+            self.bdp.note_sent(len, &mut self.out);
             self.flood_limit.has_sent = true;
             if len < left {
                 return self.schedule(id);

@@ -4,7 +4,7 @@ use std::mem::{replace, take};
 
 use bytes::Buf;
 
-use super::{Block, Connection, Expecting, PeerLimits, Side};
+use super::{BdpPing, Block, Connection, Expecting, PeerLimits, Side};
 use crate::flood_limit::FloodLimit;
 use crate::hpack::{Decoder, Encoder};
 use crate::stream::Credit;
@@ -17,6 +17,7 @@ pub struct Suspended {
     decoder: Decoder,
     encoder: Encoder,
     flood_limit: FloodLimit,
+    bdp: BdpPing,
     last: u32,
     ended: std::collections::VecDeque<u32>,
     credit: Credit,
@@ -37,6 +38,7 @@ impl<D: Buf> Connection<D> {
             decoder: take(&mut self.decoder),
             encoder: take(&mut self.encoder),
             flood_limit: take(&mut self.flood_limit),
+            bdp: self.bdp,
             last: self.last,
             ended: take(&mut self.ended),
             credit: replace(&mut self.credit, Credit::new(0)),
@@ -54,6 +56,7 @@ impl<D: Buf> Connection<D> {
             decoder: state.decoder,
             encoder: state.encoder,
             flood_limit: state.flood_limit,
+            bdp: state.bdp,
             last: state.last,
             ended: state.ended,
             credit: state.credit,

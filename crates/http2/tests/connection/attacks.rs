@@ -275,3 +275,37 @@ fn settings_resume_a_stalled_stream_and_must_not_overflow_its_window() {
     server.receive(&frame(8, 0, 3, &[0x7f, 0, 0, 0])).expect("a large window");
     assert_eq!(server.receive(&window(1 << 24)), Err(Reason::FLOW_CONTROL_ERROR));
 }
+
+#[test]
+fn a_bandwidth_ping_is_acknowledged_once_enough_data_has_been_sent() {
+    let mut server = Server::new();
+    let (bdp, other) = ([2, 4, 16, 16, 9, 14, 7, 7], [0; 8]);
+    let ok = std::rc::Rc::new(Head::default().with(":status", "200"));
+    let mut exchange = |input: &[u8], stream, response_bytes| {
+        let Server { connection, inbox, now, .. } = &mut server;
+        let input = [input, &frame(1, 5, stream, HEAD)].concat();
+        connection.receive(*now, &input, inbox).expect("valid frames");
+        connection.respond(stream, &ok, Some(vec![1; response_bytes].into()), End::Last);
+        let output = std::mem::take(connection.output());
+        [bdp, other].map(|ping| output.windows(17).any(|it| it == frame(6, 1, 0, &ping)))
+    };
+    let pings = [frame(6, 0, 0, &bdp), frame(6, 0, 0, &other)].concat();
+    assert_eq!(exchange(&pings, 1, 16_000), [false, true]);
+    assert_eq!(exchange(b"", 3, 16_000), [false, false]);
+    assert_eq!(exchange(b"", 5, 1000), [true, false]);
+}
+
+#[test]
+fn requests_share_their_headers_although_their_timeouts_differ() {
+    let mut server = Server::new();
+    // Each timeout enters the HPACK table, as with grpc-go.
+    for (stream, timeout) in [(1, &b"\x021S"[..]), (3, b"\x0325m"), (5, b"\x021\n")] {
+        let head = [HEAD, b"\x40\x0cgrpc-timeout", timeout, b"\0\x01a\x01b"].concat();
+        server.receive(&frame(1, 5, stream, &head)).expect("at most the stream is reset");
+    }
+    let [first, second] = &server.inbox.opened[..] else { panic!("a newline is not allowed") };
+    assert!(std::rc::Rc::ptr_eq(&first.head, &second.head));
+    assert_eq!(second.head.get("a"), Some(&b"b"[..]));
+    assert_eq!([first, second].map(|it| it.timeout.as_deref()), [Some(&b"1S"[..]), Some(b"25m")]);
+    assert_eq!(server.inbox.reset, [5]);
+}
