@@ -78,6 +78,14 @@ impl Head {
         self.ends.push((name_end, self.text.len() as u32));
     }
 
+    /// Like [`Head::add`], for a name that is directly followed by its value.
+    #[inline]
+    pub(crate) fn add_joined(&mut self, field: &[u8], name_len: usize) {
+        let start = self.text.len();
+        self.text.extend_from_slice(field);
+        self.ends.push(((start + name_len) as u32, self.text.len() as u32));
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut start = 0;
         self.ends.iter().map(move |&(name_end, end)| {
@@ -98,14 +106,24 @@ impl Head {
     }
 
     /// Takes the first value for `name`, and leaves an empty one. Fails if the value is invalid.
+    #[inline]
     pub(crate) fn take_value(&mut self, name: &str) -> Result<Option<Box<[u8]>>, MalformedHead> {
-        let Some(index) = self.iter().position(|(own, _)| own == name.as_bytes()) else {
-            return Ok(None);
+        let (mut index, mut field_start) = (0, 0);
+        let (start, end) = loop {
+            let Some(&(name_end, end)) = self.ends.get(index) else { return Ok(None) };
+            // The lengths rule out most fields, without touching the text.
+            if (name_end - field_start) as usize == name.len()
+                && self.text[field_start as usize..].starts_with(name.as_bytes())
+            {
+                break (name_end, end);
+            }
+            field_start = end;
+            index += 1;
         };
-        let (start, end) = self.ends[index];
         let value = Box::from(&self.text[start as usize..end as usize]);
         check_value(&value)?;
-        self.text.drain(start as usize..end as usize);
+        self.text.copy_within(end as usize.., start as usize);
+        self.text.truncate(self.text.len() - value.len());
         self.ends[index].1 = start;
         for (name_end, value_end) in &mut self.ends[index + 1..] {
             *name_end -= end - start;

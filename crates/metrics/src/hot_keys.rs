@@ -9,7 +9,7 @@
 //! Counts decay exponentially, so they reflect roughly the last minute.
 
 use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::hash::BuildHasher as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
@@ -90,9 +90,7 @@ impl Span<'_> {
     }
 
     fn hashed(self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        self.hash(&mut hasher);
-        hasher.finish()
+        foldhash::quality::FixedState::default().hash_one(self)
     }
 }
 

@@ -13,12 +13,14 @@ use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
 use cored_engine::request::{Error, Reply, Request, RequestId, TypedRequest};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
 use cored_store::watch::{MessageRun, StreamId, WatchInput};
+use prost::Message;
 
 use crate::shares::Ticket;
 use crate::shares::response_memory::{Account, Reservation};
@@ -39,6 +41,9 @@ const UNREPORTED_BYTES_MAX: usize = 64 << 10;
 
 /// While this many watch inputs wait for the engine, each stream may add only one request.
 const WATCH_BATCH_MAX: usize = 512;
+
+/// The most requests for which an empty inbox has room.
+const RESERVED_REQUESTS_MAX: usize = 512;
 
 /// The IDs that go into response headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -133,6 +138,8 @@ impl Drop for TakeoverFuture<'_> {
 pub struct RequestQueue {
     this: Weak<RequestQueue>,
     identity: Identity,
+    /// As the first fields of a response header.
+    encoded_identity: Vec<u8>,
     view: RefCell<Rc<EngineView>>,
     trace: Cell<Option<RequestTrace>>,
     /// The calls that wait for a standby to take over.
@@ -160,8 +167,11 @@ pub struct RequestQueue {
 
 impl RequestQueue {
     pub fn new(identity: Identity) -> Rc<RequestQueue> {
+        let Identity { cluster_id, member_id } = identity;
+        let header = pb::ResponseHeader { cluster_id, member_id, ..Default::default() };
         Rc::new_cyclic(|this| RequestQueue {
             this: this.clone(),
+            encoded_identity: header.encode_to_vec(),
             identity,
             next: Cell::new(1),
             ..RequestQueue::default()
@@ -175,6 +185,22 @@ impl RequestQueue {
             revision,
             raft_term: self.view.borrow().term,
         }
+    }
+
+    /// Encodes a response that has no header yet, with [`RequestQueue::header`] as its field 1.
+    #[inline]
+    pub(crate) fn encode_with_header(&self, revision: Revision, response: &impl Message) -> Bytes {
+        const HEADER_KEY: u8 = 1 << 3 | 2;
+        let raft_term = self.view.borrow().term;
+        let rest = pb::ResponseHeader { revision: revision.0, raft_term, ..Default::default() };
+        // Four numbers take at most 44 bytes, so the length takes one.
+        let header_len = self.encoded_identity.len() + rest.encoded_len();
+        let mut message = Vec::with_capacity(2 + header_len + response.encoded_len());
+        message.extend([HEADER_KEY, header_len as u8]);
+        message.extend_from_slice(&self.encoded_identity);
+        rest.encode_raw(&mut message);
+        response.encode_raw(&mut message);
+        message.into()
     }
 
     pub fn identity(&self) -> Identity {
@@ -320,8 +346,15 @@ impl RequestQueue {
     pub fn take(&self, with_watch: bool) -> Inbox {
         self.open_batch.take();
         let mut inbox = self.inbox.take();
+        // The next batch is probably as large, and growing would copy it several times.
+        let mut next = self.inbox.borrow_mut();
+        match inbox.requests.len() {
+            0 => next.requests = std::mem::take(&mut inbox.requests),
+            1 => {}
+            _ => next.requests.reserve_exact(inbox.requests.capacity().min(RESERVED_REQUESTS_MAX)),
+        }
         if !with_watch {
-            self.inbox.borrow_mut().watch = std::mem::take(&mut inbox.watch);
+            next.watch = std::mem::take(&mut inbox.watch);
             return inbox;
         }
         self.watch_batch.update(|batch| batch + 1);

@@ -20,7 +20,7 @@ use crate::shares::Charge;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::stream::Responses;
-use crate::{Api, Caller, decode, encode, validate};
+use crate::{Api, Caller, decode, validate};
 
 /// The memory of a decoded operation of a transaction, without its key and value.
 const OPERATION_BYTES: usize = size_of::<pb::RequestOp>();
@@ -71,12 +71,16 @@ impl Api {
         self.validate_kv(who, &request, message.len())?;
         let held = call.memory.reserve(reservation_bytes(&request, message.len())).await;
         let permit = match &request {
-            Request::Range(range) => {
-                self.permit_latest(who, |auth, by| auth.check_range(by, range)).await?
-            }
             Request::Txn(txn) if is_pinned_read(txn) => {
                 let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, txn)).await?;
                 return Box::pin(self.read_txn(permit, txn, held)).await.map(Step::Done);
+            }
+            // Without authentication everything is permitted, so the keys need no walk.
+            _ if matches!(who, Credential::Anonymous) && !self.queue.auth().is_enabled() => {
+                self.queue.auth().permit()
+            }
+            Request::Range(range) => {
+                self.permit_latest(who, |auth, by| auth.check_range(by, range)).await?
             }
             write => self.permit_write(who, write).await?,
         };
@@ -146,12 +150,12 @@ impl Api {
     /// Encodes a reply that has all of its rows.
     #[inline]
     pub(crate) fn whole_response(&self, reply: Reply, held: Reservation) -> Response {
-        let header = Some(self.queue.header(reply.revision.0));
-        let message = match reply.body {
-            ReplyBody::Range(reply) => range_response(header, reply),
-            ReplyBody::Put(put) => encode(&pb::PutResponse { header, ..put }),
-            ReplyBody::DeleteRange(delete) => encode(&pb::DeleteRangeResponse { header, ..delete }),
-            ReplyBody::Txn(txn) => encode(&pb::TxnResponse { header, ..txn }),
+        let Reply { revision, body } = reply;
+        let message = match body {
+            ReplyBody::Range(rows) => range_response(Some(self.queue.header(revision.0)), rows),
+            ReplyBody::Put(ref put) => self.queue.encode_with_header(revision, put),
+            ReplyBody::DeleteRange(ref delete) => self.queue.encode_with_header(revision, delete),
+            ReplyBody::Txn(ref txn) => self.queue.encode_with_header(revision, txn),
             other => unreachable!("{other:?} is not a response of the KV service"),
         };
         Response::whole(message, held)

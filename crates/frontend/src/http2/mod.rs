@@ -281,7 +281,7 @@ impl<C: Service> Driver<'_, C> {
 
     /// Does what is due, and sets the alarm for the rest. Any output wakes the task.
     fn check_time(&mut self, has_received: bool, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        let now = Instant::now();
+        let now = if has_received { self.arrived } else { Instant::now() };
         if let Some(keepalive) = &mut self.keepalive {
             keepalive.check(&self.front.config.limits, self.wire, has_received, now)?;
         }

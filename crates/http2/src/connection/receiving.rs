@@ -201,7 +201,10 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Stream(id, Reason::FLOW_CONTROL_ERROR));
         }
         let unread = if stream.is_ignored { 0 } else { data.len() };
-        stream.body.extend_from_slice(&data[..unread]);
+        match stream.body.capacity() {
+            0 => stream.body = BytesMut::from(&data[..unread]),
+            _ => stream.body.extend_from_slice(&data[..unread]),
+        }
         if let Some(missing) = &mut stream.missing {
             let left = missing.checked_sub(data.len() as u64);
             *missing = left.ok_or(Fault::Stream(id, Reason::PROTOCOL_ERROR))?;

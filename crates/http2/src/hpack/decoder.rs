@@ -51,9 +51,15 @@ impl Decoder {
             may_resize = false;
             let has_room = head.size() <= size_max;
             if first & 0x80 != 0 {
-                let (name, value) = self.field(integer(&mut block, 7)?)?;
-                if has_room {
-                    head.add(name, value);
+                let index = integer(&mut block, 7)?;
+                match self.fields.get(index.wrapping_sub(1 + static_table::FIELDS.len())) {
+                    Some(Field(text, name_len)) if has_room => head.add_joined(text, *name_len),
+                    _ => {
+                        let (name, value) = self.field(index)?;
+                        if has_room {
+                            head.add(name, value);
+                        }
+                    }
                 }
                 continue;
             }
@@ -73,7 +79,7 @@ impl Decoder {
             }
             string(&mut block, &mut text)?;
             if has_room {
-                head.add(&text[..name_len], &text[name_len..]);
+                head.add_joined(&text, name_len);
             }
             if is_indexed {
                 text.shrink_to(FIELD_OVERHEAD);
