@@ -1,7 +1,7 @@
 //! An aligned byte buffer for `O_DIRECT` I/O. Its memory is always initialised.
 //!
-//! Small buffers come from the allocator. Segment-sized buffers use `mmap`, so the kernel zeroes
-//! them and reclaims them as soon as they are dropped.
+//! Small buffers come from the allocator. Large ones use `mmap`, so the kernel zeroes only the
+//! pages that are used, and reclaims them as soon as the buffer is dropped.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
@@ -16,7 +16,7 @@ use memmap2::MmapMut;
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Buffers of at least this size use `mmap`.
-const MAPPED_BYTES_MIN: usize = 4 << 20;
+const MAPPED_BYTES_MIN: usize = 256 << 10;
 
 /// A byte vector whose address and capacity are multiples of [`BLOCK_BYTES`].
 pub struct Buffer {

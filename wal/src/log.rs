@@ -15,7 +15,7 @@ use crate::group::{self, Group, Queue};
 use crate::options::Options;
 use crate::record::{self, Sequence};
 use crate::recover::{self, Record, RecoveredState, RecoverySummary};
-use crate::segment::{self, FIRST_FRAME, SegmentHeader};
+use crate::segment::{self, FIRST_FRAME, Key, SegmentHeader};
 
 mod full_disk;
 mod open;
@@ -63,6 +63,8 @@ pub struct Log<D> {
 #[derive(Clone, Copy, Debug)]
 struct CurrentSegment {
     header: SegmentHeader,
+    /// That of `header`.
+    key: Key,
     offset_bytes: u64,
 }
 
@@ -158,7 +160,7 @@ impl<D: Disk> Log<D> {
             seal_due: None,
             now_ms: 0,
             previous: found.previous,
-            current: CurrentSegment { header, offset_bytes: found.offset_bytes },
+            current: CurrentSegment { header, key: header.key(), offset_bytes: found.offset_bytes },
             ready: found.headers[found.current + 1..].iter().copied().collect(),
             preparing: None,
             rejected: None,
@@ -519,10 +521,10 @@ impl<D: Disk> Log<D> {
             group.buffer = buffer;
             self.segments.begins.insert(header.segment, group.begun_before() + 1);
             buffer = group::with_head(&self.carried, &group);
-            self.current = CurrentSegment { header, offset_bytes: FIRST_FRAME };
+            self.current = CurrentSegment { header, key: header.key(), offset_bytes: FIRST_FRAME };
             self.stats.segments += 1;
         }
-        let key = self.current.header.key();
+        let key = self.current.key;
         let at = self.current.offset_bytes;
         self.previous = record::finish(&mut buffer, key, at, self.durable, self.previous);
         buffer.pad_block();
