@@ -142,8 +142,9 @@ impl<D: Disk> DriveLoop<D> {
     async fn run(&mut self) -> Result<(), cored_wal::Error> {
         while !self.is_over() {
             let began = Instant::now();
-            self.turn(began)?;
-            self.measure(began);
+            let now_ms = self.parts.clock.ms_at(began);
+            self.turn(began, now_ms)?;
+            self.measure(began, now_ms);
             if self.parts.engine.wants_role_change() && self.change_role().await.is_err() {
                 // Another core has exited, because the member is stopping or has failed.
                 break;
@@ -182,8 +183,7 @@ impl<D: Disk> DriveLoop<D> {
         .await
     }
 
-    fn turn(&mut self, began: Instant) -> Result<(), cored_wal::Error> {
-        let now_ms = self.parts.clock.ms_at(began);
+    fn turn(&mut self, began: Instant, now_ms: u64) -> Result<(), cored_wal::Error> {
         self.parts.engine.begin();
         self.take_durable(began, now_ms)?;
         let Parts { engine, mesh, links, issuer, .. } = &mut self.parts;
@@ -447,15 +447,16 @@ impl<D: Disk> DriveLoop<D> {
         self.parts.shutdown.is_over()
     }
 
-    fn measure(&mut self, began: Instant) {
+    /// Publishes the outcome of the turn that `began` at `now_ms`, to calls and in the metrics.
+    fn measure(&mut self, began: Instant, now_ms: u64) {
         let ended = Instant::now();
         let took = ended - began;
         self.worked += took;
-        let Parts { engine, log, queue, metrics, links, clock, .. } = &self.parts;
+        let Parts { engine, log, queue, metrics, links, .. } = &self.parts;
         queue.publish(|view| {
             view.copy_from(engine);
             view.has_peers = !links.is_alone();
-            view.now_ms = clock.ms_at(ended);
+            view.now_ms = now_ms;
             view.turn_ended = Some(ended);
         });
         metrics.in_flight.set(queue.in_flight() as u64);

@@ -27,11 +27,10 @@ pub(super) fn of_json(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let text = headers.get(TIMEOUT_HEADER).map_or(&b""[..], HeaderValue::as_bytes);
     let Some((&last, digits)) = text.split_last() else { return Ok(None) };
     let count = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
-    let Some((unit, count)) = unit_of(last).zip(count) else {
+    let Some((unit_ns, count)) = unit_ns(last).zip(count) else {
         let message = format!("invalid grpc-timeout: {}", String::from_utf8_lossy(text)).into();
         return Err(Status { code: Code::InvalidArgument, message });
     };
-    let unit_ns = unit.as_nanos() as u64;
     let timeout_ns = unit_ns.saturating_mul(u64::try_from(count).unwrap_or(0));
     Ok((count != 0).then_some(Duration::from_nanos(timeout_ns)))
 }
@@ -44,23 +43,24 @@ fn parse(value: &[u8]) -> Result<Duration, String> {
     if digits.len() > 8 {
         return Err(format!("transport: timeout string is too long: {:?}", text(value)));
     }
-    let Some(unit) = unit_of(letter) else {
+    let Some(unit_ns) = unit_ns(letter) else {
         return Err(format!("transport: timeout unit is not recognized: {:?}", text(value)));
     };
     if !digits.iter().all(u8::is_ascii_digit) {
         return Err(format!("strconv.ParseUint: parsing {:?}: invalid syntax", text(digits)));
     }
-    Ok(unit * digits.iter().fold(0, |count, digit| 10 * count + u32::from(digit - b'0')))
+    let count = digits.iter().fold(0, |count, digit| 10 * count + u64::from(digit - b'0'));
+    Ok(Duration::from_nanos(count.saturating_mul(unit_ns)))
 }
 
-fn unit_of(letter: u8) -> Option<Duration> {
+fn unit_ns(letter: u8) -> Option<u64> {
     Some(match letter {
-        b'H' => Duration::from_secs(3600),
-        b'M' => Duration::from_secs(60),
-        b'S' => Duration::from_secs(1),
-        b'm' => Duration::from_millis(1),
-        b'u' => Duration::from_micros(1),
-        b'n' => Duration::from_nanos(1),
+        b'H' => 3_600_000_000_000,
+        b'M' => 60_000_000_000,
+        b'S' => 1_000_000_000,
+        b'm' => 1_000_000,
+        b'u' => 1_000,
+        b'n' => 1,
         _ => return None,
     })
 }
@@ -74,7 +74,7 @@ mod tests {
         assert_eq!(parse(b"1S"), Ok(Duration::from_secs(1)));
         assert_eq!(parse(b"250m"), Ok(Duration::from_millis(250)));
         assert_eq!(parse(b"0n"), Ok(Duration::ZERO));
-        assert_eq!(parse(b"99999999H"), Ok(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(parse(b"99999999H"), Ok(Duration::from_nanos(u64::MAX)), "five centuries");
         for (text, why) in [
             ("banana", "transport: timeout unit is not recognized: \"banana\""),
             ("123456789S", "transport: timeout string is too long: \"123456789S\""),

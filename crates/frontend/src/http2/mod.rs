@@ -142,7 +142,7 @@ pub(super) async fn serve<C: Service>(
         keepalive: Keepalive::new(&front.config.limits, now),
         alarm: Alarm::default(),
         expired: now,
-        reported: now,
+        report_due: now + PERIOD,
         moving: None,
         unread: None,
         buffered: share(&origin.memory).accounts.buffers.charge(),
@@ -170,10 +170,10 @@ struct Driver<'a, C> {
     alarm: Alarm,
     /// When the deadlines of the parked calls were last checked.
     expired: Instant,
-    /// When the connection last reported its load.
-    reported: Instant,
-    /// The core to which the connection moves once its calls have finished.
-    moving: Option<usize>,
+    /// When the connection may report its load again.
+    report_due: Instant,
+    /// The core to which the connection moves once its calls have finished, and when it gives up.
+    moving: Option<(usize, Instant)>,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
     /// Covers the data that no call has read, and the output that the client has not.
@@ -226,7 +226,9 @@ impl<C: Service> Driver<'_, C> {
         }
         let mut has_received = false;
         loop {
-            self.start_requests();
+            if !self.unstarted.is_empty() {
+                self.start_requests();
+            }
             let is_sent = self.send(cx)?;
             if is_sent && self.wire.connection.borrow().is_shut_down() {
                 return Poll::Ready(Ok(Outcome::Closed));
@@ -292,18 +294,19 @@ impl<C: Service> Driver<'_, C> {
             parked.expire(now);
             *expired = now;
         }
-        let since_report = now - self.reported;
-        if since_report >= PERIOD {
-            self.reported = now;
+        if now >= self.report_due {
+            self.report_due = now + PERIOD;
             let open = self.wire.connection.borrow().open_streams();
             let can_move = open == parked.len() + self.unstarted.len();
             let load = share(&self.origin.memory).take_spent();
-            self.moving = self.front.incoming.report(load, can_move, now);
-            self.moving.inspect(|_| cx.waker().wake_by_ref());
-        } else if self.moving.take_if(|_| since_report >= MOVE_TIMEOUT).is_some() {
+            let target = self.front.incoming.report(load, can_move, now);
+            self.moving = target.map(|core| (core, now + MOVE_TIMEOUT));
+            // This starts the move, or resumes reading after one that is overdue.
+            cx.waker().wake_by_ref();
+        } else if self.moving.take_if(|(_, due)| now >= *due).is_some() {
             cx.waker().wake_by_ref();
         }
-        let move_due = self.moving.map(|_| self.reported + MOVE_TIMEOUT);
+        let move_due = self.moving.map(|(_, due)| due);
         let ping_due = self.keepalive.as_ref().map(|keepalive| keepalive.due);
         if let Some(due) = [calls_due(*expired), move_due, ping_due].into_iter().flatten().min() {
             self.alarm.set(&self.front.clock, due, now, cx);
@@ -315,7 +318,7 @@ impl<C: Service> Driver<'_, C> {
     /// because that may need the client's input.
     fn try_move(&mut self, is_sent: bool) -> Option<Outcome> {
         let is_drained = || self.wire.parked.len() == 0 && self.unstarted.is_empty();
-        let core = self.moving.take_if(|_| is_drained()).filter(|_| is_sent)?;
+        let (core, _) = self.moving.take_if(|_| is_drained()).filter(|_| is_sent)?;
         Some(Outcome::Moves(core, Box::new(self.wire.connection.borrow_mut().suspend()?)))
     }
 
@@ -376,14 +379,16 @@ impl<C: Service> Driver<'_, C> {
     }
 
     fn start_requests(&mut self) {
-        while self.calls_left > 0 {
-            let Some((request, exchange)) = self.unstarted.pop_front() else {
-                return self.unstarted.shrink_to(CALLS_PER_POLL);
-            };
+        while self.calls_left > 0
+            && let Some((request, exchange)) = self.unstarted.pop_front()
+        {
             let decoded_bytes = self.call_headers(&request, &exchange).map_or(0, |headers| {
                 grpc::call(self.front, headers, request.timeout.as_deref(), self.arrived, exchange)
             });
             self.spend(decoded_bytes + request.head.len_bytes());
+        }
+        if self.unstarted.is_empty() {
+            self.unstarted.shrink_to(CALLS_PER_POLL);
         }
     }
 

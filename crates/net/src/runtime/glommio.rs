@@ -188,7 +188,8 @@ impl Executor {
             if !is_busy || now - polled >= BUSY_POLL_INTERVAL {
                 // Restarts the read, if the last signal has completed it.
                 let _ = signal.poll_event(&mut Context::from_waker(Waker::noop()));
-                if is_busy || now - worked < spin || !self.paused.borrow().is_empty() {
+                let spins = !spin.is_zero() && now - worked < spin;
+                if is_busy || spins || !self.paused.borrow().is_empty() {
                     self.ring.poll(Duration::ZERO);
                 } else {
                     self.sleep(now);
