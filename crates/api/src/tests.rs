@@ -1,6 +1,7 @@
 pub(crate) mod double;
 mod keepalives;
 pub(crate) mod memory;
+mod model;
 
 use std::collections::HashMap;
 use std::sync::Arc;
