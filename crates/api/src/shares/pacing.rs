@@ -78,6 +78,7 @@ impl Contention {
 }
 
 /// An owner's time on one core.
+#[derive(Default)]
 pub(super) struct Credit {
     /// Negative after a long step.
     left_ns: Cell<i64>,
@@ -86,14 +87,14 @@ pub(super) struct Credit {
     throttled_until_ns: Cell<i64>,
     /// The waiting tasks, by connection.
     waiting: RefCell<FairQueue<u64, u64, Waker>>,
+    /// The connection of the last task that has run after waiting.
+    served: Cell<u64>,
     is_in_rounds: Cell<bool>,
 }
 
 impl Credit {
     pub(super) fn new() -> Credit {
-        let (ran_ns, report_due_ns, waiting, is_in_rounds) = Default::default();
-        let (left_ns, throttled_until_ns) = (QUANTUM_NS.into(), 0.into());
-        Credit { left_ns, ran_ns, report_due_ns, throttled_until_ns, waiting, is_in_rounds }
+        Credit { left_ns: QUANTUM_NS.into(), ..Credit::default() }
     }
 
     pub(super) fn throttle_until(&self, until_ns: i64) {
@@ -140,6 +141,8 @@ impl Shares {
             let Credit { left_ns, waiting, is_in_rounds, .. } = &owner.credit;
             owner.credit.add(quantum_ns, quantum_ns);
             let mut waiting = waiting.borrow_mut();
+            // The last round may have woken more tasks than its credit let run. Those come first.
+            waiting.continue_after(owner.credit.served.get());
             let woken = if left_ns.get() > 0 { WOKEN_MAX } else { 0 };
             std::iter::from_fn(|| waiting.take_next())
                 .take(woken)
@@ -230,6 +233,9 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
             }
             *place = Some((owner, key));
             return Poll::Pending;
+        }
+        if key.is_some() {
+            credit.served.set(share.number);
         }
         let polled = Pin::new(task).poll(cx);
         credit.ran_ns.set(monotonic_ns(is_precise));

@@ -91,6 +91,41 @@ fn after_a_long_step_only_its_owner_waits_for_rounds() {
 }
 
 #[test]
+fn a_connection_that_uses_up_every_round_does_not_starve_another_of_its_owner() {
+    /// The connections whose tasks have been woken, in order.
+    static WOKEN: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+    struct Wakes(usize);
+    impl std::task::Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            WOKEN.lock().expect("not poisoned").push(self.0);
+        }
+    }
+    let (shares, runs) = (shares(), &[Cell::new(0), Cell::new(0)]);
+    let mut tasks = [0, 1].map(|number| {
+        from(&shares, 1).paced(std::future::poll_fn(move |cx| {
+            runs[number].update(|runs| runs + 1);
+            hold_fault(Duration::from_millis(30));
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        }))
+    });
+    WOKEN.lock().expect("not poisoned").extend([0, 1]);
+    while runs[0].get() + runs[1].get() < 8 {
+        let woken = std::mem::take(&mut *WOKEN.lock().expect("not poisoned"));
+        for &number in &woken {
+            let waker = Arc::new(Wakes(number)).into();
+            assert!(
+                Pin::new(&mut tasks[number]).poll(&mut Context::from_waker(&waker)).is_pending()
+            );
+        }
+        if woken.is_empty() {
+            shares.begin_round();
+        }
+    }
+    assert!(runs.iter().all(|runs| runs.get() >= 2), "{runs:?}");
+}
+
+#[test]
 fn the_window_applies_only_while_several_owners_are_active() {
     let shares = shares();
     let (ann, bob) = (from(&shares, 1), from(&shares, 2));

@@ -90,6 +90,11 @@ impl<O: Ord + Clone, K: Ord + Copy, T> FairQueue<O, K, T> {
         self.change(&next, FairQueue::take_next)
     }
 
+    /// Makes [`FairQueue::take_next`] continue as if it had just served `owner`.
+    pub fn continue_after(&mut self, owner: O) {
+        self.last = Some(owner);
+    }
+
     /// Evicts the last item of the owner with the most items. Among owners with equally many, picks
     /// the one whose last item has the greatest key.
     pub fn take_excess(&mut self) -> Option<(K, T)> {
