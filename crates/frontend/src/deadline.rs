@@ -11,6 +11,9 @@ use http::header::{HeaderMap, HeaderValue};
 pub(super) const EXCEEDED: Status =
     Status::fixed(Code::DeadlineExceeded, "context deadline exceeded");
 
+/// With HPACK, a request of a few bytes can have a value of 4 KiB, which takes a millisecond to quote.
+const ECHOED_BYTES_MAX: usize = 32;
+
 /// Parses the [`TIMEOUT_HEADER`], if present. A malformed value yields grpc-go's status, which is sent
 /// with HTTP 400.
 pub(super) fn of(value: Option<&[u8]>) -> Result<Option<Duration>, Status> {
@@ -41,7 +44,8 @@ fn parse(value: &[u8]) -> Result<Duration, String> {
         return Err(format!("transport: timeout string is too short: {:?}", text(value)));
     };
     if digits.len() > 8 {
-        return Err(format!("transport: timeout string is too long: {:?}", text(value)));
+        let echoed = &value[..value.len().min(ECHOED_BYTES_MAX)];
+        return Err(format!("transport: timeout string is too long: {:?}", text(echoed)));
     }
     let Some(unit_ns) = unit_ns(letter) else {
         return Err(format!("transport: timeout unit is not recognized: {:?}", text(value)));
@@ -83,6 +87,7 @@ mod tests {
         ] {
             assert_eq!(parse(text.as_bytes()), Err(why.to_owned()));
         }
+        assert!(parse(&[0xff; 4000]).is_err_and(|why| why.len() < 200));
     }
 
     #[test]

@@ -316,11 +316,12 @@ pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
 
 /// Percent-encodes every byte for which `stays` returns false.
 pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String {
+    let digit = |number: u8| char::from(b"0123456789ABCDEF"[usize::from(number)]);
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match stays(byte) {
             true => out.push(char::from(byte)),
-            false => out += &format!("%{byte:02X}"),
+            false => out.extend(['%', digit(byte >> 4), digit(byte & 15)]),
         }
     }
     out

@@ -38,6 +38,9 @@ const CALLS_PER_POLL: usize = 64;
 /// The bytes of a message that count as much as a small call.
 const BYTES_PER_CALL: usize = 1 << 10;
 
+/// Parsing new headers, or rejecting them, counts like a message of this size.
+const PARSING_BYTES: usize = 4 * BYTES_PER_CALL;
+
 /// How many parsed request headers a connection keeps, and the largest.
 const KNOWN_HEADERS_MAX: usize = 4;
 const KNOWN_HEADERS_BYTES_MAX: usize = 4 << 10;
@@ -385,7 +388,8 @@ impl<C: Service> Driver<'_, C> {
             let decoded_bytes = self.call_headers(&request, &exchange).map_or(0, |headers| {
                 grpc::call(self.front, headers, request.timeout.as_deref(), self.arrived, exchange)
             });
-            self.spend(decoded_bytes + request.head.len_bytes());
+            let timeout_bytes = request.timeout.map_or(0, |timeout| timeout.len());
+            self.spend(decoded_bytes + request.head.len_bytes() + timeout_bytes);
         }
         if self.unstarted.is_empty() {
             self.unstarted.shrink_to(CALLS_PER_POLL);
@@ -403,6 +407,7 @@ impl<C: Service> Driver<'_, C> {
         if let Some((_, headers)) = known {
             return Some(Rc::clone(headers));
         }
+        self.spend(PARSING_BYTES);
         let headers = Rc::new(route::of_http2(self.front, self.origin, request, exchange)?);
         if request.head.len_bytes() <= KNOWN_HEADERS_BYTES_MAX {
             self.known_headers.truncate(KNOWN_HEADERS_MAX - 1);
