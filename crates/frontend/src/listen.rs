@@ -256,11 +256,11 @@ impl Incoming {
 
     /// See [`Placement::report`].
     pub(super) fn report(&self, load: Duration, can_move: bool, now: Instant) -> Option<usize> {
-        self.shared.placement.report(self.core, load, can_move && !self.is_stopping(), now)
+        self.shared.placement.report(self.core, load, can_move, now)
     }
 
     /// A core that has begun to stop takes no further connection.
-    fn is_stopping(&self) -> bool {
+    pub(super) fn is_stopping(&self) -> bool {
         self.shared.stopping.load(Ordering::SeqCst)
     }
 

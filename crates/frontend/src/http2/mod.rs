@@ -45,8 +45,10 @@ const PARSING_BYTES: usize = 4 * BYTES_PER_CALL;
 const KNOWN_HEADERS_MAX: usize = 4;
 const KNOWN_HEADERS_BYTES_MAX: usize = 4 << 10;
 
-/// A connection that is about to move is not read for at most this long, while its calls finish.
-const MOVE_TIMEOUT: Duration = Duration::from_millis(50);
+/// A connection that is about to move is not read while its calls finish, for this long plus a
+/// [`TICK`] at most. If they take longer, the next attempt waits.
+const MOVE_TIMEOUT: Duration = Duration::from_millis(20);
+const MOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 const STREAM_BYTES_MAX: u32 = 256 << 10;
 
@@ -147,6 +149,7 @@ pub(super) async fn serve<C: Service>(
         expired: now,
         report_due: now + PERIOD,
         moving: None,
+        stays_until: now,
         unread: None,
         buffered: share(&origin.memory).accounts.buffers.charge(),
         streams: 0,
@@ -177,6 +180,7 @@ struct Driver<'a, C> {
     report_due: Instant,
     /// The core to which the connection moves once its calls have finished, and when it gives up.
     moving: Option<(usize, Instant)>,
+    stays_until: Instant,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
     /// Covers the data that no call has read, and the output that the client has not.
@@ -300,13 +304,14 @@ impl<C: Service> Driver<'_, C> {
         if now >= self.report_due {
             self.report_due = now + PERIOD;
             let open = self.wire.connection.borrow().open_streams();
-            let can_move = open == parked.len() + self.unstarted.len();
+            let can_move = open == parked.len() + self.unstarted.len() && now >= self.stays_until;
             let load = share(&self.origin.memory).take_spent();
             let target = self.front.incoming.report(load, can_move, now);
             self.moving = target.map(|core| (core, now + MOVE_TIMEOUT));
             // This starts the move, or resumes reading after one that is overdue.
             cx.waker().wake_by_ref();
         } else if self.moving.take_if(|(_, due)| now >= *due).is_some() {
+            self.stays_until = now + MOVE_RETRY_DELAY;
             cx.waker().wake_by_ref();
         }
         let move_due = self.moving.map(|(_, due)| due);
@@ -321,7 +326,8 @@ impl<C: Service> Driver<'_, C> {
     /// because that may need the client's input.
     fn try_move(&mut self, is_sent: bool) -> Option<Outcome> {
         let is_drained = || self.wire.parked.len() == 0 && self.unstarted.is_empty();
-        let (core, _) = self.moving.take_if(|_| is_drained()).filter(|_| is_sent)?;
+        let may_move = |_: &_| is_sent && !self.front.incoming.is_stopping();
+        let (core, _) = self.moving.take_if(|_| is_drained()).filter(may_move)?;
         Some(Outcome::Moves(core, Box::new(self.wire.connection.borrow_mut().suspend()?)))
     }
 

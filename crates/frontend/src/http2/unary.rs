@@ -22,6 +22,9 @@ use crate::{CallMeter, deadline, gzip, spawn};
 /// Capacity that a connection retains while it has no parked calls.
 const KEPT_CALLS: usize = 1024;
 
+/// One check fails at most this many calls, in a few milliseconds. The next one continues.
+const EXPIRED_MAX: usize = 1024;
+
 /// The client's side of a call.
 pub(crate) struct GrpcCall {
     pub(crate) meter: CallMeter,
@@ -167,7 +170,7 @@ impl ParkedCalls {
     pub(super) fn expire(&self, now: Instant) {
         let mut calls = self.calls.borrow_mut();
         let expired = calls.extract_if(|_, (call, _)| call.due.is_some_and(|due| due <= now));
-        expired.for_each(|(_, (call, _))| call.respond(Err(deadline::EXCEEDED)));
+        expired.take(EXPIRED_MAX).for_each(|(_, (call, _))| call.respond(Err(deadline::EXCEEDED)));
         self.first_due.set(calls.values().filter_map(|(call, _)| call.due).min());
     }
 
