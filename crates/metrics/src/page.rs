@@ -1,4 +1,4 @@
-//! Renders `/metrics` from the [table]. Metrics shared with etcd get no extra labels, because
+//! Renders `/metrics` from `table`. Metrics shared with etcd get no extra labels, because
 //! dashboards match exact label sets.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! The engine's requests and replies. Requests have passed `api::validate` and are well-formed, so
-//! only the state of the store can cause a rejection. [`table`] declares all of them.
+//! only the state of the store can cause a rejection. `table` declares all of them.
 
 #[macro_use]
 mod declare;

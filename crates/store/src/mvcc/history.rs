@@ -181,13 +181,13 @@ fn walk<'a>(
     skipped_max: usize,
     each: &mut dyn FnMut(VersionRef<'_>) -> bool,
 ) -> Option<VersionId> {
-    let mut skipped = 0;
+    let mut skips_left = skipped_max;
     for (id, entry) in indexed.take_while(|(id, _)| id.0 <= through) {
-        if skipped == skipped_max {
+        if skips_left == 0 {
             return Some(id);
         }
         let Some(entry) = entry else {
-            skipped += 1;
+            skips_left -= 1;
             continue;
         };
         let version = entry.version_at(id).expect("the revision index is exact");
