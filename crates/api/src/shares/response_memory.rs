@@ -64,7 +64,7 @@ struct Shared {
     /// no request can be served, so the scan of the queue stops early.
     least: Cell<usize>,
     /// The connections with waiting requests.
-    queue: RefCell<BTreeMap<QueuePosition, Rc<Client>>>,
+    queue: RefCell<BTreeMap<QueuePosition, Rc<Holder>>>,
 }
 
 /// A queue position: whether the owner is large, whether the connection holds memory, then the ID of
@@ -74,9 +74,10 @@ type QueuePosition = (bool, bool, u64);
 /// One connection's share of the memory. Clones refer to the same connection. The default account
 /// is unlimited.
 #[derive(Clone, Debug, Default)]
-pub struct Account(Option<Rc<Client>>);
+pub struct Account(Option<Rc<Holder>>);
 
-struct Client {
+/// A connection, with its waiting requests and the responses that it is sending.
+struct Holder {
     share: Rc<Share>,
     memory: Rc<Shared>,
     /// Keyed by request ID.
@@ -111,7 +112,7 @@ struct Waiter {
 /// A memory reservation, released on drop.
 #[derive(Debug, Default)]
 pub struct Reservation {
-    client: Option<Rc<Client>>,
+    client: Option<Rc<Holder>>,
     /// The connection, also if nothing is reserved.
     account: Account,
     bytes: usize,
@@ -146,7 +147,7 @@ impl Memory {
 
     /// The account of a new connection. `client` is `None` for a Unix socket.
     pub fn account(&self, client: Option<SocketAddr>) -> Account {
-        Account(Some(Rc::new(Client {
+        Account(Some(Rc::new(Holder {
             share: self.0.shares.connect(client),
             memory: Rc::clone(&self.0),
             waiting: RefCell::default(),
@@ -187,7 +188,7 @@ impl Shared {
     }
 
     /// Sets `bytes` aside, from the share of the client's owner if that is large.
-    fn keep_for(&self, client: &Client, bytes: usize) {
+    fn keep_for(&self, client: &Holder, bytes: usize) {
         if !client.has_large_owner() {
             return self.kept.update(|kept| kept + bytes);
         }
@@ -197,7 +198,7 @@ impl Shared {
     }
 
     /// The next connection in the queue after `last`.
-    fn next(&self, last: Bound<QueuePosition>) -> Option<(QueuePosition, Rc<Client>)> {
+    fn next(&self, last: Bound<QueuePosition>) -> Option<(QueuePosition, Rc<Holder>)> {
         let queue = self.queue.borrow();
         let next = queue.range((last, Unbounded)).next();
         next.map(|(place, client)| (*place, Rc::clone(client)))
@@ -212,7 +213,7 @@ impl Account {
 
     /// An empty charge for a request that is being received.
     pub fn partial_request(&self) -> PartialRequest {
-        let charged = |it: &Rc<Client>| PartialRequest::new(&it.memory.partial, &it.share);
+        let charged = |it: &Rc<Holder>| PartialRequest::new(&it.memory.partial, &it.share);
         self.0.as_ref().map_or_else(PartialRequest::default, charged)
     }
 
@@ -279,7 +280,7 @@ impl Account {
     }
 }
 
-impl Client {
+impl Holder {
     /// How many bytes must be free before this connection may reserve `bytes`.
     fn needs(&self, bytes: usize) -> usize {
         let kept = self.share.owner.borrow().kept.get();
@@ -303,7 +304,7 @@ impl Client {
     }
 
     /// How many rounds without progress this connection is currently allowed.
-    fn rounds_max(self: &Rc<Client>) -> u32 {
+    fn rounds_max(self: &Rc<Holder>) -> u32 {
         let large = self.memory.bytes_max / LARGE_DIVISOR;
         let queue = self.memory.queue.borrow();
         let others = queue.values().take(OVERTAKEN_MAX).filter(|other| !Rc::ptr_eq(other, self));
@@ -316,7 +317,7 @@ impl Client {
 
     /// Updates this connection's queue position after its first waiter or its reservation has
     /// changed.
-    fn requeue(self: &Rc<Client>) {
+    fn requeue(self: &Rc<Holder>) {
         let waiting = self.waiting.borrow();
         let place = waiting.first_key_value().map(|(&number, first)| {
             self.memory.least.update(|least| least.min(self.needs(first.bytes)));
@@ -337,7 +338,7 @@ impl Client {
     }
 
     /// Grants memory to the first waiting request, or returns how many free bytes it needs.
-    fn serve_first(self: &Rc<Client>) -> Option<usize> {
+    fn serve_first(self: &Rc<Holder>) -> Option<usize> {
         let mut waiting = self.waiting.borrow_mut();
         let first = waiting.first_entry().expect("this connection is in the queue");
         let needs = self.needs(first.get().bytes);
@@ -354,15 +355,15 @@ impl Client {
 }
 
 /// Omits the shared state, which refers back to other connections.
-impl fmt::Debug for Client {
+impl fmt::Debug for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("used", &self.used()).finish_non_exhaustive()
+        f.debug_struct("Holder").field("used", &self.used()).finish_non_exhaustive()
     }
 }
 
 /// Dequeues a waiting request if it is cancelled.
 struct WaitGuard<'a> {
-    client: &'a Rc<Client>,
+    client: &'a Rc<Holder>,
     number: u64,
 }
 
@@ -382,7 +383,7 @@ impl Reservation {
         self.client.is_none()
     }
 
-    fn new(client: &Rc<Client>, bytes: usize) -> Reservation {
+    fn new(client: &Rc<Holder>, bytes: usize) -> Reservation {
         let mut held = Reservation::default();
         held.client = Some(Rc::clone(client));
         held.account = Account(held.client.clone());
