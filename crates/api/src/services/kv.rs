@@ -151,11 +151,19 @@ impl Api {
     #[inline]
     pub(crate) fn whole_response(&self, reply: Reply, held: Reservation) -> Response {
         let Reply { revision, body } = reply;
+        // The engine may have left an incomplete header, which would be encoded as a second one.
+        let header = None;
         let message = match body {
             ReplyBody::Range(rows) => range_response(Some(self.queue.header(revision.0)), rows),
-            ReplyBody::Put(ref put) => self.queue.encode_with_header(revision, put),
-            ReplyBody::DeleteRange(ref delete) => self.queue.encode_with_header(revision, delete),
-            ReplyBody::Txn(ref txn) => self.queue.encode_with_header(revision, txn),
+            ReplyBody::Put(put) => {
+                self.queue.encode_with_header(revision, &pb::PutResponse { header, ..put })
+            }
+            ReplyBody::DeleteRange(it) => {
+                self.queue.encode_with_header(revision, &pb::DeleteRangeResponse { header, ..it })
+            }
+            ReplyBody::Txn(txn) => {
+                self.queue.encode_with_header(revision, &pb::TxnResponse { header, ..txn })
+            }
             other => unreachable!("{other:?} is not a response of the KV service"),
         };
         Response::whole(message, held)

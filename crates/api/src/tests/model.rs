@@ -288,7 +288,7 @@ impl Model {
             self.state.past.insert(next, self.state.latest.clone());
             self.publish(next);
         }
-        executed.response.header = None;
+        executed.response.header = Some(Default::default());
         Ok(executed.response)
     }
 

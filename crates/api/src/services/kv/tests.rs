@@ -592,3 +592,11 @@ fn a_full_index_rejects_puts_without_an_alarm_and_allows_deletes() {
     usage.set_index_full(false);
     put(&mut world, "b", "2");
 }
+
+/// Protobuf merges a repeated message, so decoding would hide a second header. JSON does not.
+#[test]
+fn a_transactions_response_has_one_header() {
+    let txn = pb::TxnRequest::default().encode_to_vec().into();
+    let response = World::new().call_bytes("etcdserverpb.KV/Txn", txn).expect("a response");
+    assert_eq!(crate::wire::fields(&response).filter(|(number, _)| *number == 1).count(), 1);
+}
