@@ -21,7 +21,7 @@ use cored_engine::order::Pin;
 use cored_engine::request::{LargeRange, Reply, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
-use cored_store::txn::WriteSet;
+use cored_store::txn::{WriteSet, has_written};
 use cored_store::types::{KeyRange, Revision};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
@@ -165,15 +165,6 @@ fn keys_of(operation: &Op) -> KeyRange {
         Op::RequestDeleteRange(delete) => KeyRange::from_request(&delete.key, &delete.range_end),
         Op::RequestTxn(_) => unreachable!("a txn has no key range of its own"),
     }
-}
-
-fn has_written(response: &pb::TxnResponse) -> bool {
-    response.responses.iter().any(|op| match &op.response {
-        Some(OpResponse::ResponsePut(_)) => true,
-        Some(OpResponse::ResponseDeleteRange(delete)) => delete.deleted > 0,
-        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
-        Some(OpResponse::ResponseRange(_)) | None => false,
-    })
 }
 
 impl ResponseBuilder<'_> {
