@@ -189,8 +189,8 @@ impl Reply {
     }
 }
 
-/// The result of a request. The messages have no headers yet, except for operations inside a
-/// transaction, whose headers contain only the revision.
+/// The result of a request. A message's header is absent or empty, and the caller must replace it.
+/// The headers of the operations inside a transaction contain only the revision.
 #[derive(Clone, Debug)]
 pub enum ReplyBody {
     Range(RangeReply),

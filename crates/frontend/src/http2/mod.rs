@@ -123,7 +123,7 @@ impl Wire {
 /// Why a connection's task has ended without an error.
 pub(super) enum Outcome {
     Closed,
-    /// The connection must continue on this core.
+    /// The connection must continue on the core with this number.
     Moves(usize, Box<Suspended>),
 }
 
@@ -180,6 +180,7 @@ struct Driver<'a, C> {
     report_due: Instant,
     /// The core to which the connection moves once its calls have finished, and when it gives up.
     moving: Option<(usize, Instant)>,
+    /// No move is attempted before this time, because the last one has timed out.
     stays_until: Instant,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
