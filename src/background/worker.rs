@@ -202,7 +202,7 @@ impl Scrub {
             let Some(checkpoint) = checkpoints.checkpoint().filter(|it| it.keys() > 0) else {
                 return self.due = Instant::now() + pause_max;
             };
-            let (blocks, segments) = (checkpoint.blocks(), checkpoint.contents().segments());
+            let (blocks, segments) = (checkpoint.blocks(), &checkpoint.contents().segments);
             self.part = (self.part + 1) % (blocks.len() + segments.len());
             if self.part == 0 {
                 checkpoints.report_missing_files();
@@ -232,8 +232,7 @@ pub(crate) fn copy(
 ) -> io::Result<Option<Revision>> {
     let attempt = |checkpoints: &mut Checkpoints| {
         let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
-        let (mut peer, release) = peers.connect(member, urls)?;
-        let request = request.for_peer(release);
+        let (mut peer, _) = peers.connect(member, urls)?;
         peer.write_all(&request.encode())?;
         checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
     };

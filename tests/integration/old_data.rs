@@ -1,4 +1,4 @@
-//! The current build must open the data directories of all releases since 0.3, and restore the
+//! The current build must open the data directories of the previous release, and restore the
 //! backups of all releases. `tests/releases/make` generates the fixtures in `tests/releases`: for
 //! each release, a backup and the data directory of a killed member.
 
@@ -12,8 +12,12 @@ use crate::common;
 use crate::common::http::{b64, number, text};
 use crate::common::{Process, Server, ServerSetup};
 
-/// The releases whose data directories are rejected.
-const PREVIEWS: [&str; 2] = ["0.1.0", "0.2.0"];
+/// The releases whose data directories are rejected, and what the error must say.
+const REJECTED: [(&str, &[&str]); 3] = [
+    ("0.1.0", &["snapshot restore", "--follow"]),
+    ("0.2.0", &["snapshot restore", "--follow"]),
+    ("0.3.0", &["cluster version 0.3", "Run cored 0.4", "restore a backup"]),
+];
 
 /// All keys at the latest revision, as `key=value create mod version lease`. Large values are shown
 /// as their length.
@@ -70,7 +74,7 @@ fn releases(suffix: &str) -> Vec<(String, PathBuf)> {
         Some((release, path))
     };
     let found: Vec<_> = paths.filter_map(release).collect();
-    assert!(found.len() > PREVIEWS.len(), "a release is missing: {found:?}");
+    assert!(found.len() > REJECTED.len(), "a release is missing: {found:?}");
     found
 }
 
@@ -112,26 +116,25 @@ fn check(place: ServerSetup) {
 }
 
 #[test]
-fn data_directories_of_older_releases_open_intact() {
+fn a_data_directory_opens_intact_or_is_rejected_untouched() {
     if common::is_other_server() {
         return;
     }
     for (release, archive) in releases(".tar.gz") {
         println!("{release}");
-        if PREVIEWS.contains(&release.as_str()) {
-            check_rejected(&archive);
-        } else {
-            check(unpack(&archive));
+        match REJECTED.iter().find(|(name, _)| *name == release) {
+            Some((_, advice)) => check_rejected(&archive, advice),
+            None => check(unpack(&archive)),
         }
     }
 }
 
-fn check_rejected(archive: &Path) {
+fn check_rejected(archive: &Path, advice: &[&str]) {
     let (place, untouched) = (unpack(archive), unpack(archive));
     for flags in [&[][..], &["--follow=http://127.0.0.1:1"]] {
         let (status, output) = Process::spawn(place.command().args(flags)).end();
         assert_eq!(status.code(), Some(16), "{output}");
-        assert!(output.contains("snapshot restore") && output.contains("--follow"), "{output}");
+        assert!(advice.iter().all(|part| output.contains(part)), "{output}");
     }
     let diff = Command::new("diff").arg("-r").arg(place.data()).arg(untouched.data()).status();
     assert!(diff.expect("there is diff").success());

@@ -1,4 +1,4 @@
-//! Clusters with members of release 0.3.0: a rolling upgrade under load, a downgrade, and
+//! Clusters with members of release 0.4.0: a rolling upgrade under load, a downgrade, and
 //! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
 //! its commit, and passes it as `CORED_PREVIOUS`.
 
@@ -18,6 +18,9 @@ fn previous_release() -> PathBuf {
 /// Starts three members, and stores values that are large enough for segments.
 fn start(binary: &Path) -> Cluster {
     let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
+    wait_until("the cluster has the version of its members", || {
+        (0..3).all(|at| versions(&cluster, at) == ["0.4", "0.4"])
+    });
     write_large_values(&cluster, 0);
     cluster
 }
@@ -45,14 +48,6 @@ fn check_large_values(cluster: &Cluster, at: usize, last_round: usize) {
     {
         assert!(http.get(&key).expect("a response") == Some(value), "{key} at member {at}");
     }
-}
-
-fn has_segments(cluster: &Cluster, at: usize) -> bool {
-    let files = std::fs::read_dir(cluster.members[at].place.member().join("checkpoint"));
-    files
-        .expect("readable")
-        .flatten()
-        .any(|it| it.path().extension().is_some_and(|it| it == "values"))
 }
 
 /// The version of the cluster, and the oldest release that can read the member's directory.
@@ -92,7 +87,7 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
-    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.3" }))
+    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.4" }))
 }
 
 #[test]
@@ -108,7 +103,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
-        assert_eq!(versions(&cluster, at), ["0.3", "0.3"]);
+        assert_eq!(versions(&cluster, at), ["0.4", "0.4"]);
         replace(&mut cluster, at, next.clone());
         rotate_leadership(&cluster, &writers);
     }
@@ -117,9 +112,8 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
             (0..3).all(|at| versions(cluster, at) == wanted)
         });
     };
-    all_have(&cluster, ["0.4", "0.4"]);
+    all_have(&cluster, ["0.5", "0.5"]);
     write_large_values(&cluster, 1);
-    assert!((0..3).all(|at| has_segments(&cluster, at)));
     writers.wait_for(200);
 
     // The older release rejects the directory without modifying it.
@@ -135,10 +129,10 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     cluster.wait_ready(2);
 
     let (status, response) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &response["version"]), (200, &json!("0.3")), "{response}");
+    assert_eq!((status, &response["version"]), (200, &json!("0.4")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
-    all_have(&cluster, ["0.3", "0.3"]);
+    all_have(&cluster, ["0.4", "0.4"]);
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
         rotate_leadership(&cluster, &writers);
@@ -159,7 +153,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
 #[ignore = "it needs another build"]
 fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
-        // One member keeps the cluster version at 0.3.
+        // One member keeps the cluster version at 0.4.
         let mut cluster = start(&previous_release());
         (0..2).for_each(|at| replace(&mut cluster, at, senders.clone()));
         write_large_values(&cluster, 1);
@@ -190,7 +184,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         rotate_leadership(&cluster, &writers);
         write_large_values(&cluster, 2);
         writers.end(&cluster, &[0, 1, 2]);
-        assert!((0..3).all(|at| versions(&cluster, at) == ["0.3", "0.3"]));
+        assert!((0..3).all(|at| versions(&cluster, at) == ["0.4", "0.4"]));
         cluster.wait_equal();
     }
 }

@@ -9,8 +9,8 @@ use std::path::Path;
 use clap::Args;
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
-use cored_store::mvcc::build::Builder;
-use cored_store::mvcc::checkpoint::Contents;
+use cored_store::mvcc::build::BulkBuild;
+use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::types::Revision;
 
 use super::archive::{LaterChanges, MergedKeys};
@@ -130,9 +130,9 @@ fn build(
     config: &Config,
     blocks: &mut Blocks,
 ) -> Result<Contents, Failure> {
-    let mut builder = Builder::new(blocks, backup.control.compacted);
+    let mut build = BulkBuild::new(blocks, backup.control.compacted, &ValueSettings::default());
     while let versions @ [first, ..] = keys.next_key()? {
-        builder.add(first.key, versions).map_err(Failure::file(&config.data_dir))?;
+        build.add(first.key, versions).map_err(Failure::file(&config.data_dir))?;
     }
-    builder.finish().map_err(Failure::file(&config.data_dir))
+    build.finish().map_err(Failure::file(&config.data_dir))
 }

@@ -10,9 +10,10 @@ use cored_disk::restore::RestoredIds;
 use cored_engine::checkpoint_format::{Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
 use cored_store::format_version::Release;
-use cored_store::mvcc::Layer;
-use cored_store::mvcc::build::{Build, Builder, MemorySink};
-use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, FileId, Source, ValueSettings};
+use cored_store::mvcc::build::{BulkBuild, MemorySink};
+use cored_store::mvcc::checkpoint::{
+    Checkpoint, CheckpointLoader, FileId, Format as CheckpointFormat, Source, ValueSettings,
+};
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
 use sha2::{Digest as _, Sha256};
@@ -45,7 +46,7 @@ fn temporary() -> TempDir {
     tempfile::tempdir().expect("a temporary directory")
 }
 
-/// The etcd fixture, converted to a cored backup.
+/// The etcd fixture, converted to a backup of cored 0.3.
 fn cored_backup() -> Vec<u8> {
     cored_backup_with(|_| ())
 }
@@ -55,12 +56,14 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
     let file = BackupFile::open(&of_etcd()).expect("a backup");
     let snapshot = etcd::Snapshot::open(file.bytes()).expect("valid");
     let (mut memory, mut versions) = (MemorySink::new(0), Vec::new());
-    let mut builder = Builder::new(&mut memory, COMPACTED);
+    let settings = ValueSettings { inline_bytes: usize::MAX, ..ValueSettings::default() };
+    let mut builder = BulkBuild::new(&mut memory, COMPACTED, &settings);
     let mut by_key = snapshot.by_key().expect("valid");
     while let Some(key) = by_key.next_into(&mut versions) {
         builder.add(key, &versions).expect("memory");
     }
-    let contents = builder.finish().expect("memory");
+    let mut contents = builder.finish().expect("memory");
+    contents.format = CheckpointFormat::Inline;
     let mut backup = snapshot.backup.clone();
     change(&mut backup);
     let manifest = Manifest {
@@ -169,6 +172,7 @@ fn a_cored_backup_is_summarized_converted_and_restored() {
         assert_eq!((manifest.at, manifest.compacted), (REVISION, COMPACTED));
         assert_eq!((manifest.cluster, manifest.member), (restored.cluster, restored.member));
         assert_eq!((checkpoint.live(), manifest.cuts.len()), (13, 32));
+        assert!(!manifest.contents.segments.is_empty(), "large values are in segments");
         let backup = Backup::of_control(&manifest.control, REVISION, COMPACTED).expect("valid");
         assert_eq!(backup, original.backup);
         members.push(restored);
@@ -184,10 +188,11 @@ fn a_backup_with_segments_is_restored_with_the_same_hash() {
     let manifest = Snapshot::decode(&stream).expect("valid").manifest;
     let (checkpoint, mut memory) = (load(&manifest, |_| stream.clone()), MemorySink::new(1));
     let settings = ValueSettings::default();
-    let build = Build::<Layer>::new(Some(&checkpoint), &[], COMPACTED, &settings);
-    let manifest = Manifest { contents: build.run(&mut memory).expect("memory"), ..manifest };
+    let mut build = BulkBuild::new(&mut memory, COMPACTED, &settings);
+    build.add_all(&checkpoint).expect("memory");
+    let manifest = Manifest { contents: build.finish().expect("memory"), ..manifest };
     let hash_of = |manifest: &Manifest, checkpoint| {
-        assert!(!manifest.contents.segments().is_empty());
+        assert!(!manifest.contents.segments.is_empty());
         fs::write(&path, with_checksum(stream_of(manifest, checkpoint))).expect("written");
         status(&path).expect("valid").hash
     };
@@ -199,7 +204,7 @@ fn a_backup_with_segments_is_restored_with_the_same_hash() {
     verify(&data_dir, None).expect("valid");
     let (manifest, checkpoint) = found(&data_dir);
     let version = CheckpointState::of(&manifest).expect("valid").control.version;
-    assert_eq!(version.release, Release::SEGMENTS);
+    assert_eq!(version.release, Release::OWN);
     assert_eq!(hash_of(&manifest, checkpoint), HASH_KV);
 
     let segment = data_dir.join("member/checkpoint/000000000001.1.values");

@@ -23,7 +23,7 @@ use cored_engine::CheckpointBuild;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Corruption, FileId, ReadError, Source, ValueSettings,
+    Checkpoint, CheckpointLoader, Corruption, FileId, Format, ReadError, Source, ValueSettings,
 };
 use cored_store::probe::probe;
 use cored_store::redo::DecodeError;
@@ -33,6 +33,7 @@ use super::data_dir::{self, Identity};
 use super::file_system::{Access, File, FileSystem};
 use crate::Error;
 
+mod inline;
 pub mod latest;
 mod parts;
 mod reclaim;
@@ -145,7 +146,20 @@ impl Checkpoints {
         // The previous process may have crashed right after renaming the manifest. Make the rename
         // durable before removing the files that it supersedes.
         fs.sync_directory(&path).map_err(directory)?;
-        Checkpoints::read(fs, data_dir, identity, settings)
+        let mut checkpoints = Checkpoints::empty(fs, data_dir, identity, settings)?;
+        match checkpoints.latest_manifest()? {
+            Some(manifest) if manifest.contents.format == Format::Inline => {
+                let path = checkpoints.name(manifest.number, MANIFEST);
+                let converted = checkpoints.convert(&manifest).map_err(|error| match error {
+                    BuildError::Io { path, source } => Error::Directory { path, source },
+                    error => Error::Checkpoint { path, why: error.to_string() },
+                });
+                checkpoints.set_latest(converted?);
+            }
+            Some(manifest) => checkpoints.set_latest(checkpoints.load(manifest)?),
+            None => {}
+        }
+        Ok(checkpoints)
     }
 
     /// Like [`Checkpoints::open`], but changes nothing on disk.
@@ -155,9 +169,23 @@ impl Checkpoints {
         identity: &Identity,
         settings: &ValueSettings,
     ) -> Result<Checkpoints, Error> {
+        let mut checkpoints = Checkpoints::empty(fs, data_dir, identity, settings)?;
+        if let Some(manifest) = checkpoints.latest_manifest()? {
+            checkpoints.set_latest(checkpoints.load(manifest)?);
+        }
+        Ok(checkpoints)
+    }
+
+    /// The directory before its latest checkpoint is loaded.
+    fn empty(
+        fs: Arc<dyn FileSystem>,
+        data_dir: &Path,
+        identity: &Identity,
+        settings: &ValueSettings,
+    ) -> Result<Checkpoints, Error> {
         let path = data_dir.join(DIRECTORY);
         let names = list(&*fs, &path).map_err(Error::directory(&path))?;
-        let mut checkpoints = Checkpoints {
+        Ok(Checkpoints {
             data_dir: data_dir.to_owned(),
             opened: fs.open(data_dir, Access::Read).map_err(Error::directory(data_dir))?,
             fs,
@@ -171,19 +199,12 @@ impl Checkpoints {
             copied: Default::default(),
             retired: BTreeMap::new(),
             hurry: ThrottleOverride::default(),
-        };
-        let latest = names.iter().filter(|(_, kind)| kind == MANIFEST).map(|(number, _)| *number);
-        match latest.max() {
-            Some(number) => checkpoints.latest = Some(checkpoints.load(number)?),
-            None if identity.checkpoint => {
-                let why =
-                    "the manifest is missing, although this member has written one".to_owned();
-                return Err(Error::Checkpoint { path: checkpoints.path, why });
-            }
-            None => {}
-        }
-        checkpoints.shared.set(checkpoints.latest.clone());
-        Ok(checkpoints)
+        })
+    }
+
+    fn set_latest(&mut self, found: StoredCheckpoint) {
+        self.latest = Some(found);
+        self.shared.set(self.latest.clone());
     }
 
     /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
@@ -233,7 +254,15 @@ impl Checkpoints {
         }
     }
 
-    fn load(&self, number: u64) -> Result<StoredCheckpoint, Error> {
+    fn latest_manifest(&self) -> Result<Option<Manifest>, Error> {
+        let numbers = published(&*self.fs, &self.path).map_err(Error::directory(&self.path))?;
+        let Some(&number) = numbers.last() else {
+            if self.identity.checkpoint {
+                let why = "the manifest is missing, although this member has written one".into();
+                return Err(Error::Checkpoint { path: self.path.clone(), why });
+            }
+            return Ok(None);
+        };
         let path = self.name(number, MANIFEST);
         let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
         let manifest = read_manifest(&*self.fs, &path)?;
@@ -249,6 +278,12 @@ impl Checkpoints {
         if manifest.cuts.len() != usize::from(self.identity.lanes) {
             return Err(corrupt(format!("it has {} lanes", manifest.cuts.len())));
         }
+        Ok(Some(manifest))
+    }
+
+    fn load(&self, manifest: Manifest) -> Result<StoredCheckpoint, Error> {
+        let path = self.name(manifest.number, MANIFEST);
+        let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
         let loader = self.loader(&manifest, None).map_err(|error| corrupt(error.to_string()))?;
         let (blocks, next) = (loader.unloaded().len(), AtomicUsize::new(0));
         thread::scope(|scope| {
@@ -270,13 +305,17 @@ impl Checkpoints {
         manifest: &Manifest,
         previous: Option<&'a Checkpoint>,
     ) -> Result<CheckpointLoader<'a>, ReadError> {
-        let open = |file| DirectFile::open(&*self.fs, &self.file(file));
+        let open = |file| self.open_file(file);
         CheckpointLoader::new(
             manifest.at,
             manifest.contents.clone(),
             (&self.settings, previous),
             &open,
         )
+    }
+
+    fn open_file(&self, file: FileId) -> io::Result<Arc<dyn Source>> {
+        DirectFile::open(&*self.fs, &self.file(file))
     }
 
     /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
@@ -393,7 +432,7 @@ impl Checkpoints {
             return Err(bad.into());
         }
         let new: Vec<_> =
-            manifest.contents.segments().iter().filter(|row| row.file == manifest.number).collect();
+            manifest.contents.segments.iter().filter(|row| row.file == manifest.number).collect();
         for (done, row) in new.iter().enumerate() {
             Part::segment(row)
                 .check(&checkpoint, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;

@@ -9,6 +9,7 @@
 //! ```text
 //! cored: member
 //! format: 5                     see `release::IDENTITIES`
+//! release: 0.5                  of the binary that wrote the file; omitted before 0.5
 //! cluster: cdf818194e3a8c32     16 hexadecimal digits
 //! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
 //! mark: 5be1f0c98d21a743        the random directory ID
@@ -123,6 +124,7 @@ impl DataDirectory {
         config: &Config,
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
     ) -> Result<DataDirectory, E> {
+        check_release(config)?;
         let (path, lock) = make(config)?;
         if let Some(identity) = read_identity(&OsFileSystem, &path)? {
             if let Some(requested) = config.lanes.filter(|requested| *requested != identity.lanes) {
@@ -301,6 +303,37 @@ pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     })
 }
 
+/// Fails with [`Error::OlderRelease`] if the directory has data that no supported release has
+/// upgraded. Changes nothing.
+///
+/// 0.3 and 0.4 write the same identity file, so only the cluster version tells them apart.
+fn check_release(config: &Config) -> Result<(), Error> {
+    let path = member_dir(&config.data_dir)?;
+    let Some(identity) = read_identity(&OsFileSystem, &path)? else { return Ok(()) };
+    let text = fs::read_to_string(path.join(IDENTITY)).map_err(Error::directory(&path))?;
+    // Without logs it is new or restored, and 0.4 records no cluster version when it restores.
+    if identity.logs.is_empty() || text.lines().any(|line| line.starts_with("release: ")) {
+        return Ok(());
+    }
+    let directory = path.join(checkpoints::DIRECTORY);
+    let numbers = checkpoints::published(&OsFileSystem, &directory);
+    let mut found = Release::default();
+    if let Some(number) = numbers.map_err(Error::directory(&directory))?.last() {
+        let file = checkpoints::manifest_file(&directory, *number);
+        // Startup reports a corrupt manifest, with advice.
+        let Ok(manifest) = checkpoints::read_manifest(&OsFileSystem, &file) else { return Ok(()) };
+        found = manifest.release();
+    }
+    if found < Release::OLDEST {
+        let logged = logs::cluster_version(&identity, &config.wal_dir)?;
+        found = logged.map_or(found, |version| version.release);
+    }
+    if found < Release::OLDEST {
+        return Err(Error::OlderRelease { path, found });
+    }
+    Ok(())
+}
+
 /// Returns whether `member` contains a [`DB`] file other than [`DB_PLACEHOLDER`].
 pub(super) fn has_etcd_db(member: &Path) -> bool {
     let mut start = Vec::new();
@@ -373,8 +406,9 @@ fn encode(identity: &Identity) -> String {
         incarnation => format!("birth: {incarnation:016x}\n"),
     };
     let checkpoint = if *checkpoint { "checkpoint: made\n" } else { "" };
+    let release = Release::OWN;
     let text = format!(
-        "cored: member\nformat: {FORMAT}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
+        "cored: member\nformat: {FORMAT}\nrelease: {release}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
          mark: {directory_id:016x}\nlanes: {lanes}\nlogs: {logs:?}\n{checkpoint}name: {}\n{members}{joined}{incarnation}",
         name.escape_default()
     );

@@ -140,7 +140,7 @@ impl<W: Write> Dump<W> {
             .into_iter()
             .map(|(file, (count, bytes))| (file, format!("{count} blocks"), bytes));
         let segments = contents
-            .segments()
+            .segments
             .iter()
             .map(|row| (row.file_id(), "values".to_owned(), row.len.into()));
         for (file, what, bytes) in blocks.chain(segments) {

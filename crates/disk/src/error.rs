@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cored_engine::replay::RecoverError;
+use cored_store::format_version::Release;
 use cored_wal::Error as LogError;
 use cored_wal::disk::is_full;
 
@@ -53,6 +54,14 @@ pub enum Error {
          See docs/operations/upgrades.md"
     )]
     Preview { path: PathBuf },
+    #[error(
+        "{path} has the cluster version {found}, and this release opens only the directories of \
+         {oldest} and later. Nothing was changed. Run cored {oldest} on all members until `coredctl \
+         endpoint status -w fields` shows the cluster version {oldest}, and then this release. Or \
+         restore a backup with this release. See docs/operations/upgrades.md",
+        oldest = Release::OLDEST
+    )]
+    OlderRelease { path: PathBuf, found: Release },
     #[error("{path} has format {found}, this release reads up to {supported}.{advice}", advice = DOWNGRADE_ADVICE)]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("{what}.{advice}", advice = DOWNGRADE_ADVICE)]
@@ -111,7 +120,10 @@ impl Error {
             Error::Locked { .. } => 13,
             Error::Directory { .. } => 14,
             Error::NotOurs { .. } | Error::EarlierLogs { .. } | Error::Etcd { .. } => 15,
-            Error::NewerFormat { .. } | Error::NewerRecord { .. } | Error::Preview { .. } => 16,
+            Error::NewerFormat { .. }
+            | Error::NewerRecord { .. }
+            | Error::Preview { .. }
+            | Error::OlderRelease { .. } => 16,
             Error::Lanes { .. } => 17,
             Error::LogMissing { .. } => 18,
             Error::Log { source, .. } | Error::Rewrite { source } => match source {

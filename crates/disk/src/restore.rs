@@ -139,11 +139,9 @@ fn write<E: From<Error>>(
     let epoch = Epoch { number: CUT.term, resume: at.into(), barriers: vec![CUT.index; lanes] };
     let position = epoch.resume.next_control();
     redo::encode_control(&mut control, position, &Control::Epoch(epoch), Release::OLDEST);
-    if contents.segments.is_some() {
-        // Otherwise the cluster would start at the oldest version, and convert the checkpoint back.
-        let version = ClusterVersion { release: Release::SEGMENTS, ..ClusterVersion::default() };
-        redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
-    }
+    // The checkpoint has the formats of this release.
+    let version = ClusterVersion { release: Release::OWN, ..ClusterVersion::default() };
+    redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
     let manifest = Manifest {
         number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,

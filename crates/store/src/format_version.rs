@@ -18,6 +18,7 @@ const V0_1: Release = Release::new(0, 1);
 const V0_2: Release = Release::new(0, 2);
 const V0_3: Release = Release::new(0, 3);
 const V0_4: Release = Release::new(0, 4);
+const V0_5: Release = Release::new(0, 5);
 
 /// The history of one kind of format: each release that extended it, paired with the highest tag or
 /// version number that the release can read.
@@ -45,17 +46,14 @@ pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3)];
 pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
 
 impl Release {
-    pub const OWN: Release = V0_4;
+    pub const OWN: Release = V0_5;
 
-    /// The oldest release that can share a cluster with this one. For the 0.1 and 0.2 previews,
-    /// only backups are supported.
-    pub const OLDEST: Release = V0_3;
+    /// The oldest release that can share a cluster with this one. Of older ones, only backups are
+    /// supported.
+    pub const OLDEST: Release = V0_4;
 
     /// All releases that can be in a cluster, oldest first.
-    const ALL: &'static [Release] = &[V0_3, V0_4];
-
-    /// The first release that stores values in segments.
-    pub const SEGMENTS: Release = V0_4;
+    const ALL: &'static [Release] = &[V0_4, V0_5];
 
     /// The release whose formats this thread accepts: [`Release::OWN`], except inside
     /// [`Release::run`].
@@ -113,7 +111,8 @@ impl Release {
     }
 }
 
-/// The release assumed for data that does not specify one.
+/// The cluster version before the first record of one. All releases must agree on it, so it stays
+/// below [`Release::OLDEST`], whose formats a member then writes.
 impl Default for Release {
     fn default() -> Release {
         V0_3

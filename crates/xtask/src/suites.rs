@@ -40,7 +40,7 @@ const LOADGEN: Need = Need {
 };
 const PREVIOUS_RELEASE: Need = Need {
     name: "previous-release",
-    steps: &["release_from_git 0.3.0 444f34e04dc0291677a579183dc592dd66e081e8"],
+    steps: &["release_from_git 0.4.0 31e9fc2b99657cfd132c049cae6dec587a1fb919"],
 };
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["nice -n 19 tests/kubernetes/storage/run"] };
@@ -144,11 +144,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade from 0.3.0, a downgrade, and checkpoints copied between both",
+        about: "a rolling upgrade from 0.4.0, a downgrade, and checkpoints copied between both",
         mode: Mode::Foreground,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            "CORED_PREVIOUS=$CACHED/cored-0.3.0 tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/cored-0.4.0 tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {

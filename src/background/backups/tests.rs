@@ -1,7 +1,7 @@
 use cored_disk::backup::etcd::Snapshot as EtcdSnapshot;
 use cored_engine::checkpoint_format::Manifest;
 use cored_net::testing::wait::wait_until;
-use cored_store::mvcc::build::{Builder, MemorySink};
+use cored_store::mvcc::build::{BulkBuild, MemorySink};
 use cored_store::mvcc::checkpoint::{self, CheckpointLoader, ValueSettings};
 use cored_store::mvcc::{Value, VersionRef};
 use cored_store::types::{LeaseId, Revision};
@@ -14,7 +14,7 @@ const KEYS: i64 = 2_000;
 /// A checkpoint with two versions per key, 4 MB in total. Revision order differs from key order.
 fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
     let mut memory = MemorySink::new(0);
-    let mut builder = Builder::new(&mut memory, Revision::ZERO);
+    let mut builder = BulkBuild::new(&mut memory, Revision::ZERO, &ValueSettings::default());
     for n in 0..KEYS {
         let (key, value) = (n.to_be_bytes(), vec![n as u8; n as usize]);
         let create = Revision(2 + n * 7919 % KEYS);
@@ -64,7 +64,10 @@ fn etcd_format_has_all_versions_in_revision_order() {
 #[test]
 fn a_corrupt_checkpoint_is_not_converted() {
     let latest = checkpoint(|bytes| bytes[3_000_000] ^= 1);
-    let error = block_on(backups(&latest).open(Format::Etcd)).err().expect("corrupt");
+    let mut backup = block_on(backups(&latest).open(Format::Etcd)).expect("the index is intact");
+    let mut chunks = std::iter::repeat_with(|| block_on(backup.read()));
+    let end = chunks.find(|chunk| !chunk.as_ref().is_ok_and(|it| !it.is_empty()));
+    let error = end.expect("it ends").expect_err("a corrupt value");
     assert!(error.to_string().ends_with("wrong checksum"), "{error}");
 }
 

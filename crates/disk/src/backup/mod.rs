@@ -59,7 +59,6 @@ impl Backup {
         let mut out = Vec::new();
         for control in self.control.controls() {
             if !matches!(control, Control::Map { .. }) {
-                // A new cluster starts at the oldest cluster version.
                 redo::encode_control(&mut out, self.revision.into(), &control, Release::OLDEST);
             }
         }

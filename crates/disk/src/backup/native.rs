@@ -2,13 +2,14 @@
 //! other; see [`cored_engine::checkpoint_format`] and [`mvcc`](cored_store::mvcc).
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
-use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::build::{BulkBuild, Sink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Contents, Corruption, CorruptionKind, ReadError, Source,
+    Checkpoint, CheckpointLoader, Contents, Corruption, CorruptionKind, Format, ReadError, Source,
     ValueSettings,
 };
 use cored_store::mvcc::{Digest, VersionRef, push_record};
@@ -58,6 +59,20 @@ impl From<ReadError> for Error {
     }
 }
 
+/// Is read without copying, because the blocks of an old backup contain all values.
+struct MappedFile(Bytes);
+
+impl Source for MappedFile {
+    fn len_bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read(&self, part: Range<u64>) -> io::Result<Bytes> {
+        let bytes = self.0.get(part.start as usize..part.end as usize);
+        Ok(self.0.slice_ref(bytes.ok_or(io::ErrorKind::InvalidData)?))
+    }
+}
+
 impl Snapshot {
     /// Reads the keys and the control state of `file`, which must not include the checksum.
     pub fn open(file: Bytes) -> Result<Snapshot, Error> {
@@ -69,7 +84,7 @@ impl Snapshot {
         }
         let Manifest { control, at, compacted, contents, .. } = manifest;
         let backup = Backup::of_control(&control, at, compacted)?;
-        let source: Arc<dyn Source> = Arc::new(file.clone());
+        let source: Arc<dyn Source> = Arc::new(MappedFile(file.clone()));
         let settings = ValueSettings::default();
         let checkpoint =
             CheckpointLoader::new(at, contents, (&settings, None), &|_| Ok(source.clone()))?
@@ -106,7 +121,13 @@ impl Snapshot {
     pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
         self.checkpoint.bad_block().map_or(Ok(()), Err)?;
         let mut contents = self.checkpoint.contents().clone();
-        for row in contents.segments.iter_mut().flatten() {
+        if contents.format == Format::Inline {
+            let compacted = self.backup.control.compacted;
+            let mut build = BulkBuild::new(sink, compacted, self.checkpoint.settings());
+            build.add_all(&self.checkpoint)?;
+            return Ok(build.finish()?);
+        }
+        for row in &mut contents.segments {
             let mut part = Part::segment(row);
             sink.append(row.id, &[])?;
             while let Some(chunk) = part.next(&self.checkpoint)? {

@@ -141,7 +141,7 @@ impl Checkpoints {
         // A disk that has lost something may have lost more.
         if let Some(checkpoint) = self.checkpoint().filter(|_| purpose != Purpose::Repair) {
             let faulty = checkpoint.faulty_files();
-            let segments = checkpoint.contents().segments();
+            let segments = &checkpoint.contents().segments;
             let intact = segments.iter().filter(|row| !faulty.contains(&row.file_id()));
             files.extend(intact.map(|row| (SegmentContent::of(row), row.file_id())));
         }
@@ -263,14 +263,14 @@ impl Checkpoints {
         let (number, mut reusable) = (manifest.number, self.reusable_segments(request.purpose));
         reusable.retain(|content, _| request.segments.contains(content));
         let wanted: BTreeSet<_> =
-            manifest.contents.segments().iter().map(SegmentContent::of).collect();
+            manifest.contents.segments.iter().map(SegmentContent::of).collect();
         let outdated: Vec<_> =
             self.copied.files.extract_if(.., |content, _| !wanted.contains(content)).collect();
         for (_, file) in outdated {
             let path = self.file(file);
             remove_in_steps(&*self.fs, &path, &mut self.pace()).map_err(failed_in(&path))?;
         }
-        for row in manifest.contents.segments.iter_mut().flatten() {
+        for row in &mut manifest.contents.segments {
             let content = SegmentContent::of(row);
             (row.file, row.offset) = (number, 0);
             if request.segments.contains(&content) {

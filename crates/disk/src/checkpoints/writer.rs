@@ -26,9 +26,8 @@ pub(crate) struct CheckpointWriter<'a> {
     fs: &'a dyn FileSystem,
     directory: &'a Path,
     number: u64,
-    /// The segments are written first, so one file is open at a time.
-    open: Option<OpenFile>,
-    buffer: Buffer,
+    blocks: Option<OpenFile>,
+    segment: Option<OpenFile>,
     pace: Throttle,
     written_bytes: u64,
     /// Roughly what gets written if every block changes.
@@ -39,6 +38,7 @@ pub(crate) struct CheckpointWriter<'a> {
 struct OpenFile {
     path: PathBuf,
     file: Box<dyn File>,
+    buffer: Buffer,
     /// File offset of the start of the buffer.
     offset: u64,
 }
@@ -123,62 +123,61 @@ impl<'a> CheckpointWriter<'a> {
         pace: Throttle,
         expected_bytes: u64,
     ) -> CheckpointWriter<'a> {
-        let buffer = Buffer::with_capacity(WRITE_BYTES);
         CheckpointWriter {
             fs,
             directory,
             number,
-            open: None,
-            buffer,
+            blocks: None,
+            segment: None,
             pace,
             written_bytes: 0,
             expected_bytes,
         }
     }
 
-    /// Appends to the open file, which is created for `segment` if there is none. Returns the
-    /// offset of `bytes`.
-    fn write(&mut self, segment: Option<u32>, mut bytes: &[u8]) -> Result<u64, BuildError> {
-        let open = match &self.open {
-            Some(open) => open,
-            None => {
-                let path =
-                    self.directory.join(FileId { checkpoint: self.number, segment }.to_string());
-                let file = self.fs.open(&path, Access::Create).map_err(failed_in(&path))?;
-                file.advise(Advice::Direct);
-                self.open.insert(OpenFile { path, file, offset: 0 })
-            }
-        };
-        let offset = open.offset + self.buffer.len() as u64;
-        while !bytes.is_empty() {
-            if self.buffer.len() == self.buffer.capacity() {
-                self.flush()?;
-            }
-            let room = self.buffer.capacity() - self.buffer.len();
-            self.buffer.extend(bytes.split_off(..room.min(bytes.len())).expect("in range"));
-        }
-        Ok(offset)
+    fn create(&self, segment: Option<u32>) -> Result<OpenFile, BuildError> {
+        let path = self.directory.join(FileId { checkpoint: self.number, segment }.to_string());
+        let file = self.fs.open(&path, Access::Create).map_err(failed_in(&path))?;
+        file.advise(Advice::Direct);
+        Ok(OpenFile { path, file, buffer: Buffer::with_capacity(WRITE_BYTES), offset: 0 })
     }
 
-    fn flush(&mut self) -> Result<(), BuildError> {
-        let OpenFile { path, file, offset } = self.open.as_mut().expect("a file is open");
-        self.buffer.pad_to(ALIGN_BYTES as usize);
-        file.write_at(&self.buffer, *offset).map_err(failed_in(path))?;
-        *offset += self.buffer.len() as u64;
-        self.written_bytes += self.buffer.len() as u64;
-        self.buffer.clear();
+    fn write(&mut self, open: &mut OpenFile, mut bytes: &[u8]) -> Result<(), BuildError> {
+        while !bytes.is_empty() {
+            if open.buffer.len() == open.buffer.capacity() {
+                self.flush(open)?;
+            }
+            let room = open.buffer.capacity() - open.buffer.len();
+            open.buffer.extend(bytes.split_off(..room.min(bytes.len())).expect("in range"));
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, open: &mut OpenFile) -> Result<(), BuildError> {
+        let OpenFile { path, file, buffer, offset } = open;
+        buffer.pad_to(ALIGN_BYTES as usize);
+        file.write_at(buffer, *offset).map_err(failed_in(path))?;
+        *offset += buffer.len() as u64;
+        self.written_bytes += buffer.len() as u64;
+        buffer.clear();
         // Writing counts as the first half of the build, and reading back as the second.
         let percent = (self.written_bytes * 50).checked_div(self.expected_bytes).unwrap_or(0);
         self.pace.pause(percent.min(50) as u8);
         Ok(())
     }
 
-    /// Flushes, syncs and closes the open file, if there is one.
+    fn close(&mut self, mut open: OpenFile) -> Result<(), BuildError> {
+        self.flush(&mut open)?;
+        open.file.sync().map_err(failed_in(&open.path))
+    }
+
+    /// Makes the blocks durable. A segment is durable once it has ended.
     pub(crate) fn finish(&mut self) -> Result<(), BuildError> {
-        if self.open.is_some() {
-            self.flush()?;
+        assert!(self.segment.is_none(), "the last segment has not ended");
+        match self.blocks.take() {
+            Some(open) => self.close(open),
+            None => Ok(()),
         }
-        self.open.take().map_or(Ok(()), |open| open.file.sync().map_err(failed_in(&open.path)))
     }
 }
 
@@ -186,16 +185,30 @@ impl Sink for CheckpointWriter<'_> {
     type Error = BuildError;
 
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), BuildError> {
-        let offset = self.write(None, bytes)?;
-        self.buffer.pad_to(ALIGN_BYTES as usize);
+        let mut open = match self.blocks.take() {
+            Some(open) => open,
+            None => self.create(None)?,
+        };
+        let offset = open.offset + open.buffer.len() as u64;
+        self.write(&mut open, bytes)?;
+        open.buffer.pad_to(ALIGN_BYTES as usize);
+        self.blocks = Some(open);
         Ok((self.number, offset))
     }
 
     fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), BuildError> {
-        self.write(Some(segment), bytes).map(drop)
+        let mut open = match self.segment.take() {
+            Some(open) => open,
+            None => self.create(Some(segment))?,
+        };
+        self.write(&mut open, bytes)?;
+        self.segment = Some(open);
+        Ok(())
     }
 
     fn end_segment(&mut self) -> Result<(u64, u64), BuildError> {
-        self.finish().map(|()| (self.number, 0))
+        let open = self.segment.take().expect("a segment is not empty");
+        self.close(open)?;
+        Ok((self.number, 0))
     }
 }

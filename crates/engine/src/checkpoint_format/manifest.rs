@@ -4,7 +4,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     3, or 2 for release 0.3
+//!     12     4  version     3; see `Format` for older ones
 //!     16     8  bytes       of the whole manifest
 //!     24     8  number      of the checkpoint, consecutive
 //!     32     8  cluster
@@ -27,7 +27,7 @@
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, LongKey, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, LongKey, SegmentRef};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -92,11 +92,7 @@ impl Manifest {
 
     /// The oldest release that can read this checkpoint: the cluster version when it was taken.
     pub fn release(&self) -> Release {
-        release_of(&self.control).max(self.format_release())
-    }
-
-    fn format_release(&self) -> Release {
-        if self.contents.segments.is_some() { Release::SEGMENTS } else { Release::OLDEST }
+        release_of(&self.control)
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -104,8 +100,7 @@ impl Manifest {
             Vec::with_capacity(HEAD_BYTES + 256 + self.contents.blocks.len() * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
-        let format = self.format_release().latest(MANIFESTS);
-        out.put_u32_le(format.into());
+        out.put_u32_le(self.contents.format as u32);
         out.put_u64_le(0);
         out.put_u64_le(self.number);
         out.put_u64_le(self.cluster);
@@ -123,9 +118,9 @@ impl Manifest {
             put_block(&mut out, block);
         }
         out.put_u64_le(self.others);
-        if let Some(segments) = &self.contents.segments {
-            out.put_u32_le(count(segments.len()));
-            segments.iter().for_each(|segment| put_segment(&mut out, segment));
+        if self.contents.format != Format::Inline {
+            out.put_u32_le(count(self.contents.segments.len()));
+            self.contents.segments.iter().for_each(|segment| put_segment(&mut out, segment));
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -156,6 +151,7 @@ impl Manifest {
             return Err(ManifestError::Corrupt("its length is wrong"));
         }
         let mut reader = coding::Reader::new(&bytes[HEAD_BYTES..]);
+        let format = if version > 2 { Format::Current } else { Format::Inline };
         let mut manifest = Manifest {
             number: reader.u64()?,
             cluster: reader.u64()?,
@@ -164,11 +160,15 @@ impl Manifest {
             compacted: Revision(reader.i64()?),
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: reader.string()?.to_vec(),
-            contents: Contents { blocks: reader.many(BLOCK_BYTES, block)?, segments: None },
+            contents: Contents {
+                blocks: reader.many(BLOCK_BYTES, block)?,
+                segments: Vec::new(),
+                format,
+            },
             others: if version > 1 { reader.u64()? } else { 0 },
         };
-        if version > 2 {
-            manifest.contents.segments = Some(reader.many(SEGMENT_BYTES, segment)?);
+        if format != Format::Inline {
+            manifest.contents.segments = reader.many(SEGMENT_BYTES, segment)?;
         }
         reader.end()?;
         Ok(manifest)
@@ -177,7 +177,16 @@ impl Manifest {
 
 /// The release whose formats a checkpoint with this control state uses.
 pub(crate) fn release_of(control: &[u8]) -> Release {
-    let mut reader = Reader::new(control);
+    match last_version(control).unwrap_or_default() {
+        // The log after the checkpoint may still hold records in the newer format.
+        ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
+        version => version.release,
+    }
+}
+
+/// The last cluster version in these redo records.
+pub fn last_version(records: &[u8]) -> Option<ClusterVersion> {
+    let mut reader = Reader::new(records);
     let records = std::iter::from_fn(|| reader.record().ok()?);
     let versions = records.filter_map(|record| match record {
         RecordRef::Other(Record::Control { control: Control::Version(version), .. }) => {
@@ -185,11 +194,7 @@ pub(crate) fn release_of(control: &[u8]) -> Release {
         }
         _ => None,
     });
-    match versions.last().unwrap_or_default() {
-        // The log after the checkpoint may still hold records in the newer format.
-        ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
-        version => version.release,
-    }
+    versions.last()
 }
 
 fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef) {

@@ -11,5 +11,5 @@ mod tests;
 
 pub use coding::DecodeError;
 pub(crate) use manifest::release_of;
-pub use manifest::{Manifest, ManifestError};
+pub use manifest::{Manifest, ManifestError, last_version};
 pub use snapshot::{ALIGN_BYTES, HEAD, Snapshot};

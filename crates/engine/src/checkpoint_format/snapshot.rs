@@ -52,7 +52,7 @@ impl Snapshot {
             (block.file, block.offset) = (0, at);
             at = (at + u64::from(block.len)).next_multiple_of(ALIGN_BYTES);
         }
-        for segment in manifest.contents.segments.iter_mut().flatten() {
+        for segment in &mut manifest.contents.segments {
             (segment.file, segment.offset) = (0, at);
             at = (at + u64::from(segment.len)).next_multiple_of(ALIGN_BYTES);
         }

@@ -1,4 +1,4 @@
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, SegmentRef};
 use cored_store::types::Revision;
 
 use super::{Manifest, ManifestError, Snapshot};
@@ -32,7 +32,8 @@ fn manifest() -> Manifest {
         control: b"records".to_vec(),
         contents: Contents {
             blocks: vec![block(b""), block(b"m")],
-            segments: Some(vec![SegmentRef { id: 4, file: 2, offset: 0, len: 5_000, crc: 8 }]),
+            segments: vec![SegmentRef { id: 4, file: 2, offset: 0, len: 5_000, crc: 8 }],
+            format: Format::Current,
         },
     }
 }
@@ -79,7 +80,7 @@ fn a_backup_header_locates_its_blocks() {
         (&snapshot.manifest.contents.blocks[0], &snapshot.manifest.contents.blocks[1]);
     assert_eq!((first.file, first.offset), (0, head.len() as u64));
     assert_eq!(second.offset, (first.offset + 70_000).next_multiple_of(4096));
-    let segment = snapshot.manifest.contents.segments()[0];
+    let segment = snapshot.manifest.contents.segments[0];
     assert_eq!(
         (segment.file, segment.offset),
         (0, (second.offset + 70_000).next_multiple_of(4096))

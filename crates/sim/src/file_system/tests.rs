@@ -18,12 +18,10 @@ const ROOT: &str = "member";
 /// For each build, the cluster version and the keys that it overwrites. Four values fill a segment.
 const BUILDS: [(Release, &[u8]); 5] = [
     (Release::OLDEST, b"abcdefgh"),
-    // Converts the checkpoint.
-    (Release::SEGMENTS, b"a"),
-    (Release::SEGMENTS, b"bcfgh"),
+    (Release::OWN, b"a"),
+    (Release::OWN, b"bcfgh"),
     // Cleans the segments.
-    (Release::SEGMENTS, b""),
-    // Converts it back.
+    (Release::OWN, b""),
     (Release::OLDEST, b"e"),
 ];
 
@@ -95,13 +93,13 @@ fn assert_values(checkpoint: &Checkpoint) {
 }
 
 #[test]
-fn the_builds_convert_and_clean() {
+fn the_builds_write_and_clean_segments() {
     let mut checkpoints = open(&new_directory(0));
     let segment_bytes = [0, 1, 2, 3, 4].map(|number| {
         assert!(build(&mut checkpoints, number));
         checkpoints.latest().expect("built").checkpoint.segment_bytes().0
     });
-    assert_eq!(segment_bytes, [0, 1800, 2800, 2200, 0]);
+    assert_eq!(segment_bytes, [1600, 1800, 2800, 2200, 2400]);
 }
 
 #[test]

@@ -171,10 +171,7 @@ impl World {
         self.log(Actor::Member(self.members[at].id), what);
         dialed.ok()?;
         let sender = &self.members[peer as usize - 1];
-        let common = self.members[at].release.min(sender.release);
-        let request = request.for_peer(common);
-        let received =
-            Request::read(&mut &request.encode()[..], common).expect("a request round-trips");
+        let received = Request::read(&mut &request.encode()[..]).expect("a request round-trips");
         let source = sender.checkpoints.source(sender.order.clone());
         let (release, now_ms) = (self.members[at].release, sender.clock.now_ms(self.now_ms));
         Some(Download {
@@ -291,9 +288,8 @@ impl Member {
             return false;
         };
         let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
-        let parts: Vec<_> = blocks
-            .chain(contents.segments().iter().map(|row| (row.file_id(), row.part())))
-            .collect();
+        let parts: Vec<_> =
+            blocks.chain(contents.segments.iter().map(|row| (row.file_id(), row.part()))).collect();
         let Some((file, part)) = parts.get(random.index(parts.len().max(1))) else { return false };
         let offset = part.start + random.below(part.end - part.start);
         self.directory.fs.flip_bit(&self.checkpoints.file(*file), offset as usize);

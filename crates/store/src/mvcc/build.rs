@@ -5,20 +5,22 @@
 //! checkpoint. Its input is immutable, so a build may take arbitrarily long. The caller writes the
 //! files.
 
+mod bulk;
 mod memory;
 mod merge;
 mod segments;
 #[cfg(test)]
 mod tests;
 
+pub use bulk::BulkBuild;
 pub use memory::MemorySink;
 pub use merge::{Build, SortedVersions};
 
 use bytes::Bytes;
 
 use super::checkpoint::{
-    Block, BlockRef, BlockStats, Contents, LongKey, ReadError, VERSION_COST, ValueReader,
-    VersionPlace, push_key, push_version, split_key, tops,
+    Block, BlockRef, BlockStats, LongKey, ReadError, VERSION_COST, VersionPlace, push_key,
+    push_version, split_key, tops,
 };
 use super::index::{common_prefix_len, hint};
 use super::value::{PLACE_BYTES, Value};
@@ -31,7 +33,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 /// A key whose versions exceed this size is split across blocks, because block offsets are 32-bit.
 const PART_BYTES: usize = 64 << 20;
 
-/// Stores finished blocks and segments. A build writes all its segments before its first block.
+/// Stores finished blocks and segments. Blocks may arrive while a segment is incomplete.
 pub trait Sink {
     type Error: From<ReadError>;
 
@@ -49,10 +51,8 @@ pub trait Sink {
 ///
 /// Blocks target 256 KiB and are usually 160 to 320 KiB. They can be smaller between reused blocks,
 /// and larger if a single key is. A key's versions share one block unless they exceed 64 MiB.
-pub struct Builder<'s, S> {
+pub(super) struct Builder<'s, S> {
     sink: &'s mut S,
-    /// Reads the stored values, if the blocks must contain them.
-    reader: Option<ValueReader<'s>>,
     compacted: Revision,
     sizes: BlockSizes,
     open: OpenBlock,
@@ -102,26 +102,9 @@ struct Continuation {
 
 impl<'s, S: Sink> Builder<'s, S> {
     /// A builder that drops the versions made garbage by a compaction at `compacted`.
-    pub fn new(sink: &'s mut S, compacted: Revision) -> Builder<'s, S> {
-        Builder::with_sizes(sink, compacted, BlockSizes::default())
-    }
-
-    pub(super) fn with_sizes(
-        sink: &'s mut S,
-        compacted: Revision,
-        sizes: BlockSizes,
-    ) -> Builder<'s, S> {
+    pub(super) fn new(sink: &'s mut S, compacted: Revision, sizes: BlockSizes) -> Builder<'s, S> {
         let (open, rows) = (OpenBlock::default(), Vec::new());
-        Builder {
-            sink,
-            reader: None,
-            compacted,
-            sizes,
-            open,
-            rows,
-            last: None,
-            scratch: Vec::new(),
-        }
+        Builder { sink, compacted, sizes, open, rows, last: None, scratch: Vec::new() }
     }
 
     /// Adds a key with its versions, oldest first. If the last reused block holds older versions of
@@ -142,11 +125,11 @@ impl<'s, S: Sink> Builder<'s, S> {
         if versions.is_empty() {
             return Ok(());
         }
-        let bytes: usize = versions.iter().map(|version| self.bytes_at_most(version)).sum();
+        let bytes: usize = versions.iter().map(bytes_at_most).sum();
         if continues || bytes > self.sizes.part && versions.len() > 1 {
             return self.add_parts(key, versions);
         }
-        self.open.push(key, versions, self.reader.as_mut())?;
+        self.open.push(key, versions);
         while self.open.size >= 2 * self.sizes.block {
             self.emit(
                 self.open.keys_for_block(self.sizes.block, self.sizes.block / 4),
@@ -176,17 +159,10 @@ impl<'s, S: Sink> Builder<'s, S> {
         self.open.size > 0 && self.open.size < self.sizes.block / 4
     }
 
-    /// Writes the last block. The checkpoint has no segments: it is in the format of release 0.3,
-    /// which every cluster version allows.
-    pub fn finish(mut self) -> Result<Contents, S::Error> {
+    /// Writes the last block, and returns the descriptors of all.
+    pub fn finish(mut self) -> Result<Vec<BlockRef>, S::Error> {
         self.flush()?;
-        Ok(Contents { blocks: self.rows, segments: None })
-    }
-
-    /// Upper bound on a version's encoded size, excluding its key.
-    fn bytes_at_most(&self, version: &VersionRef<'_>) -> usize {
-        let has_place = matches!(version.value, Value::Stored(_)) && self.reader.is_none();
-        VERSION_COST + if has_place { PLACE_BYTES } else { version.value.len() }
+        Ok(self.rows)
     }
 
     /// Whether newer versions of the last key must follow.
@@ -225,13 +201,13 @@ impl<'s, S: Sink> Builder<'s, S> {
         while !left.is_empty() {
             let mut bytes = 0;
             let fits = left.iter().take_while(|version| {
-                bytes += self.bytes_at_most(version);
+                bytes += bytes_at_most(version);
                 bytes <= self.sizes.part
             });
             let (part, rest) = left.split_at(fits.count().max(1));
             let continuation =
                 Continuation { continues: self.has_next_part(), has_next_part: !rest.is_empty() };
-            self.open.push(key, part, self.reader.as_mut())?;
+            self.open.push(key, part);
             let tally = &mut self.open.keys[0].tally;
             *tally = if continuation.has_next_part { tally.part() } else { *tally };
             tally.garbage_from = garbage_from;
@@ -276,6 +252,14 @@ impl<'s, S: Sink> Builder<'s, S> {
     }
 }
 
+/// Upper bound on a version's encoded size, excluding its key.
+fn bytes_at_most(version: &VersionRef<'_>) -> usize {
+    match version.value {
+        Value::Loaded(bytes) => VERSION_COST + bytes.len(),
+        Value::Stored(_) => VERSION_COST + PLACE_BYTES,
+    }
+}
+
 /// The versions of a key that survive a compaction at `compacted`: all at or above that revision,
 /// plus the latest one below it, unless that is a tombstone or is superseded at exactly
 /// `compacted`.
@@ -298,12 +282,7 @@ fn is_garbage(
 }
 
 impl OpenBlock {
-    fn push(
-        &mut self,
-        key: &[u8],
-        versions: &[VersionRef<'_>],
-        mut reader: Option<&mut ValueReader<'_>>,
-    ) -> Result<(), ReadError> {
+    fn push(&mut self, key: &[u8], versions: &[VersionRef<'_>]) {
         let (start, first) = (self.heap.len(), self.versions.len());
         for (number, version) in versions.iter().enumerate() {
             let at = u32::try_from(self.heap.len()).expect("the buffer holds about two blocks");
@@ -311,19 +290,13 @@ impl OpenBlock {
             if number == 0 {
                 push_key(key, &mut self.heap);
             }
-            match &mut reader {
-                Some(reader) => {
-                    reader.read_loaded(*version, |it| push_version(&it, &mut self.heap))?
-                }
-                None => push_version(version, &mut self.heap),
-            }
+            push_version(version, &mut self.heap);
         }
         // The key's hint, each version's `places` and `order` elements, and the heap bytes.
         let size = 4 + versions.len() * (size_of::<VersionPlace>() + 4) + self.heap.len() - start;
         let tally = BlockStats::of(key, versions.iter().copied());
         self.keys.push(OpenKey { first, size, live: tally.live == 1, tally });
         self.size += size;
-        Ok(())
     }
 
     fn key(&self, k: usize) -> &[u8] {

@@ -20,7 +20,7 @@ mod values;
 pub use cursor::{Cursor, KeyRef};
 pub use files::{Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
 pub use history::{History, HistoryMerge};
-pub use open::{CheckpointLoader, Contents, ValueSettings};
+pub use open::{CheckpointLoader, Contents, Format, ValueSettings};
 pub use row::{BlockRef, LongKey};
 pub use values::ValueReader;
 

@@ -3,8 +3,8 @@
 //! etcd stores versions in revision order. To sort them, all keys are copied into one buffer, with
 //! one row per version. Values stay in the file.
 
-use cored_store::mvcc::build::{Builder, Sink};
-use cored_store::mvcc::checkpoint::Contents;
+use cored_store::mvcc::build::{BulkBuild, Sink};
+use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::mvcc::{REVISION_KEY_BYTES, TOMBSTONE, VersionRef};
 use cored_store::types::Revision;
 
@@ -64,13 +64,14 @@ impl<'a> ByKey<'a> {
         Some(self.key(&first))
     }
 
-    /// Writes all keys to `sink`, as the blocks of a checkpoint.
+    /// Writes all keys to `sink`, as a checkpoint.
     pub fn build<S: Sink>(mut self, sink: &mut S) -> Result<Contents, S::Error> {
-        let (mut builder, mut versions) = (Builder::new(sink, self.compacted), Vec::new());
+        let mut build = BulkBuild::new(sink, self.compacted, &ValueSettings::default());
+        let mut versions = Vec::new();
         while let Some(key) = self.next_into(&mut versions) {
-            builder.add(key, &versions)?;
+            build.add(key, &versions)?;
         }
-        builder.finish()
+        build.finish()
     }
 
     fn key(&self, row: &Row) -> &[u8] {

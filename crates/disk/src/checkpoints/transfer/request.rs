@@ -5,7 +5,6 @@ use std::io::{self, Read};
 
 use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
-use cored_store::format_version::Release;
 use cored_store::mvcc::VersionId;
 use cored_store::mvcc::checkpoint::SegmentRef;
 use cored_store::probe::probe_if;
@@ -46,11 +45,6 @@ impl SegmentContent {
 ///      3     8  index     likewise
 ///     11    16  own       position of the requester's checkpoint: revision, other records
 ///     27     4  crc32c    over all preceding bytes
-/// ```
-///
-/// Unless one of the members runs release 0.3, this follows:
-///
-/// ```text
 ///     31     4  length    of the next two fields
 ///     35     …  segments  count (4), then each ID (4), length (4), crc32c (4). The requester has these
 ///      .     …  values    each revision (8), sub-revision (4), key length (4), key. It wants only these
@@ -60,23 +54,13 @@ impl SegmentContent {
 pub struct Request {
     pub(super) purpose: Purpose,
     pub(super) own: Position,
-    /// Whether the second part is sent.
-    pub(super) is_extended: bool,
     pub(super) segments: BTreeSet<SegmentContent>,
     pub(super) values: Vec<(VersionId, Bytes)>,
 }
 
 impl Request {
     pub(super) fn new(purpose: Purpose, own: Position) -> Request {
-        Request { purpose, own, is_extended: true, segments: BTreeSet::new(), values: Vec::new() }
-    }
-
-    /// The request that a peer with this release understands.
-    pub fn for_peer(self, release: Release) -> Request {
-        match release.min(Release::own()) >= Release::SEGMENTS {
-            true => self,
-            false => Request { is_extended: false, ..Request::new(self.purpose, self.own) },
-        }
+        Request { purpose, own, segments: BTreeSet::new(), values: Vec::new() }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -91,9 +75,6 @@ impl Request {
             .iter()
             .for_each(|it| out.put_u64_le(*it));
         out.put_u32_le(crc32c::crc32c(&out));
-        if !self.is_extended {
-            return out;
-        }
         let mut lists = (self.segments.len() as u32).to_le_bytes().to_vec();
         for SegmentContent(id, len, crc) in &self.segments {
             [id, len, crc].iter().for_each(|it| lists.put_u32_le(**it));
@@ -110,8 +91,7 @@ impl Request {
         out
     }
 
-    /// Reads the request of a peer that runs `release`.
-    pub fn read(from: &mut impl Read, release: Release) -> io::Result<Request> {
+    pub fn read(from: &mut impl Read) -> io::Result<Request> {
         let mut bytes = vec![0; 31];
         from.read_exact(&mut bytes)?;
         let mut head = &bytes[..];
@@ -122,16 +102,14 @@ impl Request {
             _ => Purpose::Repair,
         };
         let own = Position { revision: Revision(head.get_i64_le()), others: head.get_u64_le() };
-        let mut request = Request::new(purpose, own).for_peer(release);
-        if request.is_extended {
-            let mut len = [0; 4];
-            from.read_exact(&mut len)?;
-            bytes.extend(len);
-            let len = u64::from(u32::from_le_bytes(len)).min(4 * LOST_BYTES_MAX as u64);
-            from.take(len + 4).read_to_end(&mut bytes)?;
-            let lists = bytes.get(35..bytes.len() - 4).unwrap_or_default();
-            request.read_lists(lists).map_err(|_| io::ErrorKind::InvalidData)?;
-        }
+        let mut request = Request::new(purpose, own);
+        let mut len = [0; 4];
+        from.read_exact(&mut len)?;
+        bytes.extend(len);
+        let len = u64::from(u32::from_le_bytes(len)).min(4 * LOST_BYTES_MAX as u64);
+        from.take(len + 4).read_to_end(&mut bytes)?;
+        let lists = bytes.get(35..bytes.len() - 4).unwrap_or_default();
+        request.read_lists(lists).map_err(|_| io::ErrorKind::InvalidData)?;
         // This also verifies the checksums.
         if request.encode() == bytes { Ok(request) } else { Err(io::ErrorKind::InvalidData.into()) }
     }

@@ -19,8 +19,7 @@ fn source_of(checkpoints: &Checkpoints) -> Source {
 
 /// The whole response, if no build completes in time.
 fn response(source: &Source, request: &Request) -> Vec<u8> {
-    let release = if request.is_extended { Release::OWN } else { Release::OLDEST };
-    let (mut upload, mut now_ms) = (source.upload(request.clone(), release, 0), 0);
+    let (mut upload, mut now_ms) = (source.upload(request.clone(), Release::OWN, 0), 0);
     let mut sent = Vec::new();
     loop {
         match upload.step(now_ms).expect("it is all there") {
@@ -38,17 +37,15 @@ fn a_request_round_trips_and_corruption_is_detected() {
     scrub(&checkpoints).expect_err("a bit has flipped");
     let catch_up = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
     let purposes = [JOIN, Purpose::Join { must_lead: true }, catch_up, Purpose::Repair];
-    for (purpose, release) in
-        purposes.into_iter().flat_map(|it| [(it, Release::OLDEST), (it, Release::OWN)])
-    {
-        let request = checkpoints.request(purpose).expect("needed").for_peer(release);
+    for purpose in purposes {
+        let request = checkpoints.request(purpose).expect("needed");
         let bytes = request.encode();
-        assert_eq!(Request::read(&mut &bytes[..], release).ok(), Some(request));
+        assert_eq!(Request::read(&mut &bytes[..]).ok(), Some(request));
         for at in 0..bytes.len() {
             let mut corrupt = bytes.clone();
             corrupt[at] ^= 4;
-            assert!(Request::read(&mut &corrupt[..], release).is_err(), "byte {at}");
-            assert!(Request::read(&mut &bytes[..at], release).is_err(), "{at} bytes");
+            assert!(Request::read(&mut &corrupt[..]).is_err(), "byte {at}");
+            assert!(Request::read(&mut &bytes[..at]).is_err(), "{at} bytes");
         }
     }
 }
@@ -116,15 +113,6 @@ fn a_checkpoint_is_never_replaced_by_an_older_one() {
     let cut = own.latest().expect("made").manifest.cuts[1].index;
     let mut needs = |index| own.request(Purpose::CatchUp { lane: LaneId(1), index }).is_some();
     assert!(!needs(cut) && needs(cut + 1));
-}
-
-#[test]
-fn a_peer_of_release_0_3_gets_the_old_request_and_no_segments() {
-    let (_disk, mut checkpoints) = TestDirectory::with_segments(100);
-    let request = checkpoints.request(JOIN).expect("needed").for_peer(Release::OLDEST);
-    let fields = [&[0; 11][..], &101_i64.to_le_bytes(), &[0; 8]].concat();
-    assert_eq!(request.encode(), [&fields[..], &crc32c::crc32c(&fields).to_le_bytes()].concat());
-    assert_eq!(response(&source_of(&checkpoints), &request), [NO_CHECKPOINT]);
 }
 
 /// Copies the latest checkpoint of `from`, and returns the size of the segments that were omitted.

@@ -48,7 +48,7 @@ impl Source {
         clock: Clock,
         ring: impl Fn(),
     ) -> io::Result<()> {
-        let mut upload = self.upload(Request::read(peer, release)?, release, clock.now_ms());
+        let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
         loop {
             let (builds, now_ms) = (self.latest.builds(), clock.now_ms());
             match upload.step(now_ms)? {

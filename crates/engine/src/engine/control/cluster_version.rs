@@ -2,10 +2,10 @@
 //! `begun` tells the cores to write only the older formats, and `written` means that they all do.
 //!
 //! ```text
-//! 0.3            all members are up and support 0.4     ─▶ 0.4
-//! 0.4            an operator downgrades to 0.3          ─▶ 0.3 begun
-//! 0.3 begun      in effect on all cores of the leader   ─▶ 0.3 written
-//! 0.3 written    all members run release 0.3            ─▶ 0.3
+//! 0.4            all members are up and support 0.5     ─▶ 0.5
+//! 0.5            an operator downgrades to 0.4          ─▶ 0.4 begun
+//! 0.4 begun      in effect on all cores of the leader   ─▶ 0.4 written
+//! 0.4 written    all members run release 0.4            ─▶ 0.4
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without

@@ -9,7 +9,7 @@ use cored_store::mvcc::checkpoint::{Checkpoint, Contents, ValueSettings};
 use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
 
-use crate::checkpoint_format::{Manifest, release_of};
+use crate::checkpoint_format::Manifest;
 use crate::lane::Cut;
 
 /// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
@@ -42,8 +42,7 @@ impl CheckpointBuild {
         }
     }
 
-    /// Writes the segments and blocks to `sink`, in a format that the cluster version allows. See
-    /// [`Build`].
+    /// Writes the segments and blocks to `sink`. See [`Build`].
     pub fn contents<S: Sink>(
         &self,
         sink: &mut S,
@@ -51,9 +50,8 @@ impl CheckpointBuild {
         cleans: bool,
     ) -> Result<Contents, S::Error> {
         let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
-        let has_segments = release_of(&self.control) >= Release::SEGMENTS;
         let build = Build::new(self.checkpoint.as_deref(), &layers, self.compacted, settings);
-        Build { has_segments, cleans, ..build }.run(sink)
+        Build { cleans, ..build }.run(sink)
     }
 
     pub fn manifest(&self, number: u64, cluster: u64, member: u64, contents: Contents) -> Manifest {

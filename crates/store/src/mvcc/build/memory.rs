@@ -8,12 +8,13 @@ use super::Sink;
 pub struct MemorySink {
     pub file: u64,
     pub bytes: Vec<u8>,
-    segment_offset: Option<usize>,
+    /// The segment that is being written.
+    segment: Vec<u8>,
 }
 
 impl MemorySink {
     pub fn new(file: u64) -> MemorySink {
-        MemorySink { file, bytes: Vec::new(), segment_offset: None }
+        MemorySink { file, bytes: Vec::new(), segment: Vec::new() }
     }
 }
 
@@ -28,12 +29,13 @@ impl Sink for MemorySink {
     }
 
     fn append(&mut self, _: u32, bytes: &[u8]) -> Result<(), ReadError> {
-        self.segment_offset.get_or_insert(self.bytes.len());
-        self.bytes.extend_from_slice(bytes);
+        self.segment.extend_from_slice(bytes);
         Ok(())
     }
 
     fn end_segment(&mut self) -> Result<(u64, u64), ReadError> {
-        Ok((self.file, self.segment_offset.take().expect("a segment is not empty") as u64))
+        let offset = self.bytes.len() as u64;
+        self.bytes.append(&mut self.segment);
+        Ok((self.file, offset))
     }
 }

@@ -5,9 +5,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
 use super::super::checkpoint::{
-    BlockRef, Checkpoint, Contents, ReadError, SegmentRef, ValueSettings,
+    BlockRef, Checkpoint, Contents, Format, ReadError, SegmentRef, ValueSettings,
 };
 use super::super::layer::Layer;
+use super::super::value::StoredValue;
 use super::super::version::VersionRef;
 use super::segments::{NewPlaces, SegmentWriter};
 use super::{BlockSizes, Builder, Sink, kept};
@@ -45,8 +46,6 @@ pub struct Build<'a, L: ?Sized = Layer> {
     /// The garbage of a compaction at this revision is dropped.
     pub compacted: Revision,
     pub settings: &'a ValueSettings,
-    /// Whether large values go into segments. Otherwise they stay in the blocks, for release 0.3.
-    pub has_segments: bool,
     /// Whether the disk has space to copy data that has not changed, in order to free files.
     pub cleans: bool,
     pub sizes: BlockSizes,
@@ -62,7 +61,7 @@ struct Moves {
 }
 
 impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
-    /// A build in the latest format, with the default sizes.
+    /// A build with the default sizes.
     pub fn new(
         previous: Option<&'a Checkpoint>,
         layers: &'a [&'a L],
@@ -70,7 +69,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         settings: &'a ValueSettings,
     ) -> Build<'a, L> {
         let sizes = BlockSizes::default();
-        Build { previous, layers, compacted, settings, has_segments: true, cleans: true, sizes }
+        Build { previous, layers, compacted, settings, cleans: true, sizes }
     }
 
     /// Writes the new segments and blocks, and returns the new checkpoint's contents.
@@ -84,25 +83,21 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
     /// Sink errors, and [`ReadError`] if data that must be rewritten is corrupt. What was stored so
     /// far is then unusable.
     pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
-        let mut writer = SegmentWriter::new(sink, self.settings, self.previous);
-        let new_bytes = if self.has_segments { self.write_values(&mut writer)? } else { 0 };
-        let (mut files, mut emptied) = (BTreeSet::new(), BTreeSet::new());
-        if let Some(checkpoint) = self.previous {
-            files = match checkpoint.contents().segments.is_some() == self.has_segments {
-                // Blocks could not be moved, and their values not be found.
-                true if checkpoint.bad_block().is_some() => BTreeSet::new(),
-                true => checkpoint.files_to_empty(new_bytes, self.cleans),
-                false => checkpoint.files().keys().copied().collect(),
-            };
-            let segments = checkpoint.segments().iter().filter(|(_, it)| files.contains(&it.file));
-            emptied = segments.map(|(id, _)| *id).collect();
-            if self.has_segments {
-                writer.move_values(checkpoint, |id| emptied.contains(&id), self.compacted)?;
-            }
+        let mut writer = SegmentWriter::new(self.settings, self.previous);
+        let mut places = NewPlaces::default();
+        let new_bytes = self.write_values(sink, &mut writer, &mut places)?;
+        let mut files = BTreeSet::new();
+        let mut emptied = BTreeSet::new();
+        // With a corrupt block, blocks could not be moved, and their values not be found.
+        if let Some(checkpoint) = self.previous.filter(|it| it.bad_block().is_none()) {
+            files = checkpoint.files_to_empty(new_bytes, self.cleans);
+            emptied = files.iter().filter_map(|file| file.segment).collect();
+            let is_emptied = |segment| emptied.contains(&segment);
+            writer.move_values(sink, checkpoint, is_emptied, self.compacted, &mut places)?;
         }
-        let (written, places) = writer.finish()?;
-        let mut builder = Builder::with_sizes(sink, self.compacted, self.sizes);
-        builder.reader = self.previous.filter(|_| !self.has_segments).map(Checkpoint::reader);
+        let written = writer.finish(sink)?;
+        places.sort();
+        let builder = Builder::new(sink, self.compacted, self.sizes);
         let moves = Moves { emptied, places, used: BTreeSet::new() };
         let mut merge =
             BlockMerge { build: self, builder, layers: SortedMerge::new(self.layers), moves };
@@ -117,13 +112,19 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
             merge.moves.used.contains(&row.id)
                 || self.previous.is_some_and(|it| it.bad_block().is_some())
         };
-        let old = self.previous.map_or(&[][..], |checkpoint| checkpoint.contents().segments());
+        let old = self.previous.map_or(&[][..], |checkpoint| &checkpoint.contents().segments);
         let segments = old.iter().copied().chain(written).filter(is_used).collect();
-        Ok(Contents { segments: self.has_segments.then_some(segments), ..merge.builder.finish()? })
+        Ok(Contents { blocks: merge.builder.finish()?, segments, format: Format::Current })
     }
 
-    /// Writes the layers' large values in revision order, and returns their size.
-    fn write_values<S: Sink>(&self, writer: &mut SegmentWriter<'_, S>) -> Result<u64, S::Error> {
+    /// Writes the layers' large values in revision order, and returns their size. The latest one of
+    /// each key stays in memory, in the cache.
+    fn write_values<S: Sink>(
+        &self,
+        sink: &mut S,
+        writer: &mut SegmentWriter,
+        places: &mut NewPlaces,
+    ) -> Result<u64, S::Error> {
         let (mut merge, mut versions, mut values) =
             (SortedMerge::new(self.layers), Vec::new(), Vec::new());
         while merge.next(&mut versions).is_some() {
@@ -133,7 +134,13 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
             versions.clear();
         }
         values.sort_unstable_by_key(|(id, ..)| *id);
-        values.iter().try_for_each(|(id, bytes, is_latest)| writer.add(*id, bytes, *is_latest))?;
+        for &(version, bytes, is_latest) in &values {
+            let place = writer.append(sink, bytes)?;
+            places.add(version, place);
+            if is_latest {
+                self.settings.cache.insert(&StoredValue { place, version }, bytes.into());
+            }
+        }
         Ok(values.iter().map(|(_, bytes, _)| bytes.len() as u64).sum())
     }
 
@@ -239,7 +246,7 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
         let (garbage, remaining) = placed.split_at_mut(garbage);
         let garbage = garbage.iter().filter_map(VersionRef::stored);
         garbage.for_each(|value| self.build.settings.cache.remove(&value));
-        for version in remaining.iter_mut().filter(|_| self.build.has_segments) {
+        for version in remaining {
             let is_moved = match version.stored() {
                 Some(value) => emptied.contains(&value.place.segment),
                 None => self.build.is_large(version),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::checkpoint::{Checkpoint, FileId, ReadError, SegmentRef, ValueSettings};
-use super::super::value::{PLACE_BYTES, Place, StoredValue, Value};
+use super::super::value::{PLACE_BYTES, Place, Value};
 use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
 use crate::types::Revision;
@@ -32,7 +32,7 @@ const SMALL_FILES_MAX: usize = 32;
 impl Checkpoint {
     /// The size of the segments, and of the live values in them.
     pub fn segment_bytes(&self) -> (u64, u64) {
-        let segments = self.segments().values().filter(|it| it.file.segment.is_some());
+        let segments = self.segments().values();
         segments.fold((0, 0), |(all, live), it| (all + it.len_bytes(), live + it.live_bytes))
     }
 
@@ -56,7 +56,6 @@ impl Checkpoint {
 
         let full_bytes = u64::from(self.settings().segment_bytes);
         let mut segments: Vec<_> = self.segments().values().collect();
-        segments.retain(|segment| segment.file.segment.is_some());
         let small = segments.iter().filter(|segment| segment.len_bytes() < full_bytes / 4);
         chosen.extend(smallest(small.map(|segment| (segment.file, segment.live_bytes))));
         segments
@@ -84,62 +83,48 @@ fn smallest(files: impl Iterator<Item = (FileId, u64)>) -> impl Iterator<Item = 
 }
 
 /// Appends values to new segments.
-pub(super) struct SegmentWriter<'a, S> {
-    sink: &'a mut S,
-    settings: &'a ValueSettings,
+pub(super) struct SegmentWriter {
+    /// See [`ValueSettings::segment_bytes`].
+    full_bytes: u32,
     /// The segment that is being written.
     open: SegmentRef,
     written: Vec<SegmentRef>,
-    places: Vec<(VersionId, [u8; PLACE_BYTES])>,
 }
 
-/// The places of the values that a build has written, in version ID order.
-#[derive(Default)]
-pub(super) struct NewPlaces(Vec<(VersionId, [u8; PLACE_BYTES])>);
-
-impl NewPlaces {
-    /// Gives `version` the place to which its value was written, if it was.
-    pub(super) fn apply<'a>(&'a self, version: &mut VersionRef<'a>) {
-        if let Ok(at) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
-            version.value = Value::Stored(&self.0[at].1);
-        }
-    }
-}
-
-impl<'a, S: Sink> SegmentWriter<'a, S> {
-    pub(super) fn new(
-        sink: &'a mut S,
-        settings: &'a ValueSettings,
-        checkpoint: Option<&Checkpoint>,
-    ) -> Self {
-        let last = checkpoint.and_then(|checkpoint| checkpoint.segments().keys().next_back());
+impl SegmentWriter {
+    /// A writer whose segments follow those of `previous`.
+    pub(super) fn new(settings: &ValueSettings, previous: Option<&Checkpoint>) -> SegmentWriter {
+        let last = previous.and_then(|checkpoint| checkpoint.segments().keys().next_back());
         let id = last.map_or(1, |last| last + 1);
         let open = SegmentRef { id, file: 0, offset: 0, len: 0, crc: 0 };
-        SegmentWriter { sink, settings, open, written: Vec::new(), places: Vec::new() }
+        SegmentWriter { full_bytes: settings.segment_bytes, open, written: Vec::new() }
     }
 
-    /// Writes a new value. The latest one of a key stays in memory, in the cache.
-    pub(super) fn add(
+    pub(super) fn append<S: Sink>(
         &mut self,
-        id: VersionId,
-        bytes: &[u8],
-        is_latest: bool,
-    ) -> Result<(), S::Error> {
-        let place = Place::of(self.open.id, self.open.len.into(), bytes);
-        if is_latest {
-            self.settings.cache.insert(&StoredValue { place, version: id }, bytes.into());
+        sink: &mut S,
+        value: &[u8],
+    ) -> Result<Place, S::Error> {
+        let place = Place::of(self.open.id, self.open.len.into(), value);
+        sink.append(self.open.id, value)?;
+        self.open.len = self.open.len.checked_add(place.len).expect("a value is below 2 GiB");
+        self.open.crc = crc32c::crc32c_append(self.open.crc, value);
+        if self.open.len >= self.full_bytes {
+            self.end_segment(sink)?;
         }
-        self.append(id, place, bytes)
+        Ok(place)
     }
 
     /// Copies the values that survive `compacted` out of the segments of `checkpoint` that
     /// `is_emptied` selects. A corrupt value keeps its place, so that it cannot keep a member from
     /// creating checkpoints.
-    pub(super) fn move_values(
+    pub(super) fn move_values<S: Sink>(
         &mut self,
+        sink: &mut S,
         checkpoint: &Checkpoint,
         is_emptied: impl Fn(u32) -> bool,
         compacted: Revision,
+        places: &mut NewPlaces,
     ) -> Result<(), S::Error> {
         let mut values = Vec::new();
         checkpoint.visit_stored(is_emptied, |version, value, next| {
@@ -147,42 +132,53 @@ impl<'a, S: Sink> SegmentWriter<'a, S> {
         });
         values.sort_unstable();
         // Values that have survived this long tend to outlive new ones.
-        if !values.is_empty() && self.open.len >= self.settings.segment_bytes / 4 {
-            self.end_segment()?;
+        if !values.is_empty() && self.open.len >= self.full_bytes / 4 {
+            self.end_segment(sink)?;
         }
         let mut reader = checkpoint.reader();
         for value in values {
-            let place =
-                Place { segment: self.open.id, offset: self.open.len.into(), ..value.place };
             match reader.read(&value) {
-                Ok(bytes) => self.append(value.version, place, &bytes)?,
-                Err(ReadError::Corrupt(_)) if checkpoint.contents().segments.is_some() => {}
+                Ok(bytes) => places.add(value.version, self.append(sink, &bytes)?),
+                Err(ReadError::Corrupt(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(())
     }
 
-    fn append(&mut self, id: VersionId, place: Place, bytes: &[u8]) -> Result<(), S::Error> {
-        self.sink.append(self.open.id, bytes)?;
-        self.places.push((id, place.encode()));
-        self.open.len = self.open.len.checked_add(place.len).expect("a value is below 2 GiB");
-        self.open.crc = crc32c::crc32c_append(self.open.crc, bytes);
-        if self.open.len >= self.settings.segment_bytes { self.end_segment() } else { Ok(()) }
-    }
-
-    fn end_segment(&mut self) -> Result<(), S::Error> {
+    fn end_segment<S: Sink>(&mut self, sink: &mut S) -> Result<(), S::Error> {
         if self.open.len > 0 {
-            let (file, offset) = self.sink.end_segment()?;
+            let (file, offset) = sink.end_segment()?;
             self.written.push(SegmentRef { file, offset, ..self.open });
             self.open = SegmentRef { id: self.open.id + 1, len: 0, crc: 0, ..self.open };
         }
         Ok(())
     }
 
-    pub(super) fn finish(mut self) -> Result<(Vec<SegmentRef>, NewPlaces), S::Error> {
-        self.end_segment()?;
-        self.places.sort_unstable_by_key(|(id, _)| *id);
-        Ok((self.written, NewPlaces(self.places)))
+    pub(super) fn finish<S: Sink>(mut self, sink: &mut S) -> Result<Vec<SegmentRef>, S::Error> {
+        self.end_segment(sink)?;
+        Ok(self.written)
+    }
+}
+
+/// The places of the values that a build has written.
+#[derive(Default)]
+pub(super) struct NewPlaces(Vec<(VersionId, [u8; PLACE_BYTES])>);
+
+impl NewPlaces {
+    pub(super) fn add(&mut self, version: VersionId, place: Place) {
+        self.0.push((version, place.encode()));
+    }
+
+    /// Must be called between the last [`NewPlaces::add`] and the first [`NewPlaces::apply`].
+    pub(super) fn sort(&mut self) {
+        self.0.sort_unstable_by_key(|(id, _)| *id);
+    }
+
+    /// Gives `version` the place to which its value was written, if it was.
+    pub(super) fn apply<'a>(&'a self, version: &mut VersionRef<'a>) {
+        if let Ok(at) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
+            version.value = Value::Stored(&self.0[at].1);
+        }
     }
 }

@@ -149,16 +149,13 @@ fn a_checkpoint_has_little_space_overhead() {
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], LeaseId::NONE);
     }
     // A value in a segment also needs its place in the block.
-    for (has_segments, share_max) in [(false, 1.13), (true, 1.21)] {
-        let (mut memory, settings, layers) =
-            (MemorySink::new(1), ValueSettings::default(), [&store.active]);
-        let build = Build { has_segments, ..Build::new(None, &layers, Revision::ZERO, &settings) };
-        let rows = build.run(&mut memory).expect("memory").blocks;
-        let logical: u64 = rows.iter().map(|row| row.bytes).sum();
-        assert_eq!(logical, 20_000 * (8 + 256));
-        let share = memory.bytes.len() as f64 / logical as f64;
-        assert!(share < share_max, "{share} of the logical bytes");
-    }
+    let mut memory = MemorySink::new(1);
+    let settings = ValueSettings::default();
+    let built = Build::new(None, &[&store.active], Revision::ZERO, &settings).run(&mut memory);
+    let logical: u64 = built.expect("memory").blocks.iter().map(|row| row.bytes).sum();
+    assert_eq!(logical, 20_000 * (8 + 256));
+    let share = memory.bytes.len() as f64 / logical as f64;
+    assert!(share < 1.21, "{share} of the logical bytes");
 }
 
 /// A sink that fails after this many calls.
@@ -220,7 +217,7 @@ fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
 
     let made = build(0).expect("block 1 is not read");
     assert_eq!(made.blocks[1], *row);
-    assert!(made.segments().starts_with(intact.contents().segments()), "its values are kept");
+    assert!(made.segments.starts_with(&intact.contents().segments), "its values are kept");
     let failed = build(intact.blocks()[0].keys as usize);
     let Err(ReadError::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
     assert_eq!(corrupt, row.corruption(CorruptionKind::Checksum));

@@ -6,16 +6,15 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::Bytes;
 use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Serialize};
 
 use super::super::index::{common_prefix_len, hint};
-use super::super::value::{Place, StoredValue, Value};
+use super::super::value::Value;
 use super::super::version::{VersionId, VersionRef};
 use super::files::CorruptionKind;
-use super::open::{LoadedBlock, ValueSettings};
+use super::open::LoadedBlock;
 use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
 
@@ -54,7 +53,7 @@ const GROUP: usize = 32;
 ///   lease; 8: the value is in a segment),
 /// - create revision and version (i64 each), unless flag 1 or 2 is set,
 /// - the lease (i64), if flag 4 is set,
-/// - the value, or with flag 8 its [`Place`], up to the end of the entry.
+/// - the value, or with flag 8 its [`Place`](crate::mvcc::Place), up to the end of the entry.
 ///
 /// A key with one version therefore has an overhead of 29 bytes and one bit. A lookup incurs five
 /// cache misses: the archive root, `tops`, `hints`, `places` and the entry.
@@ -142,31 +141,22 @@ type StoredBytes = BTreeMap<u32, u64>;
 impl<'a> BlockView<'a> {
     #[inline]
     pub(super) fn trusted(loaded: &'a LoadedBlock, first_key: &'a [u8]) -> BlockView<'a> {
-        // SAFETY: a `LoadedBlock` owns immutable bytes that `BlockView::check_archive` has validated.
+        // SAFETY: a `LoadedBlock` owns immutable bytes that `BlockView::check` has validated.
         #[allow(unsafe_code)]
         let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(&loaded.bytes) };
         BlockView { block, first_key }
     }
 
-    /// Verifies the checksum, and everything that [`BlockView::check_archive`] does.
+    /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that the
+    /// contents match the descriptor `row`. All revisions must be at most `at`.
     pub(super) fn check(
         bytes: &'a [u8],
         row: &BlockRef,
         at: Revision,
-    ) -> Result<(BlockView<'a>, StoredBytes), CorruptionKind> {
-        match crc32c::crc32c(bytes) == row.crc {
-            true => BlockView::check_archive(bytes, row, at),
-            false => Err(CorruptionKind::Checksum),
+    ) -> Result<StoredBytes, CorruptionKind> {
+        if crc32c::crc32c(bytes) != row.crc {
+            return Err(CorruptionKind::Checksum);
         }
-    }
-
-    /// Verifies the archive, all offsets, the order of keys and versions, and that the contents
-    /// match the descriptor `row`. All revisions must be at most `at`.
-    pub(super) fn check_archive(
-        bytes: &'a [u8],
-        row: &BlockRef,
-        at: Revision,
-    ) -> Result<(BlockView<'a>, StoredBytes), CorruptionKind> {
         let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
             .map_err(|Failure| CorruptionKind::Archive)?;
         let first_key = BlockView { block, first_key: &[] }.key(0);
@@ -180,60 +170,7 @@ impl<'a> BlockView<'a> {
         {
             return Err(CorruptionKind::Row);
         }
-        Ok((view, stored))
-    }
-
-    /// Returns this block with places instead of its large values, or `None` if it has none. It was
-    /// read as `bytes` from `offset` in `segment`. Adds the latest values to the cache.
-    pub(super) fn without_values(
-        &self,
-        settings: &ValueSettings,
-        (segment, offset): (u32, u64),
-        bytes: &[u8],
-    ) -> Option<Bytes> {
-        let (mut heap, mut places, mut has_changed) = (Vec::new(), Vec::new(), false);
-        for k in 0..self.keys() {
-            for v in self.versions_of(k) {
-                let version = self.version(k, v)?;
-                let at = heap.len() as u32;
-                places.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });
-                if v == self.first(k) {
-                    push_key(version.key, &mut heap);
-                }
-                let value = version.value.bytes();
-                if value.len() <= settings.inline_bytes {
-                    push_version(&version, &mut heap);
-                    continue;
-                }
-                let in_block = (value.as_ptr().addr() - bytes.as_ptr().addr()) as u64;
-                let place = Place::of(segment, offset + in_block, value);
-                push_version(
-                    &VersionRef { value: Value::Stored(&place.encode()), ..version },
-                    &mut heap,
-                );
-                if v + 1 == self.first(k + 1) {
-                    settings
-                        .cache
-                        .insert(&StoredValue { place, version: version.id() }, value.into());
-                }
-                has_changed = true;
-            }
-        }
-        let column = |column: &[ArchivedU32]| column.iter().map(|it| it.to_native()).collect();
-        let old = self.block;
-        let block = has_changed.then(|| Block {
-            heap,
-            order: column(&old.order),
-            live: old.live.iter().map(|word| word.to_native()).collect(),
-            firsts: column(&old.firsts),
-            places,
-            hints: column(&old.hints),
-            tops: column(&old.tops),
-            skip: old.skip.to_native(),
-            has_next_part: old.has_next_part,
-            continues: old.continues,
-        })?;
-        Some(Bytes::copy_from_slice(&block.encode(Vec::new())))
+        Ok(stored)
     }
 
     pub(in crate::mvcc) fn keys(&self) -> usize {

@@ -1,8 +1,5 @@
 //! Reads a checkpoint's blocks into memory and verifies them, once. A block that the previous
 //! checkpoint already has is shared with it.
-//!
-//! In the format of release 0.3, the blocks contain all values. Such a block is converted while it
-//! is loaded: in memory it has only the places of the large values, which stay in its file.
 
 use std::collections::{BTreeMap, HashMap, btree_map};
 use std::io;
@@ -22,14 +19,20 @@ use crate::types::Revision;
 pub struct Contents {
     /// In key order.
     pub blocks: Vec<BlockRef>,
-    /// In ascending ID order. `None` in the format of release 0.3.
-    pub segments: Option<Vec<SegmentRef>>,
+    /// In ascending ID order.
+    pub segments: Vec<SegmentRef>,
+    pub format: Format,
 }
 
-impl Contents {
-    pub fn segments(&self) -> &[SegmentRef] {
-        self.segments.as_deref().unwrap_or_default()
-    }
+/// The format of a checkpoint. Its discriminant is the version of the manifest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Format {
+    /// All values are in the blocks, and would be in memory, so a member
+    /// [converts](crate::mvcc::build::BulkBuild) such a checkpoint first. Backups before 0.4 have
+    /// this format, and so does a directory that 0.4 has restored, until its next checkpoint.
+    Inline = 2,
+    #[default]
+    Current = 3,
 }
 
 /// How a member stores values.
@@ -91,7 +94,7 @@ impl<'a> CheckpointLoader<'a> {
     ) -> Result<CheckpointLoader<'a>, ReadError> {
         let mut files = BTreeMap::new();
         let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
-        let segments = contents.segments().iter().map(|row| (row.file_id(), row.part()));
+        let segments = contents.segments.iter().map(|row| (row.file_id(), row.part()));
         for (file, part) in blocks.chain(segments) {
             if let btree_map::Entry::Vacant(entry) = files.entry(file) {
                 let known = previous.and_then(|checkpoint| checkpoint.files.get(&file)).cloned();
@@ -140,21 +143,8 @@ impl<'a> CheckpointLoader<'a> {
     }
 
     fn verify(&self, row: &BlockRef, bytes: Bytes) -> Result<LoadedBlock, CorruptionKind> {
-        let (view, mut stored) = BlockView::check(&bytes, row, self.at)?;
-        if self.contents.segments.is_some() {
-            return Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes });
-        }
-        if !stored.is_empty() {
-            return Err(CorruptionKind::Row);
-        }
-        // The block file serves as a segment.
-        let segment = row.file as u32;
-        let separated = view.without_values(self.settings, (segment, row.offset), &bytes);
-        let Some(separated) = separated else {
-            return Ok(LoadedBlock { stored: Arc::default(), bytes });
-        };
-        (_, stored) = BlockView::check_archive(&separated, row, self.at)?;
-        Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes: separated })
+        let stored = BlockView::check(&bytes, row, self.at)?;
+        Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes })
     }
 
     /// Loads the remaining blocks. Those that are corrupt become the checkpoint's
@@ -203,13 +193,8 @@ impl<'a> CheckpointLoader<'a> {
 
     fn segments(&self) -> BTreeMap<u32, Segment> {
         let segment = |file, part| Segment { file, part, live_bytes: 0 };
-        let Some(rows) = &self.contents.segments else {
-            let whole = |(file, source): (&FileId, &Arc<dyn Source>)| {
-                (file.checkpoint as u32, segment(*file, 0..source.len_bytes()))
-            };
-            return self.files.iter().map(whole).collect();
-        };
-        rows.iter().map(|row| (row.id, segment(row.file_id(), row.part()))).collect()
+        let rows = self.contents.segments.iter();
+        rows.map(|row| (row.id, segment(row.file_id(), row.part()))).collect()
     }
 
     fn assemble(

@@ -135,31 +135,30 @@ fn some_range(random: &mut Random, keys: usize) -> KeyRange {
     }
 }
 
-/// Builds the blocks of a model in the format of release 0.3, as file 1.
+/// Builds the blocks of a model as file 1, with all values in them.
 fn blocks(model: &Model, sizes: BlockSizes) -> (Vec<BlockRef>, Vec<u8>) {
     let mut memory = MemorySink::new(1);
-    let mut builder = Builder::with_sizes(&mut memory, Revision::ZERO, sizes);
+    let mut builder = Builder::new(&mut memory, Revision::ZERO, sizes);
     for (key, rows) in &model.keys {
         let versions: Vec<_> = rows.iter().map(Row::view).collect();
         builder.add(key, &versions).expect("in memory");
     }
-    (builder.finish().expect("in memory").blocks, memory.bytes)
+    (builder.finish().expect("in memory"), memory.bytes)
 }
 
-/// Starts to load the result of [`blocks`]. About half of the model's values stay in the file.
+/// Starts to load the result of [`blocks`].
 fn loader(
     at: Revision,
     blocks: Vec<BlockRef>,
     bytes: Vec<u8>,
 ) -> Result<CheckpointLoader<'static>, ReadError> {
-    static SETTINGS: LazyLock<ValueSettings> =
-        LazyLock::new(|| ValueSettings { inline_bytes: 30, ..ValueSettings::default() });
+    static SETTINGS: LazyLock<ValueSettings> = LazyLock::new(ValueSettings::default);
     let file: Arc<dyn Source> = Arc::new(bytes);
     let open = |id: FileId| match id.checkpoint {
         1 => Ok(Arc::clone(&file)),
         _ => Err(io::ErrorKind::NotFound.into()),
     };
-    CheckpointLoader::new(at, Contents { blocks, segments: None }, (&SETTINGS, None), &open)
+    CheckpointLoader::new(at, Contents { blocks, ..Contents::default() }, (&SETTINGS, None), &open)
 }
 
 fn open(at: Revision, rows: Vec<BlockRef>, bytes: Vec<u8>) -> Result<Checkpoint, Corruption> {

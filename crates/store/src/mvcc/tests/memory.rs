@@ -19,7 +19,6 @@ use crate::types::Revision;
 pub(in crate::mvcc) struct Checkpoints {
     pub sizes: BlockSizes,
     pub settings: ValueSettings,
-    pub has_segments: bool,
     pub cleans: bool,
     pub disk: Disk,
     checkpoint: Option<Arc<Checkpoint>>,
@@ -34,7 +33,7 @@ impl Default for Checkpoints {
 impl Checkpoints {
     pub fn of(sizes: BlockSizes) -> Checkpoints {
         let (settings, disk) = (ValueSettings::default(), Disk::default());
-        Checkpoints { sizes, settings, has_segments: true, cleans: true, disk, checkpoint: None }
+        Checkpoints { sizes, settings, cleans: true, disk, checkpoint: None }
     }
 
     /// Checkpoints that store values above 20 bytes in segments of 1,000 bytes.
@@ -44,9 +43,8 @@ impl Checkpoints {
         Checkpoints { settings, ..Checkpoints::of(sizes) }
     }
 
-    /// Sometimes changes the format, disables cleaning, or reopens the checkpoint.
+    /// Sometimes disables cleaning, or reopens the checkpoint.
     pub fn vary(&mut self, random: &mut Random) {
-        self.has_segments ^= random.percent(if self.has_segments { 10 } else { 30 });
         self.cleans = random.percent(80);
         if self.checkpoint.is_some() && random.percent(20) {
             self.reopen();
@@ -65,14 +63,14 @@ impl Checkpoints {
         layers: &[&L],
         compacted: Revision,
     ) -> Arc<Checkpoint> {
-        let Checkpoints { sizes, has_segments, cleans, .. } = *self;
+        let Checkpoints { sizes, cleans, .. } = *self;
         let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
-        let contents = Build { sizes, has_segments, cleans, ..build }.run(&mut self.disk);
+        let contents = Build { sizes, cleans, ..build }.run(&mut self.disk);
         let contents = contents.expect("the data to rewrite is intact");
         let blocks = contents.blocks.iter().map(|row| row.file_id());
         let used: Vec<_> =
-            blocks.chain(contents.segments().iter().map(|row| row.file_id())).collect();
+            blocks.chain(contents.segments.iter().map(|row| row.file_id())).collect();
         self.disk.files.retain(|id, _| used.contains(id));
         self.open(at, contents)
     }

@@ -95,13 +95,13 @@ impl Member {
 fn a_checkpoint_writes_only_the_new_large_values_in_revision_order() {
     let mut member = Member::new(0, (0..25).rev());
     assert_eq!(member.checkpoint(), (1..=25).flat_map(value).collect::<Vec<_>>());
-    let before = member.built().contents().segments().to_vec();
+    let before = member.built().contents().segments.to_vec();
     assert_eq!(before.iter().map(|row| row.len).collect::<Vec<_>>(), [1_000, 1_000, 500]);
 
     member.put([7, 30, 3, 7]);
     member.store.put((Revision(30), 0), b"small", &[1; 20], NONE);
     assert_eq!(member.checkpoint(), (26..=29).flat_map(value).collect::<Vec<_>>());
-    assert!(member.built().contents().segments().starts_with(&before));
+    assert!(member.built().contents().segments.starts_with(&before));
     assert_eq!(member.store.latest(b"small").expect("live").value.bytes(), [1; 20]);
     assert_eq!(member.checkpoint(), []);
 
@@ -141,24 +141,6 @@ fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
     member.checkpoints.cleans = true;
     assert_eq!(member.checkpoint(), [value(11), value(21)].concat(), "no more than necessary");
     assert_eq!(member.built().segment_bytes(), (6_800, 5_000));
-}
-
-#[test]
-fn a_change_of_format_keeps_every_version() {
-    let mut member = Member::new(0, (0..90).chain([5; 40]));
-    member.store.delete((Revision(131), 0), &6_u16.to_be_bytes());
-    for has_segments in [false, false, true, true, false] {
-        member.put([5, 80]);
-        let before = member.history();
-        member.checkpoints.has_segments = has_segments;
-        member.checkpoint();
-        assert_eq!(member.built().contents().segments.is_some(), has_segments);
-        assert!(member.latest(5).stored().is_some(), "large values are not kept in memory");
-        assert_eq!(member.history(), before);
-        member.store = Store::default();
-        member.store.set_checkpoint(member.checkpoints.reopen());
-        assert_eq!(member.history(), before, "after a restart");
-    }
 }
 
 #[test]
@@ -203,7 +185,7 @@ fn the_fault_remains_until_every_lost_value_is_repaired() {
 fn a_checkpoint_replaces_a_faulty_file_from_the_cache() {
     let mut member = Member::new(1 << 20, 1..=10);
     member.checkpoint();
-    let file = member.built().contents().segments()[0].file_id();
+    let file = member.built().contents().segments[0].file_id();
     member.checkpoints.disk.flip_bit(file, 0);
     member.built().report_faulty(file);
     assert_eq!(member.checkpoint(), (1..=10).flat_map(value).collect::<Vec<_>>());

@@ -70,7 +70,7 @@ impl World {
             checkpoint.segments.values().map(|it| it.live_bytes).sum::<u64>(),
             stored as u64
         );
-        for segment in checkpoint.contents().segments() {
+        for segment in &checkpoint.contents().segments {
             assert!(checkpoint.segments[&segment.id].live_bytes > 0, "a dead segment is dropped");
             let bytes = checkpoint.read_file(segment.file_id(), segment.part()).expect("intact");
             assert_eq!(crc32c::crc32c(&bytes), segment.crc);
