@@ -232,7 +232,8 @@ pub(crate) fn copy(
 ) -> io::Result<Option<Revision>> {
     let attempt = |checkpoints: &mut Checkpoints| {
         let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
-        let (mut peer, _) = peers.connect(member, urls)?;
+        let (mut peer, release) = peers.connect(member, urls)?;
+        let request = request.for_peer(release);
         peer.write_all(&request.encode())?;
         checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
     };

@@ -8,7 +8,8 @@
 //!                  compaction revision                            for member 0 if there is no majority
 //! ```
 //!
-//! Members are compared by their *digest*, the HashKV result at a revision. The hash is computed a
+//! Members are compared by their *digest*, a hash of all versions up to a revision. It is not that of
+//! HashKV, a CRC that cannot tell apart values that end in their own CRC. The hash is computed a
 //! little per turn, so it does not delay client requests. Two digests are only comparable if both
 //! members have compacted to the same revision; otherwise the comparison is left to the next round.
 
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use cored_api::request_queue::RequestQueue;
 use cored_api::services::alarm::{self, AlarmAction};
-use cored_engine::request::{self, Error, HashReply, Reply, StatusReply};
+use cored_engine::request::{self, Error, HashReply, Reply, Request, StatusReply};
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::auth::Permit;
@@ -58,16 +59,18 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
     let per_peer = Duration::from_millis(crate::timeouts(&shared.config).request_ms);
     let timeout = format!("{}s", per_peer.as_secs());
     tracing::info!("local-member-id" = local, timeout, "starting initial corruption check");
-    let own = match digest(queue, 0).await {
+    let hashes_content = can_hash_content(queue);
+    let own = match digest(queue, 0, hashes_content).await {
         Ok(own) => own,
-        // Hashing fails on a corrupt block. Start anyway: the running member repairs it.
+        // Hashing fails on a lost value. Start anyway: the running member repairs it.
         Err(error) => {
             tracing::warn!("local-member-id" = local, %error, "failed to fetch hash");
             return Ok(());
         }
     };
     let mut differs = false;
-    for (other, theirs) in peer_digests(queue, member, own.revision, per_peer).await {
+    for (other, theirs) in peer_digests(queue, member, own.revision, hashes_content, per_peer).await
+    {
         let Some(theirs) = theirs.filter(|theirs| theirs.hash != own.hash) else { continue };
         let is_comparable = theirs.compact_revision == own.compact_revision;
         differs |= is_comparable;
@@ -138,8 +141,9 @@ fn leads(shared: &Shared) -> bool {
 /// On the leader: compares the other members with this one, at the current revision.
 async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
     let member = shared.identity.member;
-    let own = digest(queue, 0).await?;
-    let others = peer_digests(queue, member, own.revision, CHECK_TIMEOUT).await;
+    let hashes_content = can_hash_content(queue);
+    let own = digest(queue, 0, hashes_content).await?;
+    let others = peer_digests(queue, member, own.revision, hashes_content, CHECK_TIMEOUT).await;
     // Confirm that this member is still the leader, so no other member can be ahead of it.
     queue.call(Permit::MEMBER, request::ReadIndex).await?;
     let now = compacted(queue).await?;
@@ -209,9 +213,10 @@ async fn compare_compacted(
     }
     let (leader, timeout) = (id(member), format!("{}s", CHECK_TIMEOUT.as_secs()));
     tracing::info!("local-member-id" = leader, timeout, "starting compact hash check");
-    let own = digest(queue, revision).await?;
+    let hashes_content = can_hash_content(queue);
+    let own = digest(queue, revision, hashes_content).await?;
     let mut digests = vec![(member, own.hash)];
-    let others = peer_digests(queue, member, revision, CHECK_TIMEOUT).await;
+    let others = peer_digests(queue, member, revision, hashes_content, CHECK_TIMEOUT).await;
     for (other, theirs) in &others {
         let reason = match theirs {
             Some(theirs) if theirs.compact_revision == own.compact_revision => {
@@ -276,14 +281,28 @@ fn judge(digests: &[(u64, u32)], count: usize) -> Verdict {
     Verdict::Mismatch(by_hash.into_values().flatten().collect())
 }
 
+/// Members of release 0.4 offer only HashKV. One comparison must use one hash throughout.
+fn can_hash_content(queue: &RequestQueue) -> bool {
+    Request::can_hash_content(queue.view().version.release)
+}
+
 /// Hashes this member's store at `revision`, or at the current revision if it is 0.
-async fn digest(queue: &RequestQueue, revision: i64) -> Result<Digest, Error> {
-    queue.call(Permit::MEMBER, request::HashKv { revision }).await.map(read)
+async fn digest(
+    queue: &RequestQueue,
+    revision: i64,
+    hashes_content: bool,
+) -> Result<Digest, Error> {
+    let reply = if hashes_content {
+        queue.call(Permit::MEMBER, request::HashContent { revision }).await
+    } else {
+        queue.call(Permit::MEMBER, request::HashKv { revision }).await
+    };
+    reply.map(read)
 }
 
 /// Returns the current and compaction revisions. Hashing at revision -1 reads no data.
 async fn compacted(queue: &RequestQueue) -> Result<Digest, Error> {
-    digest(queue, -1).await
+    digest(queue, -1, false).await
 }
 
 /// Requests each peer's digest at `revision`, one at a time so that they are not all busy together.
@@ -291,13 +310,14 @@ async fn peer_digests(
     queue: &RequestQueue,
     local: u64,
     revision: i64,
+    hashes_content: bool,
     within: Duration,
 ) -> Vec<PeerDigest> {
     let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
     let mut responses = Vec::new();
     let members = status(queue).await.map(|status| status.members).unwrap_or_default();
     for member in members.iter().map(|member| member.id).filter(|id| *id != local) {
-        let request = request::PeerHash { member, revision, within_ms };
+        let request = request::PeerHash { member, revision, within_ms, hashes_content };
         let reply = queue.call(Permit::MEMBER, request).await;
         if let Err(error) = &reply {
             tracing::warn!(

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::cluster::Cluster;
 use crate::common::failing_disk::{Disk, Health};
-use crate::common::http::Http;
+use crate::common::http::{Http, b64};
 use crate::common::wait::{Stopwatch, wait_until};
 use crate::common::writers::Writers;
 
@@ -145,7 +145,7 @@ fn writes_continue_while_a_followers_disk_is_stalled_or_slow() {
 }
 
 /// Changes a value in the latest checkpoint of a data directory, and updates the checksum to match.
-fn falsify(data: &Path, value: &[u8]) {
+fn falsify(data: &Path, value: &[u8], other: &[u8]) {
     let files = fs::read_dir(data.join("member/checkpoint")).expect("readable");
     let files = files.map(|entry| entry.expect("readable").path());
     let path = files.filter(|path| path.extension().is_some_and(|it| it == "manifest")).max();
@@ -156,7 +156,7 @@ fn falsify(data: &Path, value: &[u8]) {
     let mut file = fs::read(&blocks).expect("readable");
     let bytes = &mut file[block.offset as usize..][..block.len as usize];
     let place = bytes.windows(value.len()).position(|it| it == value).expect("the value");
-    bytes[place] ^= 1;
+    bytes[place..][..value.len()].copy_from_slice(other);
     block.crc = crc32c::crc32c(bytes);
     fs::write(blocks, file).expect("writable");
     fs::write(path, manifest.encode()).expect("writable");
@@ -171,12 +171,18 @@ fn divergent_data_with_valid_checksums_is_detected_at_compaction() {
     }
     let mut cluster =
         Cluster::start_with("http", |_| vec!["--compact-hash-check-time=100ms".into()]);
-    let put = Http::connect(cluster.members[0].place.client).put("a", "the right value");
-    let revision = put.expect("a response").expect("a put");
+    cluster.wait_for_latest_version();
+    // `HashKV` cannot tell these apart.
+    let [right, wrong] = [b"the right value", b"the wrong value"]
+        .map(|text| [&text[..], &crc32c::crc32c(text).to_le_bytes()].concat());
+    let (status, put) =
+        cluster.call(0, "/v3/kv/put", &json!({ "key": b64("a"), "value": b64(&right) }));
+    assert_eq!(status, 200, "{put}");
+    let revision = &put["header"]["revision"];
     assert_eq!(cluster.call(0, "/v3/maintenance/defragment", &json!({})).0, 200);
     cluster.members[0].process.signal(libc::SIGTERM);
     cluster.members[0].process.end();
-    falsify(&cluster.members[0].place.data(), b"the right value");
+    falsify(&cluster.members[0].place.data(), &right, &wrong);
     cluster.restart(0);
     cluster.wait_ready(0);
     assert_eq!(cluster.call(1, "/v3/kv/compaction", &json!({ "revision": revision })).0, 200);

@@ -72,15 +72,15 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "a corrupt value is served",
         rule: "R17",
-        file: "crates/store/src/mvcc/value.rs",
-        replace: "bytes.len() == self.len as usize && crc32c::crc32c(bytes) == self.crc",
-        with: "bytes.len() == self.len as usize",
+        file: "crates/store/src/mvcc/checkpoint/values.rs",
+        replace: "(has_tag && value.place.matches(bytes)).then_some(bytes)",
+        with: "Some(bytes)",
     },
     Mutant {
         name: "a copy reuses a segment by its ID alone",
         rule: "R16",
         file: "crates/disk/src/checkpoints/transfer/request.rs",
-        replace: "SegmentContent(row.id, row.len.wrapping_add(padding as u32), crc)",
-        with: "SegmentContent(row.id, 0, crc & 0)",
+        replace: "SegmentCopy { number: row.number, id: row.id, len, crc }",
+        with: "SegmentCopy { number: row.number, id: SegmentId::decode(1), len: 0, crc: crc & 0 }",
     },
 ];

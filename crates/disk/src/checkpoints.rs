@@ -4,7 +4,7 @@
 //! ```text
 //! NNNNNNNNNNNN.manifest       checkpoint N; the highest N is used; gets this name once its files are durable
 //! NNNNNNNNNNNN.blocks         blocks that checkpoint N wrote; later manifests may refer to them, too
-//! NNNNNNNNNNNN.S.values       the segment with ID S, which checkpoint N wrote; likewise
+//! NNNNNNNNNNNN.S.values       the segment with number S, which checkpoint N wrote; likewise
 //! NNNNNNNNNNNN.manifest.new   incomplete; removed at startup, along with unreferenced files
 //! ```
 //!

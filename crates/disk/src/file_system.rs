@@ -31,6 +31,9 @@ pub trait FileSystem: Debug + Send + Sync {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
+    /// A random number, to identify a new file.
+    fn random(&self) -> u64;
+
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path, Access::Read)?;
         let mut content = vec![0; file.len_bytes()? as usize];
@@ -134,6 +137,10 @@ impl FileSystem for OsFileSystem {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         step()?;
         files::sync_directory(path)
+    }
+
+    fn random(&self) -> u64 {
+        getrandom::u64().expect("the operating system has random numbers")
     }
 }
 

@@ -172,6 +172,10 @@ impl Sink for Blocks<'_> {
         self.0.block(bytes).map_err(io_error)
     }
 
+    fn random(&mut self) -> u64 {
+        self.0.random()
+    }
+
     fn append(&mut self, segment: u32, bytes: &[u8]) -> io::Result<()> {
         self.0.append(segment, bytes).map_err(io_error)
     }

@@ -256,6 +256,10 @@ impl Content {
 }
 
 impl FileSystem for MemoryFileSystem {
+    fn random(&self) -> u64 {
+        self.state().random.number()
+    }
+
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>> {
         let mut state = self.call()?;
         let number = match state.find(path) {

@@ -30,7 +30,7 @@ pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21)];
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13)];
 
-pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25)];
+pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25), (V0_5, 26)];
 
 /// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_2, 13)];
@@ -38,8 +38,8 @@ pub const REPLIES: Formats = &[(V0_2, 13)];
 /// Error codes in peer replies.
 pub const ERRORS: Formats = &[(V0_3, 40)];
 
-/// Versions of the checkpoint manifest. From 3 on, large values are in segments.
-pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3)];
+/// Versions of the checkpoint manifest. See `mvcc::checkpoint::Format`.
+pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4)];
 
 /// Versions of the data directory's `identity` file. A member writes this file before it knows the
 /// cluster version, so every release that can be in the cluster must be able to read it.

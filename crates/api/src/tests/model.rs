@@ -191,7 +191,9 @@ impl Model {
             | Request::ReadIndex
             | Request::Watermark => ReplyBody::Done,
             Request::Members(_) => ReplyBody::Members(Vec::new()),
-            Request::PeerHash { .. } => unreachable!("there is one member"),
+            Request::PeerHash { .. } | Request::HashContent { .. } => {
+                unreachable!("there is one member")
+            }
             Request::Import(_) => unreachable!("not a standby"),
         };
         Ok(self.reply(body))

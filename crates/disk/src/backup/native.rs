@@ -9,8 +9,7 @@ use bytes::Bytes;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_store::mvcc::build::{BulkBuild, Sink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Contents, Corruption, CorruptionKind, Format, ReadError, Source,
-    ValueSettings,
+    Checkpoint, CheckpointLoader, Contents, Corruption, Format, ReadError, Source, ValueSettings,
 };
 use cored_store::mvcc::{Digest, VersionRef, push_record};
 use cored_store::redo::DecodeError;
@@ -109,11 +108,7 @@ impl Snapshot {
     /// Returns a version of this backup with its value.
     pub fn load<'a>(&'a self, version: VersionRef<'a>) -> Result<VersionRef<'a>, Corruption> {
         let Some(value) = version.stored() else { return Ok(version) };
-        let (file, part) = self.checkpoint.locate(value.place);
-        match self.file.get(part.start as usize..part.end as usize) {
-            Some(bytes) if value.place.matches(bytes) => Ok(version.with_value(bytes)),
-            _ => Err(Corruption { file, offset: part.start, why: CorruptionKind::Checksum }),
-        }
+        Ok(version.with_value(self.checkpoint.value_in(&self.file, &value)?))
     }
 
     /// Verifies the segments and blocks, and copies them to `sink`. Returns their places in it.
@@ -129,13 +124,15 @@ impl Snapshot {
         }
         for row in &mut contents.segments {
             let mut part = Part::segment(row);
-            sink.append(row.id, &[])?;
+            sink.append(row.number, &[])?;
             while let Some(chunk) = part.next(&self.checkpoint)? {
-                sink.append(row.id, &chunk)?;
+                sink.append(row.number, &chunk)?;
             }
             (row.file, row.offset) = sink.end_segment()?;
         }
-        for row in &mut contents.blocks {
+        contents.format = Format::Current;
+        for (number, row) in contents.blocks.iter_mut().enumerate() {
+            *row = self.checkpoint.row_with_hash(number);
             let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
             (row.file, row.offset) = sink.block(&block)?;
         }
@@ -148,7 +145,7 @@ impl Snapshot {
         // Decide which compacted versions count in the same way as `Store::hash_records`, which
         // imitates a quirk of etcd.
         let kept_at = if self.checkpoint.live() == 0 { compacted } else { revision };
-        let mut digest = Digest::new();
+        let mut digest = Digest::hash_kv();
         let mut record = Vec::new();
         for version in self.checkpoint.history(&[KeyRange::all()], Revision::ZERO, revision) {
             let version = version?;

@@ -32,7 +32,9 @@ impl Checkpoints {
             let loader = CheckpointLoader::new(inline.at, part, (&self.settings, None), &open)?;
             build.add_all(&loader.finish()?)?;
         }
-        let contents = build.finish()?;
+        let mut contents = build.finish()?;
+        // The cluster version may be 0.4.
+        contents.omit_ids();
         writer.finish()?;
         let manifest = Manifest { number, contents, ..inline.clone() };
         let checkpoint = self.read_back(&manifest, None)?;

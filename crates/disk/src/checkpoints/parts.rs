@@ -24,17 +24,19 @@ pub struct Part {
     file: FileId,
     bytes: Range<u64>,
     expected_crc: u32,
+    /// Only a block has one.
+    expected_hash: Option<u64>,
     read_bytes: u64,
     crc: u32,
 }
 
 impl Part {
     fn new(file: FileId, bytes: Range<u64>, expected_crc: u32) -> Part {
-        Part { file, bytes, expected_crc, read_bytes: 0, crc: 0 }
+        Part { file, bytes, expected_crc, expected_hash: None, read_bytes: 0, crc: 0 }
     }
 
     pub fn block(row: &BlockRef) -> Part {
-        Part::new(row.file_id(), row.part(), row.crc)
+        Part { expected_hash: row.hash, ..Part::new(row.file_id(), row.part(), row.crc) }
     }
 
     pub fn segment(row: &SegmentRef) -> Part {
@@ -69,7 +71,8 @@ impl Part {
             (self.read_bytes, self.crc) =
                 (end - self.bytes.start, crc32c::crc32c_append(self.crc, &chunk));
             let (file, offset, why) = (self.file, self.bytes.start, CorruptionKind::Checksum);
-            match end < self.bytes.end || self.crc == self.expected_crc {
+            let has_hash = self.expected_hash.is_none_or(|it| it == BlockRef::hash_of(&chunk));
+            match end < self.bytes.end || self.crc == self.expected_crc && has_hash {
                 true => Ok(Some(chunk)),
                 false => Err(Corruption { file, offset, why }.into()),
             }

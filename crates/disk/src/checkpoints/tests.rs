@@ -19,9 +19,11 @@ mod steps;
 
 const LANES: u16 = 2;
 /// Four keys take about a kilobyte, and a thousand fill a block.
-const VALUE_BYTES: usize = 256;
-/// The size of 64 values.
-pub(super) const SEGMENT_BYTES: usize = 16 << 10;
+const VALUE_BYTES: usize = 252;
+/// The size of 64 values with their tags, which fill a segment.
+const SEGMENT_BYTES: usize = 16 << 10;
+/// The size of its file, with the ID and the padding.
+pub(super) const SEGMENT_FILE_BYTES: usize = 20 << 10;
 /// The number of block files above which a build merges the smallest.
 const FILES_MAX: usize = 32;
 
@@ -147,6 +149,13 @@ fn key(number: usize) -> String {
     format!("key-{number:08}")
 }
 
+/// All these values have the same CRC, because they end in it.
+fn value_of(byte: u8) -> Vec<u8> {
+    let mut value = vec![byte; VALUE_BYTES - 4];
+    value.extend(crc32c::crc32c(&value).to_le_bytes());
+    value
+}
+
 /// The input for a checkpoint in which these keys were written since the latest one.
 fn changes(
     checkpoints: &Checkpoints,
@@ -159,7 +168,7 @@ fn changes(
     let mut store = Store::default();
     for number in keys {
         at = at.next();
-        store.put((at, 0), key(number).as_bytes(), &[value; VALUE_BYTES], LeaseId::NONE);
+        store.put((at, 0), key(number).as_bytes(), &value_of(value), LeaseId::NONE);
     }
     store.freeze(at);
     let (mut control, version) =
@@ -270,7 +279,7 @@ fn a_foreign_or_newer_manifest_is_rejected() {
         let crc = crc32c::crc32c(&bytes[12..]);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
     });
-    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 3"]);
+    disk.assert_open_fails(16, &[MANIFEST_1, "has format 9", "reads up to 4"]);
     back();
     disk.rewrite(|manifest| manifest.cluster = 0xabc);
     disk.assert_open_fails(15, &["member 0000000000000009 of cluster 0000000000000abc"]);

@@ -14,7 +14,8 @@
 //!
 //! The sender omits the segments that the receiver has already: those of its own checkpoint, and
 //! those that an interrupted copy has completed. So a copy resumes, and a member that has fallen
-//! behind again during a long copy needs only what is new.
+//! behind again during a long copy needs only what is new. Segments are recognized by their random
+//! ID, so one without an ID is always sent.
 //!
 //! A member that has lost only values asks for these, and keeps running. The response is 1, then for
 //! each value its length (4, little-endian; 0 if the peer lacks it) and its bytes.
@@ -27,7 +28,7 @@ use std::path::Path;
 
 use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
-use cored_store::mvcc::checkpoint::{Checkpoint, FileId};
+use cored_store::mvcc::checkpoint::{Checkpoint, FileId, SegmentId};
 use cored_store::probe::{probe, probe_if};
 use cored_store::types::Revision;
 
@@ -40,7 +41,7 @@ mod request;
 mod tests;
 mod upload;
 
-use request::{LOST_BYTES_MAX, SegmentContent};
+use request::{LOST_BYTES_MAX, SegmentCopy};
 pub use request::{Purpose, Request};
 pub use upload::{BUILD_TIMEOUT_MS, Source, Upload, UploadStep};
 
@@ -58,7 +59,7 @@ const CHECKPOINT_FOLLOWS: u8 = 1;
 /// The complete and durable segments of interrupted copies, and their files.
 #[derive(Debug, Default)]
 pub(super) struct CopiedSegments {
-    files: BTreeMap<SegmentContent, FileId>,
+    files: BTreeMap<SegmentCopy, FileId>,
     /// How many were ever added.
     count: usize,
     /// Whether those of an earlier process were added.
@@ -67,10 +68,7 @@ pub(super) struct CopiedSegments {
 
 impl CopiedSegments {
     pub(super) fn has(&self, file: FileId) -> bool {
-        let Some(id) = file.segment else { return false };
-        let with_id =
-            self.files.range(SegmentContent(id, 0, 0)..=SegmentContent(id, u32::MAX, u32::MAX));
-        with_id.into_iter().any(|(_, copied)| *copied == file)
+        self.files.values().any(|copied| *copied == file)
     }
 }
 
@@ -136,15 +134,16 @@ impl Checkpoints {
     }
 
     /// The segments that a copied checkpoint can share.
-    fn reusable_segments(&self, purpose: Purpose) -> BTreeMap<SegmentContent, FileId> {
+    fn reusable_segments(&self, purpose: Purpose) -> BTreeMap<SegmentCopy, FileId> {
         let mut files = self.copied.files.clone();
         // A disk that has lost something may have lost more.
         if let Some(checkpoint) = self.checkpoint().filter(|_| purpose != Purpose::Repair) {
             let faulty = checkpoint.faulty_files();
             let segments = &checkpoint.contents().segments;
             let intact = segments.iter().filter(|row| !faulty.contains(&row.file_id()));
-            files.extend(intact.map(|row| (SegmentContent::of(row), row.file_id())));
+            files.extend(intact.map(|row| (SegmentCopy::of(row), row.file_id())));
         }
+        files.retain(|segment, _| segment.id.is_some());
         files
     }
 
@@ -153,11 +152,13 @@ impl Checkpoints {
     fn find_copied_segments(&mut self) {
         let names = list(&*self.fs, &self.path).unwrap_or_default();
         for file in names.iter().filter_map(|(number, kind)| file_id(*number, kind)) {
-            let content = |id| -> io::Result<SegmentContent> {
+            let content = |number| -> io::Result<SegmentCopy> {
                 let path = self.file(file);
                 self.fs.open(&path, Access::Update)?.sync()?;
                 let bytes = self.fs.read(&path)?;
-                Ok(SegmentContent(id, bytes.len() as u32, crc32c::crc32c(&bytes)))
+                let id =
+                    bytes.first_chunk().and_then(|id| SegmentId::decode(u64::from_le_bytes(*id)));
+                Ok(SegmentCopy { number, id, len: bytes.len() as u32, crc: crc32c::crc32c(&bytes) })
             };
             if self.latest.is_none()
                 && let Some(Ok(content)) = file.segment.map(content)
@@ -262,8 +263,7 @@ impl Checkpoints {
     ) -> Result<(), BuildError> {
         let (number, mut reusable) = (manifest.number, self.reusable_segments(request.purpose));
         reusable.retain(|content, _| request.segments.contains(content));
-        let wanted: BTreeSet<_> =
-            manifest.contents.segments.iter().map(SegmentContent::of).collect();
+        let wanted: BTreeSet<_> = manifest.contents.segments.iter().map(SegmentCopy::of).collect();
         let outdated: Vec<_> =
             self.copied.files.extract_if(.., |content, _| !wanted.contains(content)).collect();
         for (_, file) in outdated {
@@ -271,9 +271,9 @@ impl Checkpoints {
             remove_in_steps(&*self.fs, &path, &mut self.pace()).map_err(failed_in(&path))?;
         }
         for row in &mut manifest.contents.segments {
-            let content = SegmentContent::of(row);
+            let content = SegmentCopy::of(row);
             (row.file, row.offset) = (number, 0);
-            if request.segments.contains(&content) {
+            if request.omits(row) {
                 probe("a copy reuses a segment");
                 let gone =
                     || failed_in(&self.path)(io::Error::other("an offered segment is corrupt"));
@@ -284,8 +284,10 @@ impl Checkpoints {
             let mut file = Download::create(self, &path)?;
             file.receive(from, row.len, row.crc)?;
             file.sync()?;
-            self.copied.files.insert(content, row.file_id());
-            self.copied.count += 1;
+            if row.id.is_some() {
+                self.copied.files.insert(content, row.file_id());
+                self.copied.count += 1;
+            }
         }
         Ok(())
     }

@@ -196,6 +196,10 @@ impl Sink for CheckpointWriter<'_> {
         Ok((self.number, offset))
     }
 
+    fn random(&mut self) -> u64 {
+        self.fs.random()
+    }
+
     fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), BuildError> {
         let mut open = match self.segment.take() {
             Some(open) => open,

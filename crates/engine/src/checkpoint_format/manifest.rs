@@ -4,7 +4,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     3; see `Format` for older ones
+//!     12     4  version     4; see `Format` for the older ones
 //!     16     8  bytes       of the whole manifest
 //!     24     8  number      of the checkpoint, consecutive
 //!     32     8  cluster
@@ -18,16 +18,17 @@
 //!      .     …  segments    count (4), then each as below; only from version 3 on
 //! ```
 //!
-//! Each block entry: file (8), offset (8), length (4), crc32c (4), keys (4), live keys (4),
+//! Each block entry: file (8), offset (8), hash (8; from version 4 on), length (4), crc32c (4),
+//! keys (4), live keys (4),
 //! versions (4), leased keys (4), key and value bytes (8), oldest revision (8), latest revision
 //! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
 //! the key). For a key that is stored only in its block: 0xffffffff, its length (4) and crc32c (4).
 //!
-//! Each segment entry: ID (4), file (8), offset (8), length (4), crc32c (4).
+//! Each segment entry: number (4), ID (8; from version 4 on; 0 if it has none), file (8), offset (8), length (4), crc32c (4).
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, LongKey, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, LongKey, SegmentId, SegmentRef};
 use cored_store::redo::{Control, Reader, Record, RecordRef};
 use cored_store::types::{Position, Revision};
 
@@ -39,7 +40,7 @@ const CRC_AT: usize = 8;
 const COVERED_FROM: usize = 12;
 const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
-/// Encoded size of a block entry, excluding the bytes of its first key.
+/// The smallest encoded sizes of a block entry and a segment entry.
 const BLOCK_BYTES: usize = 76;
 const SEGMENT_BYTES: usize = 28;
 /// Takes the place of a first key's length if a [`LongKey`] follows.
@@ -90,7 +91,7 @@ impl Manifest {
         Position { revision: self.at, others: self.others }
     }
 
-    /// The oldest release that can read this checkpoint: the cluster version when it was taken.
+    /// The cluster version when the checkpoint was taken. No older release may get it.
     pub fn release(&self) -> Release {
         release_of(&self.control)
     }
@@ -100,7 +101,8 @@ impl Manifest {
             Vec::with_capacity(HEAD_BYTES + 256 + self.contents.blocks.len() * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
-        out.put_u32_le(self.contents.format as u32);
+        let format = self.contents.format;
+        out.put_u32_le(format as u32);
         out.put_u64_le(0);
         out.put_u64_le(self.number);
         out.put_u64_le(self.cluster);
@@ -115,12 +117,15 @@ impl Manifest {
         put_string(&mut out, &self.control);
         out.put_u32_le(count(self.contents.blocks.len()));
         for block in &self.contents.blocks {
-            put_block(&mut out, block);
+            put_block(&mut out, block, format);
         }
         out.put_u64_le(self.others);
-        if self.contents.format != Format::Inline {
+        if format != Format::Inline {
             out.put_u32_le(count(self.contents.segments.len()));
-            self.contents.segments.iter().for_each(|segment| put_segment(&mut out, segment));
+            self.contents
+                .segments
+                .iter()
+                .for_each(|segment| put_segment(&mut out, segment, format));
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -151,7 +156,11 @@ impl Manifest {
             return Err(ManifestError::Corrupt("its length is wrong"));
         }
         let mut reader = coding::Reader::new(&bytes[HEAD_BYTES..]);
-        let format = if version > 2 { Format::Current } else { Format::Inline };
+        let format = match version {
+            ..=2 => Format::Inline,
+            3 => Format::Anonymous,
+            4.. => Format::Current,
+        };
         let mut manifest = Manifest {
             number: reader.u64()?,
             cluster: reader.u64()?,
@@ -161,14 +170,14 @@ impl Manifest {
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: reader.string()?.to_vec(),
             contents: Contents {
-                blocks: reader.many(BLOCK_BYTES, block)?,
+                blocks: reader.many(BLOCK_BYTES, |it| block(it, format))?,
                 segments: Vec::new(),
                 format,
             },
             others: if version > 1 { reader.u64()? } else { 0 },
         };
         if format != Format::Inline {
-            manifest.contents.segments = reader.many(SEGMENT_BYTES, segment)?;
+            manifest.contents.segments = reader.many(SEGMENT_BYTES, |it| segment(it, format))?;
         }
         reader.end()?;
         Ok(manifest)
@@ -197,17 +206,21 @@ pub fn last_version(records: &[u8]) -> Option<ClusterVersion> {
     versions.last()
 }
 
-fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef) {
-    out.put_u32_le(segment.id);
+fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef, format: Format) {
+    out.put_u32_le(segment.number);
+    if format == Format::Current {
+        out.put_u64_le(SegmentId::encode(segment.id));
+    }
     out.put_u64_le(segment.file);
     out.put_u64_le(segment.offset);
     out.put_u32_le(segment.len);
     out.put_u32_le(segment.crc);
 }
 
-fn segment(reader: &mut coding::Reader<'_>) -> Result<SegmentRef, DecodeError> {
+fn segment(reader: &mut coding::Reader<'_>, format: Format) -> Result<SegmentRef, DecodeError> {
     Ok(SegmentRef {
-        id: reader.u32()?,
+        number: reader.u32()?,
+        id: if format == Format::Current { SegmentId::decode(reader.u64()?) } else { None },
         file: reader.u64()?,
         offset: reader.u64()?,
         len: reader.u32()?,
@@ -219,9 +232,12 @@ fn count(len: usize) -> u32 {
     u32::try_from(len).expect("lane and block counts fit in a u32")
 }
 
-fn put_block(out: &mut Vec<u8>, block: &BlockRef) {
+fn put_block(out: &mut Vec<u8>, block: &BlockRef, format: Format) {
     out.put_u64_le(block.file);
     out.put_u64_le(block.offset);
+    if format == Format::Current {
+        out.put_u64_le(block.hash.expect("every block of the current format has a hash"));
+    }
     for number in [block.len, block.crc, block.keys, block.live, block.versions, block.leased] {
         out.put_u32_le(number);
     }
@@ -237,10 +253,11 @@ fn put_block(out: &mut Vec<u8>, block: &BlockRef) {
     }
 }
 
-fn block(reader: &mut coding::Reader<'_>) -> Result<BlockRef, DecodeError> {
+fn block(reader: &mut coding::Reader<'_>, format: Format) -> Result<BlockRef, DecodeError> {
     let mut block = BlockRef {
         file: reader.u64()?,
         offset: reader.u64()?,
+        hash: if format == Format::Current { Some(reader.u64()?) } else { None },
         len: reader.u32()?,
         crc: reader.u32()?,
         keys: reader.u32()?,

@@ -1,4 +1,4 @@
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, SegmentRef};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, SegmentId, SegmentRef};
 use cored_store::types::Revision;
 
 use super::{Manifest, ManifestError, Snapshot};
@@ -10,6 +10,7 @@ fn manifest() -> Manifest {
         offset: 4096,
         len: 70_000,
         crc: 0xdead_beef,
+        hash: Some(0xfeed),
         first_key: first_key.to_vec().into(),
         long_key: None,
         keys: 10,
@@ -32,7 +33,14 @@ fn manifest() -> Manifest {
         control: b"records".to_vec(),
         contents: Contents {
             blocks: vec![block(b""), block(b"m")],
-            segments: vec![SegmentRef { id: 4, file: 2, offset: 0, len: 5_000, crc: 8 }],
+            segments: vec![SegmentRef {
+                number: 4,
+                id: SegmentId::decode(77),
+                file: 2,
+                offset: 0,
+                len: 5_000,
+                crc: 8,
+            }],
             format: Format::Current,
         },
     }
@@ -40,7 +48,9 @@ fn manifest() -> Manifest {
 
 #[test]
 fn a_manifest_round_trips() {
-    let manifest = manifest();
+    let mut manifest = manifest();
+    assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Ok(&manifest));
+    manifest.contents.omit_ids();
     assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
     let empty = Manifest::default();
     assert_eq!(Manifest::decode(&empty.encode()), Ok(empty));

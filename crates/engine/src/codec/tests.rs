@@ -114,6 +114,7 @@ impl Generator {
             7 => Request::LeaseKeepAlive { ids: self.many(|any| LeaseId(any.signed())) },
             8 => Request::LeaseTimeToLive { id: LeaseId(self.signed()), keys: self.flag() },
             9 => Request::LeaseLeases,
+            10 if self.flag() => Request::HashContent { revision: self.signed() },
             10 => Request::HashKv { revision: self.signed() },
             11 => Request::Hash,
             12 => {

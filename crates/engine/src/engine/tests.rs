@@ -527,6 +527,22 @@ fn a_rerouted_write_is_not_throttled_twice() {
 }
 
 #[test]
+fn members_notice_different_values_that_hash_kv_does_not() {
+    let hashes = |text: &str| {
+        let mut node = two();
+        let value = [text.as_bytes(), &crc32c::crc32c(text.as_bytes()).to_le_bytes()].concat();
+        let put = pb::PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
+        node.call(0, Request::Put(put)).expect("written");
+        [Request::HashKv { revision: 0 }, Request::HashContent { revision: 0 }]
+            .map(|request| node.call(0, request).expect("a digest").typed::<HashReply>().body.hash)
+    };
+    let [hash_kv, content] = hashes("one");
+    let [other_hash_kv, other_content] = hashes("two");
+    assert_eq!(hash_kv, other_hash_kv);
+    assert_ne!(content, other_content);
+}
+
+#[test]
 fn the_digest_matches_etcd() {
     let mut node = two();
     let hash = |node: &mut Node| {

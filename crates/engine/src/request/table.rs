@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, ForbiddenKeys, Principal};
-use cored_store::format_version::Release;
+use cored_store::format_version::{REQUESTS, Release};
 use cored_store::tenants::Limit;
 use cored_store::txn::cost;
 use cored_store::types::LeaseId;
@@ -40,13 +40,15 @@ requests! {
         ReadIndex -> (), ThisConfirmed, None;
         /// Return the revision that this member has reached, for a serializable read.
         Watermark -> (), This, None;
-        /// Run [`Request::HashKv`] on another member.
+        /// Run [`Request::HashContent`] or [`Request::HashKv`] on another member.
         PeerHash {
             member: u64,
             /// A revision that this member has reached.
             revision: i64,
             /// How long to wait for that member's response.
             within_ms: u64,
+            /// Whether to run [`Request::HashContent`].
+            hashes_content: bool,
         } -> HashReply, ThisSlowly, None;
     }
 
@@ -80,6 +82,8 @@ requests! {
         /// Compute etcd's HashKV digest. Revision 0 means the current one.
         HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
         Hash -> HashReply, ThisSlowly, None;
+        /// Like [`Request::HashKv`], with a hash that no choice of values makes blind.
+        HashContent { revision: i64 } -> HashReply, ThisSlowly, None;
         /// List alarms, or raise or clear one and return it. The action has been validated.
         Alarm(alarm: pb::AlarmRequest) -> Vec<pb::AlarmMember>, Leader, None;
         /// Change users or roles. The caller `by` must have the root role.
@@ -100,7 +104,7 @@ requests! {
 }
 
 // How a request is forwarded to another member; see `codec`. Each member reads slices for its own
-// clients, at a locally pinned revision, and `PeerHash` is sent as `HashKv`.
+// clients, at a locally pinned revision, and `PeerHash` is sent as the request that it runs.
 variants! { Request {
     1 Range(range),
     2 Put(put),
@@ -123,9 +127,17 @@ variants! { Request {
     23 Auth { by, command },
     24 Downgrade { to },
     25 Limits(limits),
+    26 HashContent { revision },
     flat Members,
     never Slice Watermark Import PeerHash,
 } }
+
+impl Request {
+    /// Whether members that run `release` know [`Request::HashContent`].
+    pub fn can_hash_content(release: Release) -> bool {
+        release.knows(REQUESTS, 26)
+    }
+}
 
 variants! { MemberChange {
     18 Add(member),

@@ -17,7 +17,7 @@ const ROOT: &str = "member";
 
 /// For each build, the cluster version and the keys that it overwrites. Four values fill a segment.
 const BUILDS: [(Release, &[u8]); 5] = [
-    (Release::OLDEST, b"abcdefgh"),
+    (Release::OWN, b"abcdefgh"),
     (Release::OWN, b"a"),
     (Release::OWN, b"bcfgh"),
     // Cleans the segments.
@@ -30,7 +30,8 @@ fn revision(build: usize) -> Revision {
 }
 
 fn value(key: u8, build: usize) -> Vec<u8> {
-    [key, build as u8].repeat(100)
+    // With its tag, it takes 200 bytes.
+    [key, build as u8].repeat(98)
 }
 
 fn new_directory(seed: u64) -> MemoryFileSystem {
@@ -99,7 +100,7 @@ fn the_builds_write_and_clean_segments() {
         assert!(build(&mut checkpoints, number));
         checkpoints.latest().expect("built").checkpoint.segment_bytes().0
     });
-    assert_eq!(segment_bytes, [1600, 1800, 2800, 2200, 2400]);
+    assert_eq!(segment_bytes, [1616, 1824, 2840, 2240, 1640]);
 }
 
 #[test]

@@ -171,7 +171,10 @@ impl World {
         self.log(Actor::Member(self.members[at].id), what);
         dialed.ok()?;
         let sender = &self.members[peer as usize - 1];
-        let received = Request::read(&mut &request.encode()[..]).expect("a request round-trips");
+        let common = self.members[at].release.min(sender.release);
+        let request = request.for_peer(common);
+        let received =
+            Request::read(&mut &request.encode()[..], common).expect("a request round-trips");
         let source = sender.checkpoints.source(sender.order.clone());
         let (release, now_ms) = (self.members[at].release, sender.clock.now_ms(self.now_ms));
         Some(Download {

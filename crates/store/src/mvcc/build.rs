@@ -40,7 +40,10 @@ pub trait Sink {
     /// Stores the next block in key order. Returns its file number and offset.
     fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error>;
 
-    /// Appends to the segment with this ID, and starts it if necessary.
+    /// A random number, for the ID of a new segment.
+    fn random(&mut self) -> u64;
+
+    /// Appends to the segment with this number, and starts it if necessary.
     fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), Self::Error>;
 
     /// Completes that segment. Returns its file number and offset.
@@ -236,6 +239,7 @@ impl<'s, S: Sink> Builder<'s, S> {
             offset,
             len: u32::try_from(bytes.len()).expect("a block is far below 4 GiB"),
             crc: crc32c::crc32c(&bytes),
+            hash: Some(BlockRef::hash_of(&bytes)),
             first_key,
             long_key,
             keys: tally.keys,

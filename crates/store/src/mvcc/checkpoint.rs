@@ -18,7 +18,7 @@ mod tests;
 mod values;
 
 pub use cursor::{Cursor, KeyRef};
-pub use files::{Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
+pub use files::{Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef, Source};
 pub use history::{History, HistoryMerge};
 pub use open::{CheckpointLoader, Contents, Format, ValueSettings};
 pub use row::{BlockRef, LongKey};

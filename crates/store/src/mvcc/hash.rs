@@ -11,6 +11,8 @@
 //!
 //! Each store yields the records for its own keys, and the engine merges all shards by version ID.
 
+use twox_hash::XxHash3_64;
+
 use super::checkpoint::HistoryMerge;
 use super::{Store, VersionId, VersionRef};
 use crate::types::{KeyRange, Revision};
@@ -23,28 +25,37 @@ pub const TOMBSTONE: u8 = b't';
 /// This many bytes of a value count as another version.
 const BYTES_PER_VERSION: usize = 2 << 10;
 
-/// CRC-32C over all shards' [`Store::hash_records`], in version ID order.
+/// A hash over all shards' [`Store::hash_records`], in version ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Digest(u32);
-
-impl Default for Digest {
-    fn default() -> Digest {
-        Digest::new()
-    }
+pub enum Digest {
+    /// What HashKV returns. It is the same for all values of one length that end in their own CRC.
+    Crc32c(u32),
+    /// What members compare.
+    Xxh3(u64),
 }
 
 impl Digest {
-    pub fn new() -> Digest {
-        Digest(crc32c::crc32c(b"key"))
+    /// The digest of no records.
+    pub fn hash_kv() -> Digest {
+        Digest::Crc32c(crc32c::crc32c(b"key"))
+    }
+
+    pub fn content() -> Digest {
+        Digest::Xxh3(0)
     }
 
     pub fn add(&mut self, record: &[u8]) {
-        self.0 = crc32c::crc32c_append(self.0, record);
+        match self {
+            Digest::Crc32c(crc) => *crc = crc32c::crc32c_append(*crc, record),
+            Digest::Xxh3(hash) => *hash = XxHash3_64::oneshot_with_seed(*hash, record),
+        }
     }
 
-    /// The hash that HashKV returns.
     pub fn value(self) -> u32 {
-        self.0
+        match self {
+            Digest::Crc32c(crc) => crc,
+            Digest::Xxh3(hash) => hash as u32,
+        }
     }
 }
 

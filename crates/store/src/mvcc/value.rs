@@ -43,7 +43,7 @@ impl<'a> Value<'a> {
 ///
 /// ```text
 /// offset  size  field, little-endian
-///      0     4  segment   its ID in the manifest
+///      0     4  segment   its number in the manifest
 ///      4     8  offset    in that segment
 ///     12     4  len
 ///     16     4  crc32c    of the value
@@ -82,7 +82,7 @@ impl Place {
         self.offset.saturating_add(self.len.into())
     }
 
-    /// Whether `bytes` are the value that was stored here.
+    /// Whether `bytes` have the length and the CRC of the value that was stored here.
     pub fn matches(self, bytes: &[u8]) -> bool {
         bytes.len() == self.len as usize && crc32c::crc32c(bytes) == self.crc
     }

@@ -20,7 +20,7 @@ fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
         versions.iter().map(|version| (version.key, version.id())).collect();
     let is_shadowed =
         |version: &VersionRef<'_>| version.is_tombstone() || latest[version.key] != version.id();
-    let mut digest = cored_store::mvcc::Digest::new();
+    let mut digest = cored_store::mvcc::Digest::hash_kv();
     for version in versions {
         if version.modified <= compacted && is_shadowed(version) {
             continue;

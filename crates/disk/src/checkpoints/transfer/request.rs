@@ -5,8 +5,9 @@ use std::io::{self, Read};
 
 use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
+use cored_store::format_version::{MANIFESTS, Release};
 use cored_store::mvcc::VersionId;
-use cored_store::mvcc::checkpoint::SegmentRef;
+use cored_store::mvcc::checkpoint::{Format, SegmentId, SegmentRef};
 use cored_store::probe::probe_if;
 use cored_store::types::{LaneId, Position, Revision};
 
@@ -24,15 +25,24 @@ pub enum Purpose {
     Repair,
 }
 
-/// Identifies a segment's file on any member: its ID, and the size and CRC-32C with padding.
+/// A copy of a segment that the requester has. The ID says which segment it is, and the rest that
+/// the copy is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::checkpoints) struct SegmentContent(pub u32, pub u32, pub u32);
+pub(in crate::checkpoints) struct SegmentCopy {
+    pub number: u32,
+    /// `None` only in the request of a member that runs release 0.4.
+    pub id: Option<SegmentId>,
+    /// The size and the CRC-32C of the file, with its padding.
+    pub len: u32,
+    pub crc: u32,
+}
 
-impl SegmentContent {
-    pub(in crate::checkpoints) fn of(row: &SegmentRef) -> SegmentContent {
+impl SegmentCopy {
+    pub(in crate::checkpoints) fn of(row: &SegmentRef) -> SegmentCopy {
         let padding = (row.len.wrapping_neg() % ALIGN_BYTES as u32) as usize;
         let crc = crc32c::crc32c_append(row.crc, &[0; ALIGN_BYTES as usize][..padding]);
-        SegmentContent(row.id, row.len.wrapping_add(padding as u32), crc)
+        let len = row.len.wrapping_add(padding as u32);
+        SegmentCopy { number: row.number, id: row.id, len, crc }
     }
 }
 
@@ -46,21 +56,41 @@ impl SegmentContent {
 ///     11    16  own       position of the requester's checkpoint: revision, other records
 ///     27     4  crc32c    over all preceding bytes
 ///     31     4  length    of the next two fields
-///     35     …  segments  count (4), then each ID (4), length (4), crc32c (4). The requester has these
+///     35     …  segments  count (4), then each number (4), ID (8), length (4), crc32c (4). The requester has these
 ///      .     …  values    each revision (8), sub-revision (4), key length (4), key. It wants only these
 ///      .     4  crc32c    over all preceding bytes
 /// ```
+///
+/// If one of the members runs release 0.4, the segments have no IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub(super) purpose: Purpose,
     pub(super) own: Position,
-    pub(super) segments: BTreeSet<SegmentContent>,
+    /// Whether both members know the IDs of segments.
+    has_ids: bool,
+    pub(super) segments: BTreeSet<SegmentCopy>,
     pub(super) values: Vec<(VersionId, Bytes)>,
 }
 
 impl Request {
     pub(super) fn new(purpose: Purpose, own: Position) -> Request {
-        Request { purpose, own, segments: BTreeSet::new(), values: Vec::new() }
+        Request { purpose, own, has_ids: true, segments: BTreeSet::new(), values: Vec::new() }
+    }
+
+    /// The request that a peer with this release understands.
+    pub fn for_peer(mut self, release: Release) -> Request {
+        self.has_ids = release.min(Release::own()).knows(MANIFESTS, Format::Current as u8);
+        if !self.has_ids {
+            self.segments.clear();
+        }
+        self
+    }
+
+    /// Whether the response omits this segment. A member of release 0.4 expects that for every
+    /// segment with the size and the CRC of one of its own, whether or not it is the same.
+    pub(super) fn omits(&self, row: &SegmentRef) -> bool {
+        let id = row.id.filter(|_| self.has_ids);
+        self.segments.contains(&SegmentCopy { id, ..SegmentCopy::of(row) })
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -76,8 +106,13 @@ impl Request {
             .for_each(|it| out.put_u64_le(*it));
         out.put_u32_le(crc32c::crc32c(&out));
         let mut lists = (self.segments.len() as u32).to_le_bytes().to_vec();
-        for SegmentContent(id, len, crc) in &self.segments {
-            [id, len, crc].iter().for_each(|it| lists.put_u32_le(**it));
+        for segment in &self.segments {
+            lists.put_u32_le(segment.number);
+            if self.has_ids {
+                lists.put_u64_le(SegmentId::encode(segment.id));
+            }
+            lists.put_u32_le(segment.len);
+            lists.put_u32_le(segment.crc);
         }
         for ((revision, sub), key) in &self.values {
             lists.put_i64_le(revision.0);
@@ -91,7 +126,8 @@ impl Request {
         out
     }
 
-    pub fn read(from: &mut impl Read) -> io::Result<Request> {
+    /// Reads the request of a peer that runs `release`.
+    pub fn read(from: &mut impl Read, release: Release) -> io::Result<Request> {
         let mut bytes = vec![0; 31];
         from.read_exact(&mut bytes)?;
         let mut head = &bytes[..];
@@ -102,7 +138,7 @@ impl Request {
             _ => Purpose::Repair,
         };
         let own = Position { revision: Revision(head.get_i64_le()), others: head.get_u64_le() };
-        let mut request = Request::new(purpose, own);
+        let mut request = Request::new(purpose, own).for_peer(release);
         let mut len = [0; 4];
         from.read_exact(&mut len)?;
         bytes.extend(len);
@@ -116,8 +152,11 @@ impl Request {
 
     fn read_lists(&mut self, mut bytes: &[u8]) -> Result<(), TryGetError> {
         for _ in 0..bytes.try_get_u32_le()? {
-            let mut number = || bytes.try_get_u32_le();
-            self.segments.insert(SegmentContent(number()?, number()?, number()?));
+            let number = bytes.try_get_u32_le()?;
+            let id = if self.has_ids { SegmentId::decode(bytes.try_get_u64_le()?) } else { None };
+            let len = bytes.try_get_u32_le()?;
+            let crc = bytes.try_get_u32_le()?;
+            self.segments.insert(SegmentCopy { number, id, len, crc });
         }
         while !bytes.is_empty() {
             let id = (Revision(bytes.try_get_i64_le()?), bytes.try_get_u32_le()?);

@@ -8,7 +8,7 @@ use cored_store::types::{LaneId, Position};
 
 use super::*;
 use crate::checkpoints::tests::{
-    SEGMENT_1, SEGMENT_BYTES, TestDirectory, latest, scrub, value, write,
+    SEGMENT_1, SEGMENT_FILE_BYTES, TestDirectory, latest, scrub, value, write,
 };
 
 const JOIN: Purpose = Purpose::Join { must_lead: false };
@@ -33,19 +33,21 @@ fn response(source: &Source, request: &Request) -> Vec<u8> {
 #[test]
 fn a_request_round_trips_and_corruption_is_detected() {
     let (disk, mut checkpoints) = TestDirectory::with_segments(100);
-    disk.change(SEGMENT_1, |bytes| bytes[0] ^= 1);
+    disk.change(SEGMENT_1, |bytes| bytes[10] ^= 1);
     scrub(&checkpoints).expect_err("a bit has flipped");
     let catch_up = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
     let purposes = [JOIN, Purpose::Join { must_lead: true }, catch_up, Purpose::Repair];
-    for purpose in purposes {
-        let request = checkpoints.request(purpose).expect("needed");
+    for (purpose, release) in
+        purposes.into_iter().flat_map(|it| [(it, Release::OLDEST), (it, Release::OWN)])
+    {
+        let request = checkpoints.request(purpose).expect("needed").for_peer(release);
         let bytes = request.encode();
-        assert_eq!(Request::read(&mut &bytes[..]).ok(), Some(request));
+        assert_eq!(Request::read(&mut &bytes[..], release).ok(), Some(request));
         for at in 0..bytes.len() {
             let mut corrupt = bytes.clone();
             corrupt[at] ^= 4;
-            assert!(Request::read(&mut &corrupt[..]).is_err(), "byte {at}");
-            assert!(Request::read(&mut &bytes[..at]).is_err(), "{at} bytes");
+            assert!(Request::read(&mut &corrupt[..], release).is_err(), "byte {at}");
+            assert!(Request::read(&mut &bytes[..at], release).is_err(), "{at} bytes");
         }
     }
 }
@@ -133,14 +135,14 @@ fn an_interrupted_copy_resumes_after_the_completed_segments() {
         let mut own = to.open();
         let request = own.request(JOIN).expect("needed");
         let bytes = response(&source_of(&checkpoints), &request);
-        let torn = bytes.len() - SEGMENT_BYTES - 100;
+        let torn = bytes.len() - SEGMENT_FILE_BYTES - 100;
         own.receive(&request, &mut &bytes[..torn]).expect_err("cut short in the third segment");
         own.tidy_up();
         assert_eq!(own.copied_segments(), 2);
         if restarts {
             own = to.open();
         }
-        assert_eq!(copy(&checkpoints, &mut own, JOIN), 2 * SEGMENT_BYTES);
+        assert_eq!(copy(&checkpoints, &mut own, JOIN), 2 * SEGMENT_FILE_BYTES);
         to.open().tidy_up();
         let own = to.open();
         assert!((0..256).all(|number| value(latest(&own), number) == Some(1)));
@@ -155,12 +157,34 @@ fn a_second_copy_omits_the_segments_that_the_receiver_has() {
     assert_eq!(copy(&checkpoints, &mut to.open(), JOIN), 0);
     let index = write(&mut checkpoints, 0..64, 2).expect("a checkpoint").manifest.cuts[0].index;
     let catch_up = Purpose::CatchUp { lane: LaneId(0), index };
-    assert_eq!(copy(&checkpoints, &mut to.open(), catch_up), 2 * SEGMENT_BYTES);
+    assert_eq!(copy(&checkpoints, &mut to.open(), catch_up), 2 * SEGMENT_FILE_BYTES - 4096);
     to.open().tidy_up();
     assert!(!to.file(SEGMENT_1).exists());
     let own = to.open();
     scrub(&own).expect("intact");
     assert_eq!([0, 64, 190].map(|number| value(latest(&own), number)), [2, 1, 1].map(Some));
+}
+
+#[test]
+fn a_copy_never_keeps_another_segment_with_the_same_number_and_size() {
+    let (_from, mut checkpoints) = TestDirectory::with_segments(0);
+    let (to, _) = TestDirectory::with_segments(64);
+    let index = write(&mut checkpoints, 0..100, 2).expect("a checkpoint").manifest.cuts[0].index;
+    let catch_up = Purpose::CatchUp { lane: LaneId(0), index };
+    assert_eq!(copy(&checkpoints, &mut to.open(), catch_up), 0);
+    let own = to.open();
+    assert!((0..100).all(|number| value(latest(&own), number) == Some(2)));
+}
+
+#[test]
+fn a_peer_of_release_0_4_is_offered_no_segments_and_its_own_offer_is_honored() {
+    let (_disk, mut checkpoints) = TestDirectory::with_segments(100);
+    let mut request = checkpoints.request(JOIN).expect("needed").for_peer(Release::OLDEST);
+    assert!(request.segments.is_empty());
+    let rows = &latest(&checkpoints).manifest.contents.segments;
+    request.segments.insert(SegmentCopy { id: None, ..SegmentCopy::of(&rows[0]) });
+    assert_eq!(request.encode().len(), 31 + 4 + 4 + 12 + 4);
+    assert!(request.omits(&rows[0]) && !request.omits(&rows[1]));
 }
 
 #[test]

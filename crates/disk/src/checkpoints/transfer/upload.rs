@@ -11,7 +11,6 @@ use cored_os::Clock;
 use cored_store::format_version::Release;
 use cored_store::mvcc::checkpoint::Checkpoint;
 
-use super::request::SegmentContent;
 use super::{CHECKPOINT_FOLLOWS, NO_CHECKPOINT, Purpose, Request};
 use crate::checkpoints::latest::LatestCheckpoint;
 use crate::checkpoints::writer::WaiterGuard;
@@ -48,7 +47,7 @@ impl Source {
         clock: Clock,
         ring: impl Fn(),
     ) -> io::Result<()> {
-        let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
+        let mut upload = self.upload(Request::read(peer, release)?, release, clock.now_ms());
         loop {
             let (builds, now_ms) = (self.latest.builds(), clock.now_ms());
             match upload.step(now_ms)? {
@@ -154,7 +153,7 @@ impl Upload {
                 let revision = found.manifest.at.0;
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
-                let is_wanted = |row: &_| !self.request.segments.contains(&SegmentContent::of(row));
+                let is_wanted = |row: &_| !self.request.omits(row);
                 (Stage::Sending(PartStream::new(found.checkpoint, is_wanted)), bytes.concat())
             }
             None if now_ms < until_ms => {

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cored_store::format_version::Release;
+use cored_store::mvcc::Digest;
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
@@ -199,9 +200,14 @@ impl Coordinator {
                 let search = Arc::new(LeasedSearch { leases, forbidden });
                 Some(ShardsOperation::Search { search, origin })
             }
-            Command::HashKv { revision } => ShardsOperations::hash(core, origin, revision),
+            Command::HashKv { revision } => {
+                ShardsOperations::hash(core, origin, revision, Digest::hash_kv())
+            }
+            Command::HashContent { revision } => {
+                ShardsOperations::hash(core, origin, revision, Digest::content())
+            }
             Command::Import(import) => Some(ShardsOperation::Import { import, origin }),
-            Command::Hash => ShardsOperations::hash(core, origin, 0),
+            Command::Hash => ShardsOperations::hash(core, origin, 0, Digest::hash_kv()),
         };
         if let Some(operation) = operation {
             self.begin_operation(core, operation, fx);

@@ -130,8 +130,16 @@ impl Engine {
             core.control.auth.admit(id.permit).map(|()| ReplyBody::Done).map_err(Error::from);
         match request {
             LocalRequest::Status => self.reads.begin_status(core, id, fx),
-            LocalRequest::PeerHash { member, revision, within_ms } => {
-                self.forwarding.request_digest(core, id, (member, within_ms), revision, fx);
+            LocalRequest::PeerHash { member, revision, within_ms, hashes_content } => {
+                let request = if !hashes_content {
+                    Request::HashKv { revision }
+                } else if Request::can_hash_content(core.release()) {
+                    Request::HashContent { revision }
+                } else {
+                    // A downgrade has begun since the caller chose the hash.
+                    return fx.replies.push((id, Err(Error::Timeout)));
+                };
+                self.forwarding.request_digest(core, id, (member, within_ms), request, fx);
             }
             // A linearizable read must see the latest membership change, on any member (R14).
             LocalRequest::ReadIndex if core.configured_at > core.position() => {

@@ -103,7 +103,9 @@ impl Forwarding {
         }
         let responder = match waiting.request {
             // Another member wants the digest at a revision that this member may not have yet.
-            Request::HashKv { .. } if is_forwarded(id) => Responder::ThisConfirmed,
+            Request::HashKv { .. } | Request::HashContent { .. } if is_forwarded(id) => {
+                Responder::ThisConfirmed
+            }
             _ => waiting.request.responder(),
         };
         probe_if(
@@ -166,12 +168,11 @@ impl Forwarding {
         core: &Core,
         id: RequestId,
         (member, within_ms): (u64, u64),
-        revision: i64,
+        request: Request,
         fx: &mut Effects,
     ) {
         self.digests.expect(id, member, core.now_ms() + within_ms);
         let requester = RemoteOrigin { session: self.session, core: core.id, id };
-        let request = Request::HashKv { revision };
         fx.peers.push((member, PeerMessage::Forward { requester, request }));
     }
 
@@ -420,7 +421,9 @@ impl Forwarding {
         let accepts = match core.role() {
             _ if core.is_stopping() => false,
             Role::Leading(_) => core.replies.intake == Intake::Open,
-            Role::Following => matches!(request, Request::HashKv { .. }),
+            Role::Following => {
+                matches!(request, Request::HashKv { .. } | Request::HashContent { .. })
+            }
         };
         self.numbers += 1;
         let accepted = match accepts {

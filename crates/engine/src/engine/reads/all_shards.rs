@@ -40,6 +40,8 @@ pub struct DigestRequest {
     kept_at: Revision,
     /// Whether the client named no revision, so that any later one serves as well.
     is_current: bool,
+    /// The digest of no records.
+    empty: Digest,
     origin: Origin,
 }
 
@@ -97,20 +99,25 @@ impl ShardsOperations {
 
     /// Returns the digest operation for `revision` (0 means current), or `None` if the client was
     /// replied to directly.
-    pub fn hash(core: &mut Core, origin: Origin, revision: i64) -> Option<ShardsOperation> {
+    pub fn hash(
+        core: &mut Core,
+        origin: Origin,
+        revision: i64,
+        empty: Digest,
+    ) -> Option<ShardsOperation> {
         let watermark = core.revision();
         let compact_revision = core.control.compacted.0;
         let reply = match revision {
             ..0 => {
                 // There are no versions at negative revisions.
-                let hash = Digest::new().value();
+                let hash = empty.value();
                 Ok(ReplyBody::Hash(HashReply { hash, compact_revision, hash_revision: revision }))
             }
             at if at > watermark.0 => Err(TxnError::FutureRevision.into()),
             at if at != 0 && at < compact_revision => Err(TxnError::Compacted.into()),
             at => {
                 let (at, is_current) = (if at == 0 { watermark } else { Revision(at) }, at == 0);
-                let request = DigestRequest { at, kept_at: at, is_current, origin };
+                let request = DigestRequest { at, kept_at: at, is_current, empty, origin };
                 return Some(ShardsOperation::Hash(request));
             }
         };
@@ -168,6 +175,10 @@ impl ShardsOperations {
         fx: &mut Effects,
     ) {
         let op = core.new_operation();
+        let digest = match &operation {
+            ShardsOperation::Hash(request) => request.empty,
+            _ => Digest::hash_kv(),
+        };
         let read = ShardsRead {
             operation,
             at,
@@ -177,7 +188,7 @@ impl ShardsOperations {
             records: Vec::new(),
             began: digest_basis(core),
             reached: vec![(Revision::ZERO, 0); usize::from(core.core_count)],
-            digest: Digest::new(),
+            digest,
             live: false,
             corrupt: false,
         };

@@ -571,7 +571,7 @@ fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
 #[test]
 fn a_peer_digest_request_completes_or_times_out() {
     let mut node = following(None);
-    let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000 };
+    let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000, hashes_content: false };
     let id = node.send(0, want.clone());
     let (to, requester, request) = node.forwarded();
     assert_eq!((to, request), (3, Request::HashKv { revision: 4 }));

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use cored_store::format_version::Release;
+use cored_store::format_version::{MANIFESTS, Release};
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::build::{Build, Sink};
-use cored_store::mvcc::checkpoint::{Checkpoint, Contents, ValueSettings};
+use cored_store::mvcc::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
 
-use crate::checkpoint_format::Manifest;
+use crate::checkpoint_format::{Manifest, release_of};
 use crate::lane::Cut;
 
 /// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
@@ -54,7 +54,17 @@ impl CheckpointBuild {
         Build { cleans, ..build }.run(sink)
     }
 
-    pub fn manifest(&self, number: u64, cluster: u64, member: u64, contents: Contents) -> Manifest {
+    /// The manifest for `contents`, in a format that the cluster version allows.
+    pub fn manifest(
+        &self,
+        number: u64,
+        cluster: u64,
+        member: u64,
+        mut contents: Contents,
+    ) -> Manifest {
+        if !release_of(&self.control).knows(MANIFESTS, Format::Current as u8) {
+            contents.omit_ids();
+        }
         Manifest {
             number,
             cluster,

@@ -34,7 +34,7 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
         for (at, version) in versions.iter().enumerate() {
             let value = version.value.bytes();
             if value.len() > self.inline_bytes {
-                let place = self.segments.append(self.blocks.sink, value)?;
+                let place = self.segments.append(self.blocks.sink, version.id(), value)?;
                 places.push((at, place.encode()));
             }
         }

@@ -28,6 +28,11 @@ impl Sink for MemorySink {
         Ok((self.file, offset as u64))
     }
 
+    /// Not random, but unique among the sinks with different `file` numbers.
+    fn random(&mut self) -> u64 {
+        self.file << 40 | self.bytes.len() as u64
+    }
+
     fn append(&mut self, _: u32, bytes: &[u8]) -> Result<(), ReadError> {
         self.segment.extend_from_slice(bytes);
         Ok(())

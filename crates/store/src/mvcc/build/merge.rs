@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
+use std::ops::Range;
 
 use super::super::checkpoint::{
     BlockRef, Checkpoint, Contents, Format, ReadError, SegmentRef, ValueSettings,
@@ -53,10 +54,10 @@ pub struct Build<'a, L: ?Sized = Layer> {
 
 /// What a build does to the values of the old checkpoint.
 struct Moves {
-    /// The IDs of the segments whose values move.
+    /// The numbers of the segments whose values move.
     emptied: BTreeSet<u32>,
     places: NewPlaces,
-    /// The IDs of the segments that the new blocks refer to.
+    /// The numbers of the segments that the new blocks refer to.
     used: BTreeSet<u32>,
 }
 
@@ -109,7 +110,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
             merge.add(key, &mut versions)?;
         }
         let is_used = |row: &SegmentRef| {
-            merge.moves.used.contains(&row.id)
+            merge.moves.used.contains(&row.number)
                 || self.previous.is_some_and(|it| it.bad_block().is_some())
         };
         let old = self.previous.map_or(&[][..], |checkpoint| &checkpoint.contents().segments);
@@ -135,7 +136,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         }
         values.sort_unstable_by_key(|(id, ..)| *id);
         for &(version, bytes, is_latest) in &values {
-            let place = writer.append(sink, bytes)?;
+            let place = writer.append(sink, version, bytes)?;
             places.add(version, place);
             if is_latest {
                 self.settings.cache.insert(&StoredValue { place, version }, bytes.into());
@@ -189,9 +190,16 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
                     is_outdated,
                 )?;
             } else {
-                rows[next..=last].iter().try_for_each(|row| self.builder.reuse(row.clone()))?;
+                self.reuse(checkpoint, next..last + 1)?;
             }
             next = last + 1;
+        }
+        Ok(())
+    }
+
+    fn reuse(&mut self, checkpoint: &Checkpoint, blocks: Range<usize>) -> Result<(), S::Error> {
+        for number in blocks {
+            self.builder.reuse(checkpoint.row_with_hash(number))?;
         }
         Ok(())
     }
@@ -221,7 +229,7 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
                     versions.extend(below.versions());
                 } else {
                     let (older, latest) = below.parts();
-                    older.iter().try_for_each(|row| self.builder.reuse(row.clone()))?;
+                    self.reuse(checkpoint, older)?;
                     versions.extend(latest);
                 }
                 cursor.advance();

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::checkpoint::{Checkpoint, FileId, ReadError, SegmentRef, ValueSettings};
+use super::super::checkpoint::{
+    Checkpoint, FileId, Format, ReadError, SegmentId, SegmentRef, ValueSettings,
+};
 use super::super::value::{PLACE_BYTES, Place, Value};
 use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
@@ -70,6 +72,13 @@ impl Checkpoint {
             all -= segment.len_bytes().saturating_sub(segment.live_bytes);
             budget = budget.saturating_sub(segment.live_bytes);
         }
+        // After an upgrade, the rest of the budget gives the old values their tags.
+        for segment in self.segments().values() {
+            let lacks_id = segment.id.is_none() && self.contents().format == Format::Current;
+            if lacks_id && has_space && budget > 0 && chosen.insert(segment.file) {
+                budget = budget.saturating_sub(segment.live_bytes);
+            }
+        }
         chosen
     }
 }
@@ -95,24 +104,43 @@ impl SegmentWriter {
     /// A writer whose segments follow those of `previous`.
     pub(super) fn new(settings: &ValueSettings, previous: Option<&Checkpoint>) -> SegmentWriter {
         let last = previous.and_then(|checkpoint| checkpoint.segments().keys().next_back());
-        let id = last.map_or(1, |last| last + 1);
-        let open = SegmentRef { id, file: 0, offset: 0, len: 0, crc: 0 };
+        let number = last.map_or(1, |last| last + 1);
+        let open = SegmentRef { number, id: None, file: 0, offset: 0, len: 0, crc: 0 };
         SegmentWriter { full_bytes: settings.segment_bytes, open, written: Vec::new() }
     }
 
     pub(super) fn append<S: Sink>(
         &mut self,
         sink: &mut S,
+        version: VersionId,
         value: &[u8],
     ) -> Result<Place, S::Error> {
-        let place = Place::of(self.open.id, self.open.len.into(), value);
-        sink.append(self.open.id, value)?;
-        self.open.len = self.open.len.checked_add(place.len).expect("a value is below 2 GiB");
-        self.open.crc = crc32c::crc32c_append(self.open.crc, value);
+        let id = match self.open.id {
+            Some(id) => id,
+            None => self.begin_segment(sink)?,
+        };
+        let place = Place::of(self.open.number, self.open.len.into(), value);
+        self.write(sink, value)?;
+        self.write(sink, &id.tag(version, value))?;
         if self.open.len >= self.full_bytes {
             self.end_segment(sink)?;
         }
         Ok(place)
+    }
+
+    fn begin_segment<S: Sink>(&mut self, sink: &mut S) -> Result<SegmentId, S::Error> {
+        let id = SegmentId::from_random(sink.random());
+        self.open.id = Some(id);
+        self.write(sink, &id.0.get().to_le_bytes())?;
+        Ok(id)
+    }
+
+    fn write<S: Sink>(&mut self, sink: &mut S, bytes: &[u8]) -> Result<(), S::Error> {
+        sink.append(self.open.number, bytes)?;
+        let len = self.open.len as usize + bytes.len();
+        self.open.len = len.try_into().expect("a value is below 2 GiB");
+        self.open.crc = crc32c::crc32c_append(self.open.crc, bytes);
+        Ok(())
     }
 
     /// Copies the values that survive `compacted` out of the segments of `checkpoint` that
@@ -138,7 +166,7 @@ impl SegmentWriter {
         let mut reader = checkpoint.reader();
         for value in values {
             match reader.read(&value) {
-                Ok(bytes) => places.add(value.version, self.append(sink, &bytes)?),
+                Ok(bytes) => places.add(value.version, self.append(sink, value.version, &bytes)?),
                 Err(ReadError::Corrupt(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -150,7 +178,8 @@ impl SegmentWriter {
         if self.open.len > 0 {
             let (file, offset) = sink.end_segment()?;
             self.written.push(SegmentRef { file, offset, ..self.open });
-            self.open = SegmentRef { id: self.open.id + 1, len: 0, crc: 0, ..self.open };
+            self.open =
+                SegmentRef { number: self.open.number + 1, id: None, len: 0, crc: 0, ..self.open };
         }
         Ok(())
     }

@@ -177,6 +177,10 @@ impl Sink for FailingSink {
         self.end_segment()
     }
 
+    fn random(&mut self) -> u64 {
+        1
+    }
+
     fn append(&mut self, _: u32, _: &[u8]) -> Result<(), NoSpace> {
         self.end_segment().map(drop)
     }

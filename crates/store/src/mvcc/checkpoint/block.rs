@@ -135,8 +135,15 @@ pub(in crate::mvcc) struct BlockView<'a> {
     first_key: &'a [u8],
 }
 
-/// The bytes of the values that a block refers to, by segment ID.
-type StoredBytes = BTreeMap<u32, u64>;
+/// The values of one segment that a block refers to.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SegmentUse {
+    pub(super) values: u64,
+    pub(super) bytes: u64,
+}
+
+/// By segment number.
+type SegmentUses = BTreeMap<u32, SegmentUse>;
 
 impl<'a> BlockView<'a> {
     #[inline]
@@ -153,14 +160,14 @@ impl<'a> BlockView<'a> {
         bytes: &'a [u8],
         row: &BlockRef,
         at: Revision,
-    ) -> Result<StoredBytes, CorruptionKind> {
-        if crc32c::crc32c(bytes) != row.crc {
+    ) -> Result<SegmentUses, CorruptionKind> {
+        if !row.matches(bytes) {
             return Err(CorruptionKind::Checksum);
         }
         let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
             .map_err(|Failure| CorruptionKind::Archive)?;
         let first_key = BlockView { block, first_key: &[] }.key(0);
-        let (view, mut stored) = (BlockView { block, first_key }, StoredBytes::new());
+        let (view, mut stored) = (BlockView { block, first_key }, SegmentUses::new());
         let tally = view.tally(&mut stored).ok_or(CorruptionKind::Content)?;
         // `LongKey::of_verified` relies on this.
         let starts_with_key = block.heap.as_ptr() == bytes.as_ptr();
@@ -404,7 +411,7 @@ impl<'a> BlockView<'a> {
 
     /// Validates the contents and returns their summary, or `None` if an order or offset is
     /// invalid.
-    fn tally(&self, stored: &mut StoredBytes) -> Option<BlockStats> {
+    fn tally(&self, stored: &mut SegmentUses) -> Option<BlockStats> {
         let (block, keys, versions) = (self.block, self.keys(), self.versions());
         let sized = keys > 0
             && (block.firsts.len() == keys || block.firsts.is_empty() && versions == keys)
@@ -447,7 +454,7 @@ impl<'a> BlockView<'a> {
     }
 
     /// Validates key `k`'s versions and returns their summary.
-    fn check_versions(&self, k: usize, stored: &mut StoredBytes) -> Option<BlockStats> {
+    fn check_versions(&self, k: usize, stored: &mut SegmentUses) -> Option<BlockStats> {
         let (first, numbers) = (self.first(k), self.versions_of(k));
         let mut before: Option<VersionId> = None;
         for v in numbers.clone() {
@@ -461,7 +468,9 @@ impl<'a> BlockView<'a> {
             let known = flags & !(TOMBSTONE | FIRST | LEASED | STORED) == 0;
             if let Some(value) = version.stored() {
                 let len = Some(value.place.len).filter(|len| *len > 0)?;
-                *stored.entry(value.place.segment).or_default() += u64::from(len);
+                let used = stored.entry(value.place.segment).or_default();
+                used.values += 1;
+                used.bytes += u64::from(len);
             }
             let leased = flags & LEASED == 0 || version.lease.is_some();
             if !(is_valid && known && leased) || id.0.0 <= 0 || before >= Some(id) {

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::block::BlockView;
-use super::{BlockRef, Checkpoint, Corruption};
+use super::{Checkpoint, Corruption};
 use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
@@ -144,10 +144,10 @@ impl<'a> KeyRef<'a> {
     /// The earlier blocks that hold older versions of the key, and the versions in its last block.
     pub(in crate::mvcc) fn parts(
         &self,
-    ) -> (&'a [BlockRef], impl Iterator<Item = VersionRef<'a>> + use<'a>) {
+    ) -> (std::ops::Range<usize>, impl Iterator<Item = VersionRef<'a>> + use<'a>) {
         let (view, number) = (self.view, self.number);
         let latest = view.versions_of(number).map_while(move |v| view.version(number, v));
-        (&self.checkpoint.blocks()[self.earlier()], latest)
+        (self.earlier(), latest)
     }
 
     /// The latest version; it may be a tombstone.

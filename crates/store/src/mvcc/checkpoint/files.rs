@@ -1,10 +1,14 @@
 //! The files of a checkpoint, as far as the store knows them: their names, an interface for reading
 //! them, and the errors of such reads.
 
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use twox_hash::XxHash3_64;
+
+use super::super::version::VersionId;
 
 /// A file that never changes.
 pub trait Source: Send + Sync {
@@ -32,7 +36,7 @@ impl<T: AsRef<[u8]> + Send + Sync> Source for T {
 pub struct FileId {
     /// The number of the checkpoint that wrote it.
     pub checkpoint: u64,
-    /// The ID of the segment in it. `None` for that checkpoint's blocks.
+    /// The number of the segment in it. `None` for that checkpoint's blocks.
     pub segment: Option<u32>,
 }
 
@@ -45,12 +49,52 @@ impl fmt::Display for FileId {
     }
 }
 
-/// A segment descriptor. A *segment* is a run of values without any framing. Stored as a manifest
-/// row.
+/// Identifies a segment on all members. It is random, and copies of the segment keep it. Nothing
+/// that is computed from the content could serve, because clients choose the values.
+///
+/// ```text
+/// offset  size  field, little-endian
+///      0     8  id
+///      8     …  values, each followed by its tag (4)
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SegmentId(pub NonZeroU64);
+
+impl SegmentId {
+    pub const BYTES: usize = 8;
+    pub const TAG_BYTES: usize = 4;
+
+    pub fn from_random(number: u64) -> SegmentId {
+        SegmentId(NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN))
+    }
+
+    /// Returns `None` for 0, which stands for a segment without an ID.
+    pub fn decode(number: u64) -> Option<SegmentId> {
+        NonZeroU64::new(number).map(SegmentId)
+    }
+
+    pub fn encode(id: Option<SegmentId>) -> u64 {
+        id.map_or(0, |id| id.0.get())
+    }
+
+    /// The checksum of `value` as the value of `version` in this segment. It cannot be a CRC, even a
+    /// seeded one: values that end in their own CRC would all pass for each other.
+    pub(in crate::mvcc) fn tag(self, version: VersionId, value: &[u8]) -> [u8; Self::TAG_BYTES] {
+        let (revision, sub) = version;
+        let place = [self.0.get(), revision.0 as u64, sub.into()].map(u64::to_le_bytes);
+        let seed = XxHash3_64::oneshot(place.as_flattened());
+        (XxHash3_64::oneshot_with_seed(seed, value) as u32).to_le_bytes()
+    }
+}
+
+/// A segment descriptor. A *segment* is a run of values. Stored as a manifest row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRef {
-    /// By this ID the blocks refer to it.
-    pub id: u32,
+    /// By this number the blocks refer to it. Other members use it for other segments.
+    pub number: u32,
+    /// `None` if the segment has been in a checkpoint for release 0.4. It is then never taken for
+    /// another member's, and its values are verified only by their CRC.
+    pub id: Option<SegmentId>,
     /// The number of the checkpoint that wrote it.
     pub file: u64,
     /// 0, except in a backup, which is a single file.
@@ -62,7 +106,7 @@ pub struct SegmentRef {
 
 impl SegmentRef {
     pub fn file_id(&self) -> FileId {
-        FileId { checkpoint: self.file, segment: Some(self.id) }
+        FileId { checkpoint: self.file, segment: Some(self.number) }
     }
 
     /// The segment's byte range in its file.

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::super::cache::ValueCache;
-use super::block::BlockView;
+use super::block::{BlockView, SegmentUse};
 use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
 use super::values::{Faults, Segment};
 use super::{BlockRef, Checkpoint, FirstKeys};
@@ -19,7 +19,7 @@ use crate::types::Revision;
 pub struct Contents {
     /// In key order.
     pub blocks: Vec<BlockRef>,
-    /// In ascending ID order.
+    /// In ascending order of their numbers.
     pub segments: Vec<SegmentRef>,
     pub format: Format,
 }
@@ -31,8 +31,21 @@ pub enum Format {
     /// [converts](crate::mvcc::build::BulkBuild) such a checkpoint first. Backups before 0.4 have
     /// this format, and so does a directory that 0.4 has restored, until its next checkpoint.
     Inline = 2,
+    /// For release 0.4. The files are those of the current format, but the manifest omits the IDs
+    /// of segments and the hashes of blocks. So neither an upgrade nor a downgrade copies data.
+    Anonymous = 3,
     #[default]
-    Current = 3,
+    Current = 4,
+}
+
+impl Contents {
+    /// Changes the format to [`Format::Anonymous`].
+    pub fn omit_ids(&mut self) {
+        assert_eq!(self.format, Format::Current);
+        self.format = Format::Anonymous;
+        self.blocks.iter_mut().for_each(|row| row.hash = None);
+        self.segments.iter_mut().for_each(|row| row.id = None);
+    }
 }
 
 /// How a member stores values.
@@ -66,8 +79,8 @@ impl Default for ValueSettings {
 #[derive(Clone)]
 pub(super) struct LoadedBlock {
     pub(super) bytes: Bytes,
-    /// The bytes of the values that it refers to, by segment ID.
-    pub(super) stored: Arc<[(u32, u64)]>,
+    /// The values that it refers to, by segment number.
+    pub(super) stored: Arc<[(u32, SegmentUse)]>,
 }
 
 /// A checkpoint whose blocks are being loaded. Several threads can share that work.
@@ -184,17 +197,15 @@ impl<'a> CheckpointLoader<'a> {
                 *result = Err(CorruptionKind::Row);
                 continue;
             }
-            for (id, bytes) in &*block.stored {
-                segments.entry(*id).and_modify(|segment| segment.live_bytes += bytes);
+            for (number, used) in &*block.stored {
+                segments.entry(*number).and_modify(|segment| segment.add_live(*used));
             }
         }
         Ok(self.assemble(loaded, segments))
     }
 
     fn segments(&self) -> BTreeMap<u32, Segment> {
-        let segment = |file, part| Segment { file, part, live_bytes: 0 };
-        let rows = self.contents.segments.iter();
-        rows.map(|row| (row.id, segment(row.file_id(), row.part()))).collect()
+        self.contents.segments.iter().map(|row| (row.number, Segment::of(row))).collect()
     }
 
     fn assemble(

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use twox_hash::XxHash3_64;
 
 use super::super::version::VersionRef;
 use super::files::{Corruption, CorruptionKind, FileId};
@@ -24,6 +25,9 @@ pub struct BlockRef {
     pub len: u32,
     /// CRC-32C of the block.
     pub crc: u32,
+    /// [`BlockRef::hash_of`] the block. Unlike the CRC, it notices values that end in their own CRC
+    /// and have changed places. `None` in a checkpoint for release 0.4.
+    pub hash: Option<u64>,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     ///
     /// With `long_key`, it is empty until the block is loaded.
@@ -74,6 +78,15 @@ impl LongKey {
 }
 
 impl BlockRef {
+    pub fn hash_of(block: &[u8]) -> u64 {
+        XxHash3_64::oneshot(block)
+    }
+
+    /// Whether `block` has the checksums of this descriptor.
+    pub fn matches(&self, block: &[u8]) -> bool {
+        crc32c::crc32c(block) == self.crc && self.hash.is_none_or(|it| it == Self::hash_of(block))
+    }
+
     /// The share of the block that belongs to deleted keys, if all keys have the same size.
     pub(super) fn deleted_bytes(&self) -> u64 {
         let deleted = u64::from(self.keys.saturating_sub(self.live));

@@ -14,8 +14,11 @@ use bytes::Bytes;
 use super::super::cache::ValueCache;
 use super::super::value::{Place, StoredValue, ValueId};
 use super::super::version::VersionRef;
-use super::Checkpoint;
-use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, Source};
+use super::block::SegmentUse;
+use super::files::{
+    self, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef, Source,
+};
+use super::{BlockRef, Checkpoint};
 
 /// A reader recognizes this many interleaved sequential runs.
 const WINDOWS_MAX: usize = 32;
@@ -27,15 +30,41 @@ const GAP_BYTES_MAX: u64 = 64 << 10;
 /// behind such a read.
 const READAHEAD_BYTES_MAX: u64 = 512 << 10;
 
-/// Where the values with one segment ID are.
+/// Where the values with one segment number are.
 pub(in crate::mvcc) struct Segment {
+    pub(in crate::mvcc) id: Option<SegmentId>,
     pub(in crate::mvcc) file: FileId,
     pub(in crate::mvcc) part: Range<u64>,
-    /// The bytes that blocks refer to.
+    /// The bytes that are not garbage: the ID, and the values that blocks refer to with their tags.
     pub(in crate::mvcc) live_bytes: u64,
 }
 
 impl Segment {
+    pub(super) fn of(row: &SegmentRef) -> Segment {
+        let live_bytes = if row.id.is_some() { SegmentId::BYTES as u64 } else { 0 };
+        Segment { id: row.id, file: row.file_id(), part: row.part(), live_bytes }
+    }
+
+    pub(super) fn add_live(&mut self, used: SegmentUse) {
+        self.live_bytes += used.bytes + used.values * self.tag_bytes();
+    }
+
+    fn tag_bytes(&self) -> u64 {
+        if self.id.is_some() { SegmentId::TAG_BYTES as u64 } else { 0 }
+    }
+
+    /// The offset after the value at `place` and its tag.
+    fn end_of(&self, place: Place) -> u64 {
+        place.end().saturating_add(self.tag_bytes())
+    }
+
+    /// Verifies `stored`, which starts at the place of `value`, and returns the value.
+    fn verify<'a>(&self, value: &StoredValue, stored: &'a [u8]) -> Option<&'a [u8]> {
+        let (bytes, rest) = stored.split_at_checked(value.place.len as usize)?;
+        let has_tag = self.id.is_none_or(|id| rest.starts_with(&id.tag(value.version, bytes)));
+        (has_tag && value.place.matches(bytes)).then_some(bytes)
+    }
+
     pub(in crate::mvcc) fn len_bytes(&self) -> u64 {
         self.part.end - self.part.start
     }
@@ -107,7 +136,7 @@ impl ValueReader<'_> {
         if let Some(cached) = self.checkpoint.cache().peek(value) {
             return Ok(Bytes::from_owner(cached));
         }
-        let corruption = match self.read_from_disk(value.place) {
+        let corruption = match self.read_from_disk(value) {
             Err(ReadError::Corrupt(corruption)) => corruption,
             read => return read,
         };
@@ -135,14 +164,18 @@ impl ValueReader<'_> {
 
     /// Announces the next values, which are in one segment and in order, so that one read suffices.
     pub(in crate::mvcc) fn expect(&mut self, values: &[StoredValue]) {
-        self.expected_end = values.last().map_or(0, |last| last.place.end());
+        if let Some(last) = values.last() {
+            self.expected_end = self.checkpoint.segments[&last.place.segment].end_of(last.place);
+        }
     }
 
-    fn read_from_disk(&mut self, place: Place) -> Result<Bytes, ReadError> {
+    fn read_from_disk(&mut self, value: &StoredValue) -> Result<Bytes, ReadError> {
+        let place = value.place;
         let segment = &self.checkpoint.segments[&place.segment];
+        let value_end = segment.end_of(place);
         let offset = segment.part.start.saturating_add(place.offset);
         let corrupt = |why| Corruption { file: segment.file, offset, why };
-        if place.end() > segment.len_bytes() {
+        if value_end > segment.len_bytes() {
             return Err(corrupt(CorruptionKind::Truncated).into());
         }
         let continues = |window: &Window| {
@@ -152,32 +185,29 @@ impl ValueReader<'_> {
         };
         let run = self.windows.iter().position(continues).and_then(|at| self.windows.remove(at));
         let window = match run {
-            Some(window) if place.end() <= window.offset + window.bytes.len() as u64 => window,
+            Some(window) if value_end <= window.offset + window.bytes.len() as u64 => window,
             run => {
                 let ahead =
                     run.map_or(0, |run| READAHEAD_BYTES_MAX.min(2 * run.bytes.len() as u64));
-                let end = place.end().max(place.offset + ahead);
+                let end = value_end.max(place.offset + ahead);
                 let end = end.max(std::mem::take(&mut self.expected_end)).min(segment.len_bytes());
                 let source = &*self.checkpoint.files[&segment.file];
                 let read =
                     |end| files::read(source, segment.file, offset..segment.part.start + end);
                 let bytes = match read(end) {
                     // A bad sector must not fail the values before it.
-                    Err(ReadError::Corrupt(_)) if end > place.end() => read(place.end()),
+                    Err(ReadError::Corrupt(_)) if end > value_end => read(value_end),
                     read => read,
                 };
                 Window { segment: place.segment, offset: place.offset, bytes: bytes? }
             }
         };
         let start = (place.offset - window.offset) as usize;
-        let bytes = window.bytes.slice(start..start + place.len as usize);
+        let bytes = segment.verify(value, &window.bytes[start..]);
+        let bytes = bytes.map(|bytes| window.bytes.slice_ref(bytes));
         self.windows.push_front(window);
         self.windows.truncate(WINDOWS_MAX);
-        if place.matches(&bytes) {
-            Ok(bytes)
-        } else {
-            Err(corrupt(CorruptionKind::Checksum).into())
-        }
+        bytes.ok_or_else(|| corrupt(CorruptionKind::Checksum).into())
     }
 }
 
@@ -195,6 +225,27 @@ impl Checkpoint {
     pub fn locate(&self, place: Place) -> (FileId, Range<u64>) {
         let Segment { file, part, .. } = &self.segments[&place.segment];
         (*file, part.start.saturating_add(place.offset)..part.start.saturating_add(place.end()))
+    }
+
+    /// Finds and verifies a value in `file`, the whole content of the file that has it.
+    pub fn value_in<'a>(
+        &self,
+        file: &'a [u8],
+        value: &StoredValue,
+    ) -> Result<&'a [u8], Corruption> {
+        let (name, part) = self.locate(value.place);
+        let stored = file.get(part.start as usize..).unwrap_or_default();
+        let corrupt = Corruption { file: name, offset: part.start, why: CorruptionKind::Checksum };
+        self.segments[&value.place.segment].verify(value, stored).ok_or(corrupt)
+    }
+
+    /// The descriptor of a block with its hash, which that of release 0.4 lacks.
+    pub fn row_with_hash(&self, block: usize) -> BlockRef {
+        let mut row = self.contents.blocks[block].clone();
+        if let (None, Ok(loaded)) = (row.hash, &self.loaded[block]) {
+            row.hash = Some(BlockRef::hash_of(&loaded.bytes));
+        }
+        row
     }
 
     /// Reads part of a file without verifying it. Blocks.
@@ -226,7 +277,7 @@ impl Checkpoint {
         }
     }
 
-    /// The IDs of the segments in which a block has values.
+    /// The numbers of the segments in which a block has values.
     pub(in crate::mvcc) fn segments_of(&self, block: usize) -> impl Iterator<Item = u32> {
         self.loaded[block].iter().flat_map(|block| block.stored.iter().map(|(id, _)| *id))
     }

@@ -11,7 +11,7 @@ use cored_random::Random;
 
 use crate::mvcc::build::{BlockSizes, Build, Sink, SortedVersions};
 use crate::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Contents, FileId, ReadError, Source, ValueSettings,
+    Checkpoint, CheckpointLoader, Contents, FileId, ReadError, SegmentId, Source, ValueSettings,
 };
 use crate::types::Revision;
 
@@ -19,6 +19,8 @@ use crate::types::Revision;
 pub(in crate::mvcc) struct Checkpoints {
     pub sizes: BlockSizes,
     pub settings: ValueSettings,
+    /// Whether the manifest is for release 0.4.
+    pub omits_ids: bool,
     pub cleans: bool,
     pub disk: Disk,
     checkpoint: Option<Arc<Checkpoint>>,
@@ -33,7 +35,7 @@ impl Default for Checkpoints {
 impl Checkpoints {
     pub fn of(sizes: BlockSizes) -> Checkpoints {
         let (settings, disk) = (ValueSettings::default(), Disk::default());
-        Checkpoints { sizes, settings, cleans: true, disk, checkpoint: None }
+        Checkpoints { sizes, settings, omits_ids: false, cleans: true, disk, checkpoint: None }
     }
 
     /// Checkpoints that store values above 20 bytes in segments of 1,000 bytes.
@@ -43,8 +45,9 @@ impl Checkpoints {
         Checkpoints { settings, ..Checkpoints::of(sizes) }
     }
 
-    /// Sometimes disables cleaning, or reopens the checkpoint.
+    /// Sometimes changes the format, disables cleaning, or reopens the checkpoint.
     pub fn vary(&mut self, random: &mut Random) {
+        self.omits_ids ^= random.percent(if self.omits_ids { 30 } else { 10 });
         self.cleans = random.percent(80);
         if self.checkpoint.is_some() && random.percent(20) {
             self.reopen();
@@ -67,7 +70,10 @@ impl Checkpoints {
         let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
         let contents = Build { sizes, cleans, ..build }.run(&mut self.disk);
-        let contents = contents.expect("the data to rewrite is intact");
+        let mut contents = contents.expect("the data to rewrite is intact");
+        if self.omits_ids {
+            contents.omit_ids();
+        }
         let blocks = contents.blocks.iter().map(|row| row.file_id());
         let used: Vec<_> =
             blocks.chain(contents.segments.iter().map(|row| row.file_id())).collect();
@@ -101,13 +107,18 @@ pub(in crate::mvcc) struct Disk {
     files: BTreeMap<FileId, Arc<File>>,
     /// The number of the latest build.
     pub checkpoint: u64,
-    /// Everything that was appended to segments.
+    /// The values that were appended to segments.
     pub appended: Vec<u8>,
+    segments: u64,
 }
 
 impl Disk {
     pub fn flip_bit(&self, file: FileId, offset: u64) {
         self.files[&file].bytes.lock().unwrap()[offset as usize] ^= 1;
+    }
+
+    pub fn change(&self, file: FileId, change: impl FnOnce(&mut Vec<u8>)) {
+        change(&mut self.files[&file].bytes.lock().unwrap());
     }
 
     /// The number of reads since the last call.
@@ -133,9 +144,16 @@ impl Sink for Disk {
         Ok((self.checkpoint, self.write(None, bytes, 4096)))
     }
 
+    fn random(&mut self) -> u64 {
+        self.segments += 1;
+        self.segments
+    }
+
     fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), ReadError> {
         self.write(Some(segment), bytes, 1);
-        self.appended.extend_from_slice(bytes);
+        if bytes.len() > SegmentId::BYTES {
+            self.appended.extend_from_slice(bytes);
+        }
         Ok(())
     }
 

@@ -277,7 +277,7 @@ fn keys_move_in_chunks_with_their_history() {
 fn hashkv_matches_known_etcd_hashes() {
     let hash = |store: &Store, at: i64, compacted: i64| {
         let (at, compacted) = (Revision(at), Revision(compacted));
-        let mut digest = Digest::new();
+        let mut digest = Digest::hash_kv();
         let mut walk = HashWalk::new(at, at, compacted);
         store.hash_records(&mut walk, usize::MAX, &mut |_, record| digest.add(record));
         assert_eq!(walk.next(), (at.next(), 0));
@@ -316,7 +316,7 @@ fn hashkv_includes_retained_versions_when_no_key_is_live() {
     put(&mut store, 2, "a", "1");
     collect_all(&mut store, 2);
     delete(&mut store, 3, "a");
-    let mut digest = Digest::new();
+    let mut digest = Digest::hash_kv();
     let compacted = store.compacted;
     let mut walk = HashWalk::new(Revision(3), compacted, compacted);
     store.hash_records(&mut walk, usize::MAX, &mut |_, record| digest.add(record));

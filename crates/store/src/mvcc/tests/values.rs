@@ -17,9 +17,12 @@ struct Member {
     checkpoints: Checkpoints,
 }
 
-/// The value that is written at `revision`.
+/// The value that is written at `revision`. With its tag it takes 100 bytes. All have the same CRC,
+/// because they end in it.
 fn value(revision: i64) -> Vec<u8> {
-    format!("{revision:0100}").into_bytes()
+    let mut value = format!("{revision:092}").into_bytes();
+    value.extend(crc32c::crc32c(&value).to_le_bytes());
+    value
 }
 
 impl Member {
@@ -96,7 +99,7 @@ fn a_checkpoint_writes_only_the_new_large_values_in_revision_order() {
     let mut member = Member::new(0, (0..25).rev());
     assert_eq!(member.checkpoint(), (1..=25).flat_map(value).collect::<Vec<_>>());
     let before = member.built().contents().segments.to_vec();
-    assert_eq!(before.iter().map(|row| row.len).collect::<Vec<_>>(), [1_000, 1_000, 500]);
+    assert_eq!(before.iter().map(|row| row.len).collect::<Vec<_>>(), [1_008, 1_008, 508]);
 
     member.put([7, 30, 3, 7]);
     member.store.put((Revision(30), 0), b"small", &[1; 20], NONE);
@@ -119,7 +122,7 @@ fn cleaning_bounds_the_size_of_the_segments() {
         member.compact();
         member.checkpoint();
         let (all, live) = member.built().segment_bytes();
-        assert_eq!(live, 200 * 100);
+        assert_eq!(live, 200 * 100 + 8 * member.built().segments().len() as u64);
         // A build does not clean the garbage that it creates itself.
         assert!(all <= live * 3 / 2 + 20 * 100, "{all} bytes for {live}");
     }
@@ -134,13 +137,59 @@ fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
     // The first segment keeps no value, and each of the others keeps one.
     member.put((0..50).filter(|key| *key == 0 || key % 10 != 0));
     member.compact();
-    assert_eq!(member.checkpoint().len(), 4_600);
+    assert_eq!(member.checkpoint().len(), 46 * 96);
     assert_eq!(member.checkpoint(), []);
-    assert_eq!(member.built().segment_bytes(), (8_600, 5_000));
+    assert_eq!(member.built().segment_bytes(), (8_672, 5_072));
 
     member.checkpoints.cleans = true;
     assert_eq!(member.checkpoint(), [value(11), value(21)].concat(), "no more than necessary");
-    assert_eq!(member.built().segment_bytes(), (6_800, 5_000));
+    assert_eq!(member.built().segment_bytes(), (6_864, 5_064));
+}
+
+#[test]
+fn a_change_of_format_copies_nothing_and_old_segments_get_ids_later() {
+    let mut member = Member::new(0, 0..30);
+    let before = member.history();
+    member.checkpoint();
+    let has_ids = |member: &Member| member.built().segments().values().all(|it| it.id.is_some());
+    for omits_ids in [true, true, false] {
+        member.checkpoints.omits_ids = omits_ids;
+        assert_eq!(member.checkpoint(), []);
+        assert!(member.built().blocks().iter().all(|row| row.hash.is_none() == omits_ids));
+        member.store = Store::default();
+        member.store.set_checkpoint(member.checkpoints.reopen());
+        assert!(member.history() == before && !has_ids(&member));
+    }
+    member.checkpoint();
+    assert!(member.history() == before && has_ids(&member));
+}
+
+#[test]
+fn a_value_with_the_right_crc_fails_in_another_place() {
+    // The value alone, the value with its tag, and the whole segment.
+    for part in [8..104, 8..108, 0..1_008] {
+        let mut member = Member::new(0, 1..=20);
+        member.checkpoint();
+        let [first, second] = [0, 1].map(|at| member.built().contents().segments[at].file_id());
+        let other = member.built().read_file(second, part.start as u64..part.end as u64);
+        let other = other.expect("in memory");
+        member.checkpoints.disk.change(first, |bytes| bytes[part.clone()].copy_from_slice(&other));
+        assert!(matches!(member.get(1), Err(ReadError::Corrupt(_))), "{part:?}");
+    }
+}
+
+#[test]
+fn small_values_with_the_same_crc_cannot_change_places_in_their_block() {
+    let mut member = Member::new(0, [1, 2]);
+    member.checkpoints.settings.inline_bytes = 100;
+    member.checkpoint();
+    let row = member.built().blocks()[0].clone();
+    let mut block =
+        member.built().read_file(row.file_id(), row.part()).expect("in memory").to_vec();
+    assert!(row.matches(&block));
+    let at = block.windows(96).position(|it| it == value(1)).expect("in the block");
+    block[at..at + 96].copy_from_slice(&value(2));
+    assert!(crc32c::crc32c(&block) == row.crc && !row.matches(&block));
 }
 
 #[test]
@@ -159,7 +208,7 @@ fn a_corrupt_value_fails_only_its_own_reads_until_it_is_supplied() {
     }
     assert_eq!(member.built().lost_values(usize::MAX), [(vec![0, 15].into(), lost)]);
 
-    assert!(!member.built().supply(&lost, value(16).into()));
+    assert!(!member.built().supply(&lost, vec![0; 96].into()));
     assert!(member.built().supply(&lost, value(15).into()));
     assert_eq!(member.get(15).ok(), Some(value(15)));
     assert_eq!(member.built().lost_values(usize::MAX), []);
@@ -186,7 +235,7 @@ fn a_checkpoint_replaces_a_faulty_file_from_the_cache() {
     let mut member = Member::new(1 << 20, 1..=10);
     member.checkpoint();
     let file = member.built().contents().segments[0].file_id();
-    member.checkpoints.disk.flip_bit(file, 0);
+    member.checkpoints.disk.flip_bit(file, 10);
     member.built().report_faulty(file);
     assert_eq!(member.checkpoint(), (1..=10).flat_map(value).collect::<Vec<_>>());
     assert!(!member.built().files().contains_key(&file));
@@ -232,7 +281,7 @@ fn the_digest_does_not_depend_on_missing_values() {
             reads += read_missing(store);
         }
         records.sort();
-        let mut digest = Digest::new();
+        let mut digest = Digest::hash_kv();
         records.iter().for_each(|(_, record)| digest.add(record));
         (digest, reads > 0)
     };

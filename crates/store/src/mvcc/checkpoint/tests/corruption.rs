@@ -81,6 +81,11 @@ fn load(
     loaded.map_err(|error| corruption(error).why)
 }
 
+fn set_checksums(row: &mut BlockRef, block: &[u8]) {
+    row.crc = crc32c::crc32c(block);
+    row.hash = Some(BlockRef::hash_of(block));
+}
+
 fn empty_row() -> Row {
     let (key, value, lease) = (Vec::new(), Vec::new(), LeaseId::NONE);
     Row { key, value, create: Revision::ZERO, at: (Revision::ZERO, 0), version: 0, lease }
@@ -175,7 +180,7 @@ fn corrupt_blocks_with_valid_checksums_do_not_panic() {
             for bit in (start * 8..end * 8).step_by(if seed == 0 { 1 } else { 13 }) {
                 let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
                 bytes[bit / 8] ^= 1 << (bit % 8);
-                rows[number].crc = crc32c::crc32c(&bytes[start..end]);
+                set_checksums(&mut rows[number], &bytes[start..end]);
                 match load(at, &rows, &bytes, number) {
                     Ok(()) => accepted += 1,
                     Err(why) => {
@@ -209,7 +214,7 @@ fn random_corruption_does_not_panic() {
             let byte = start + len - 1 - random.index(most);
             bytes[byte] = [0, 1, 0x7f, 0x80, 0xff, random.index(256) as u8][random.index(6)];
         }
-        rows[number].crc = crc32c::crc32c(&bytes[start..start + len]);
+        set_checksums(&mut rows[number], &bytes[start..start + len]);
         let checkpoint = open(at, rows, bytes).expect("in order");
         read_results(&checkpoint, &some_keys(&model), at);
     }
@@ -229,6 +234,7 @@ fn misplaced_and_missing_blocks_are_rejected() {
             (wrong[a].offset, wrong[a].len) = (rows[b].offset, rows[b].len);
             assert_eq!(load(at, &wrong, &bytes, a), Err(CorruptionKind::Checksum));
             wrong[a].crc = rows[b].crc;
+            wrong[a].hash = rows[b].hash;
             let checkpoint = open(at, wrong, bytes.clone()).expect("in order");
             assert!(checkpoint.view(a).is_err());
             assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);

@@ -64,14 +64,26 @@ impl World {
         checkpoint.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
         let bound = latest.filter(|row| row.lease.is_some());
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
-        let lengths = rows.iter().map(|row| row.value.len());
-        let stored: usize = lengths.filter(|len| *len > checkpoint.settings.inline_bytes).sum();
-        assert_eq!(
-            checkpoint.segments.values().map(|it| it.live_bytes).sum::<u64>(),
-            stored as u64
+        let mut live_bytes: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut stored_bytes = 0;
+        checkpoint.visit_stored(
+            |_| true,
+            |_, value, _| {
+                let has_id = checkpoint.segments[&value.place.segment].id.is_some();
+                let (id_bytes, tag_bytes) = if has_id { (8, 4) } else { (0, 0) };
+                *live_bytes.entry(value.place.segment).or_insert(id_bytes) +=
+                    u64::from(value.place.len) + tag_bytes;
+                stored_bytes += value.place.len as usize;
+            },
         );
+        let lengths = rows.iter().map(|row| row.value.len());
+        assert_eq!(
+            stored_bytes,
+            lengths.filter(|len| *len > checkpoint.settings.inline_bytes).sum()
+        );
+        let counted = checkpoint.segments.iter().map(|(number, it)| (*number, it.live_bytes));
+        assert!(counted.eq(live_bytes), "garbage is counted, and a dead segment is dropped");
         for segment in &checkpoint.contents().segments {
-            assert!(checkpoint.segments[&segment.id].live_bytes > 0, "a dead segment is dropped");
             let bytes = checkpoint.read_file(segment.file_id(), segment.part()).expect("intact");
             assert_eq!(crc32c::crc32c(&bytes), segment.crc);
         }
