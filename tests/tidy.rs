@@ -397,6 +397,19 @@ fn only_the_runtime_and_the_clients_name_an_executor() {
     fail_if_any(&wrong);
 }
 
+/// The engine does not check the member's own permit, so a handler must use its caller's.
+#[test]
+fn no_handler_acts_in_the_members_name() {
+    let allowed = ["crates/api/src/request_queue/", "crates/api/src/services/alarm.rs"];
+    let names = ["MEMBER", "Permit::from_number", "of_member", "alarm::change"];
+    let mut all = all_code();
+    all.retain(|(path, _)| is_below(path, &["crates/api/", "crates/frontend/"]));
+    for (path, code) in all.iter().filter(|(path, _)| !is_below(path, &allowed)) {
+        let found = names.iter().find(|name| code.iter().any(|line| has_word(line, name)));
+        assert_eq!(found, None, "{path} uses the member's permit");
+    }
+}
+
 /// Whether the line contains `part` and the word ends there.
 fn has_word(line: &str, part: &str) -> bool {
     let open = part.ends_with(|c: char| c.is_alphanumeric());

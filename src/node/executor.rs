@@ -359,7 +359,7 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             leader: leader.id(),
             leader_changes: leader.changes(),
             revision: shared.order.watermark().0,
-            auth_revision: queue.auth().revision(),
+            auth_revision: queue.auth().map_or(0, |auth| auth.revision()),
             features: shared.config.features.clone(),
             quota_bytes: shared.config.quota_bytes,
             limits: queue.tenants().report().iter().map(limit_use).collect(),

@@ -118,6 +118,20 @@ pub const MUTANTS: &[Mutant] = &[
         round.push((from, upto));",
     },
     Mutant {
+        name: "the leader does not check the permit of a forwarded request",
+        rule: "R13",
+        file: "crates/engine/src/engine/core/replies.rs",
+        replace: "permit: requester.id.permit }",
+        with: "permit: cored_store::auth::Permit::MEMBER }",
+    },
+    Mutant {
+        name: "a follower confirms a permit by its own users",
+        rule: "R13",
+        file: "crates/engine/src/engine/forwarding/mod.rs",
+        replace: "_ => waiting.request.responder(),",
+        with: "Request::ConfirmPermit => Responder::This,\n_ => waiting.request.responder(),",
+    },
+    Mutant {
         name: "a follower serves a linearizable read without a read index",
         rule: "R4",
         file: "crates/engine/src/engine/forwarding/mod.rs",
@@ -203,8 +217,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a leaderless member serves its checkpoint without its logs",
         rule: "R15",
         file: "crates/engine/src/replay/recovery.rs",
-        replace: "CommittedState { proven, exposed:",
-        with: "CommittedState { proven: at, exposed:",
+        replace: "CommittedState { proven, exposed,",
+        with: "CommittedState { proven: at, exposed,",
     },
     Mutant {
         name: "a leaderless member serves older data than it may have exposed before",

@@ -423,6 +423,20 @@ pub const MUTANTS: &[Mutant] = &[
         with: "",
     },
     Mutant {
+        name: "a core authorizes callers while it replays its log",
+        rule: "R13",
+        file: "crates/engine/src/engine/mod.rs",
+        replace: "(core.is_open() || has_earlier_users())",
+        with: "(core.is_open() || has_earlier_users() || true)",
+    },
+    Mutant {
+        name: "the coordinator executes a command with an outdated permit",
+        rule: "R13",
+        file: "crates/engine/src/engine/coordinator/mod.rs",
+        replace: "core.control.auth.admit(origin.id.permit)",
+        with: "core.control.auth.admit(core.control.auth.permit())",
+    },
+    Mutant {
         name: "hashing continues after its revision is compacted",
         rule: "R13",
         file: "crates/engine/src/engine/reads/all_shards.rs",

@@ -4,13 +4,15 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Instant;
 
+use cored_engine::request::{Reply, TypedRequest};
 use cored_proto::Method;
-use cored_store::auth::Permit;
+use cored_store::auth::{Permit, Store};
 
-use crate::Caller;
 use crate::auth::authorize::Credential;
+use crate::status::Status;
+use crate::{Api, Caller};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Call {
     pub method: Method,
     /// When its request arrived. Defaults to the time at which admission receives it.
@@ -53,7 +55,27 @@ impl Call {
     }
 
     /// The permit of a call that needs a user or the root role.
-    pub(crate) fn permit(&self) -> Permit {
+    fn permit(&self) -> Permit {
         self.permit.expect("a handler runs after the authorization")
+    }
+}
+
+impl Api {
+    /// Sends a request for a call that was admitted because its caller has the root role.
+    pub(crate) async fn call_as_root<R: TypedRequest + Clone>(
+        &self,
+        call: &Call,
+        request: R,
+    ) -> Result<Reply<R::Reply>, Status> {
+        self.call_checked(call, call.permit(), Store::check_admin, request).await
+    }
+
+    /// The same for a call that any user may make.
+    pub(crate) async fn call_as_user<R: TypedRequest + Clone>(
+        &self,
+        call: &Call,
+        request: R,
+    ) -> Result<Reply<R::Reply>, Status> {
+        self.call_checked(call, call.permit(), Store::check_authenticated, request).await
     }
 }

@@ -2,7 +2,7 @@
 //! engine, and encodes the response. Framing is left to the frontend.
 //!
 //! **Invariants.** Every call passes admission. A request is validated and authorized before it
-//! reaches the engine. Clients get etcd's status codes and texts. Memory for a response is reserved
+//! reaches the engine, and carries its caller's permit. Clients get etcd's status codes and texts. Memory for a response is reserved
 //! before it is built.
 //!
 //! **It must not know** about HTTP, connections, the data directory or other members.
@@ -176,7 +176,7 @@ impl Api {
 
     /// Returns the current revision, confirmed by a quorum, once this member has applied it.
     async fn read_index(&self) -> Result<Revision, Status> {
-        Ok(self.queue.call(Permit::MEMBER, Request::ReadIndex).await?.revision)
+        Ok(self.queue.read_index().await?)
     }
 
     /// Runs a request whose response consists of just a header.

@@ -31,6 +31,11 @@ impl Properties {
     pub fn is_kv(&self) -> bool {
         matches!(self.handler, Handler::Kv)
     }
+
+    /// Whether the method is served to anyone, even by a member that knows no users yet.
+    pub(crate) fn is_health_check(&self) -> bool {
+        self.access == Access::Anyone && self.place == Place::Local
+    }
 }
 
 /// Who may call a method while authentication is enabled.
@@ -42,7 +47,7 @@ pub enum Access {
     Checked,
     /// Any user.
     User,
-    /// Users with the root role.
+    /// Users with the root role, which the leader must confirm.
     Root,
 }
 

@@ -405,7 +405,7 @@ fn a_forbidden_lease_does_not_block_renewals_in_its_batch() {
     let mut auth = Store::default();
     auth.apply(&Auth { enabled: true, revision: 2, users, roles: Vec::new() });
     world.model.auth = Arc::new(auth);
-    world.queue.publish(|view| view.auth = world.model.auth.clone());
+    world.queue.publish(|view| view.auth = Some(world.model.auth.clone()));
     let caller = Caller { common_name: Some("u".into()), ..Caller::default() };
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", caller);
     // Both requests arrive in one batch.
@@ -532,12 +532,12 @@ fn watches_fail_on_shutdown_so_that_clients_reconnect() {
 #[test]
 fn a_detached_request_leaves_no_state_in_the_queue() {
     let mut world = World::new();
-    world.queue.send_detached(Request::ReadIndex);
+    world.queue.undo_put("a".into(), cored_store::types::Revision::FIRST);
     world.run();
-    assert_eq!(world.model.requests, [Request::ReadIndex]);
+    assert!(matches!(world.model.requests[..], [Request::Txn(_)]));
     assert_eq!(world.queue.in_flight(), 0, "a detached request has no slot");
     world.queue.close(Error::Stopped);
-    world.queue.send_detached(Request::ReadIndex);
+    world.queue.undo_put("a".into(), cored_store::types::Revision::FIRST);
     assert!(world.queue.take(true).is_empty());
 }
 

@@ -21,6 +21,9 @@ pub struct Timeouts {
     pub old_leader_ms: u64,
     /// Until a restarted member without a leader serves local data (R15). The others may have newer.
     pub serve_alone_ms: u64,
+    /// The same for its users and roles, unless a majority has exited. The others may have enabled
+    /// authentication, so this exceeds the time that the slowest connection takes to open.
+    pub authorize_alone_ms: u64,
     /// A member that has been waiting this long for the leader's entries should not be elected.
     pub lag_ms: u64,
     /// The unit by which voters stagger their campaigns after the leader has exited.
@@ -58,6 +61,7 @@ impl Timeouts {
             read_retry_ms: 5 * heartbeat_ms,
             old_leader_ms: 4 * heartbeat_ms,
             serve_alone_ms: election_ms,
+            authorize_alone_ms: 10 * election_ms,
             lag_ms: election_ms,
             stagger_ms: heartbeat_ms,
             lane_retry_ms: 3 * heartbeat_ms,

@@ -109,7 +109,8 @@ pub struct EngineReply {
     pub follows: bool,
     /// The epoch, if this member leads.
     pub epoch: u64,
-    pub users: Arc<Store>,
+    /// `None` until the member is open, which a successful reply implies.
+    pub users: Option<Arc<Store>>,
     pub source: Arc<SourceRecord>,
 }
 

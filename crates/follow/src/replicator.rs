@@ -320,7 +320,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
         let replied = self.environment.request(request).await;
         let EngineReply { reply, follows, epoch, users, source } =
             replied.ok_or(request::Error::Stopped)?;
-        (self.follows, self.reported_epoch, self.users) = (follows, epoch, users);
+        self.follows = follows;
+        self.reported_epoch = epoch;
+        if let Some(users) = users {
+            self.users = users;
+        }
         self.source.cluster_id.set(source.cluster_id);
         self.record = source;
         Ok(reply?)

@@ -1,5 +1,6 @@
 //! One core's connections to all peers, polled by the core's drive loop.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -39,6 +40,8 @@ pub struct Links {
     /// The removed members in `to` that cannot be dialed. Their connections are closed, so that they
     /// redial and learn of their removal from the handshake.
     removed: Vec<u64>,
+    /// The members whose process has exited, until there is a connection with them again.
+    exited: BTreeSet<u64>,
     /// Requests that could not be sent, with their destination.
     unsent: Vec<(u64, UnsentRequest)>,
     version: Release,
@@ -66,6 +69,11 @@ impl Links {
     /// Whether this member has had no peers since startup.
     pub fn is_alone(&self) -> bool {
         self.to.is_empty()
+    }
+
+    /// The peers that are known to have exited. One that is merely silent may still be running.
+    pub fn exited(&self) -> &BTreeSet<u64> {
+        &self.exited
     }
 
     pub fn counts(&self) -> Vec<Arc<cored_metrics::Peer>> {
@@ -215,6 +223,7 @@ message => visit(Input::Peer(member, message)),
             match event {
                 Event::Joined(peer) => self.to.push(Link::new(&peer, setup.core, self.version)),
                 Event::Connected(member, number, connection) => {
+                    self.exited.remove(&member);
                     let to = self.to.iter_mut().find(|to| to.member == member);
                     let to = to.expect("a member is known before it is connected");
                     match to.connect(number, connection) {
@@ -225,6 +234,7 @@ message => visit(Input::Peer(member, message)),
                 // Its handshake ran before the removal.
                 Event::Accepted(member, ..) if self.removed.contains(&member) => {}
                 Event::Accepted(member, core, connection) => {
+                    self.exited.remove(&member);
                     // The peer reconnected because the previous connection closed, which this side
                     // might not notice until much later.
                     self.from.retain(|from| {
@@ -258,6 +268,9 @@ message => visit(Input::Peer(member, message)),
                 }
                 Event::Replaced(by) => self.rejected_by = Some(by),
                 Event::Disconnected(member, cause) => {
+                    if cause == Cause::Exit {
+                        self.exited.insert(member);
+                    }
                     let to = self.to.iter_mut().filter(|to| to.member == member);
                     let unsent = to
                         .flat_map(|to| to.data.take_waiting_requests())

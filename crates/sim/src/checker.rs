@@ -296,6 +296,8 @@ impl Checker {
                     Request::HashKv { .. } | Request::Status | Request::Checkpoint => self.is_alone,
                     // It reads at a revision that its caller has chosen, and needs no confirmation.
                     Request::Slice(_) => self.is_alone,
+                    // The leader confirms, but the member does not wait for its entries.
+                    Request::ConfirmPermit => self.is_alone,
                     // As in etcd, the leader renews, but the header is the member's own.
                     Request::LeaseKeepAlive { .. } => self.is_alone,
                     _ => true,
@@ -306,8 +308,8 @@ impl Checker {
                         recorded.request, reply.revision, recorded.floor
                     )));
                 }
-                // The status of a restarted member can show a commit before the leader does.
-                if recorded.request != Request::Status {
+                // These can show a commit on a restarted member before the leader does.
+                if !matches!(recorded.request, Request::Status | Request::ConfirmPermit) {
                     self.highest_seen = self.highest_seen.max(reply.revision);
                 }
                 recorded.reply = Some(reply);

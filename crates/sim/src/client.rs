@@ -217,6 +217,7 @@ pub(super) fn request(random: &mut Random, workload: Workload, value: u64, lates
         18 if random.one_in(4) => limit(random),
         18 if random.one_in(3) => Request::Checkpoint,
         18 if random.one_in(4) => Request::Status,
+        18 if random.one_in(3) => Request::ConfirmPermit,
         18 => Request::HashKv { revision: 0 },
         _ => Request::LeaseTimeToLive { id: lease(random), keys: true },
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cored_engine::Engine;
 use cored_engine::request::{Error, Reply, ReplyBody, Request};
-use cored_store::auth::Store;
+use cored_store::auth::{Permit, Store};
 use cored_store::types::{Position, Revision};
 
 use super::Violation;
@@ -27,6 +27,9 @@ pub(super) struct Restarts {
     /// The same for the position of cores that have heard from a leader.
     position: BTreeMap<usize, Position>,
     position_before: BTreeMap<usize, Position>,
+    /// The same for the users and roles by which a core would authorize callers.
+    permit: BTreeMap<usize, Permit>,
+    permit_before: BTreeMap<usize, Permit>,
     pending: BTreeMap<u64, PendingRequest>,
 }
 
@@ -61,7 +64,8 @@ impl Restarts {
         }
         // An operator can ask for the status of a member that does not serve yet. It shows how far
         // the member has caught up, and exposes no data. A slice's reply names the requested revision.
-        if matches!(request, Request::Status | Request::Slice(_)) {
+        // Nobody reads the revision of a confirmation.
+        if matches!(request, Request::Status | Request::Slice(_) | Request::ConfirmPermit) {
             return;
         }
         let reads = matches!(request, Request::Range(_));
@@ -104,7 +108,7 @@ impl Restarts {
     /// Checks a serving core of `member` after a turn.
     pub(super) fn served(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
         let now = Control {
-            auth_revision: engine.auth().revision(),
+            auth_revision: engine.control().auth.revision(),
             compacted: engine.control().compacted,
         };
         if let Some(before) = self.control_before.get(&member).filter(|it| it.max(now) != now) {
@@ -128,12 +132,27 @@ impl Restarts {
         Ok(())
     }
 
+    /// Checks that a core of `member`, in whatever state, offers admission no older users and roles
+    /// than the member did before its restart (R13).
+    pub(super) fn authorizes(&mut self, member: usize, engine: &Engine) -> Result<(), Violation> {
+        let Some(auth) = engine.auth() else { return Ok(()) };
+        let permit = auth.permit();
+        if let Some(before) = self.permit_before.get(&member).filter(|before| **before > permit) {
+            let text = format!("authorizes with {permit:?}, but had {before:?} before its restart");
+            return Err(Violation::new(format!("member {} {text}", member + 1)));
+        }
+        let latest = self.permit.entry(member).or_insert(permit);
+        *latest = permit.max(*latest);
+        Ok(())
+    }
+
     /// Resets a member that restarts without data.
     pub(super) fn lost_disk(&mut self, member: usize) {
         self.shown.remove(&member);
         self.guarded_before.remove(&member);
         self.control_before.remove(&member);
         self.position_before.remove(&member);
+        self.permit_before.remove(&member);
     }
 
     pub(super) fn ended(&mut self, member: usize) {
@@ -142,5 +161,6 @@ impl Restarts {
         }
         self.control_before.extend(self.control.remove_entry(&member));
         self.position_before.extend(self.position.remove_entry(&member));
+        self.permit_before.extend(self.permit.remove_entry(&member));
     }
 }

@@ -11,6 +11,7 @@ use cored_store::types::Revision;
 
 use super::Violation;
 use super::checker::has_written;
+use super::verdicts::needs_leader;
 
 #[derive(Default)]
 pub(super) struct Users {
@@ -69,14 +70,12 @@ impl Users {
 
     /// The permit for a request to a core whose users are `auth`.
     pub(super) fn permit(&mut self, id: u64, request: &Request, auth: &Store) -> Permit {
-        // Permits are checked only when keys are read or written. A serializable read uses its
-        // member's local state, which may not have the change yet.
-        let names_keys = match request {
-            Request::Range(range) => !range.serializable,
-            _ => matches!(request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)),
-        };
+        if matches!(request, Request::Import(_)) {
+            return Permit::MEMBER;
+        }
         match self.outdated {
-            Some(permit) if names_keys && id % 8 == 1 => {
+            // Any other request uses its member's local state, which may not have the change yet.
+            Some(permit) if needs_leader(request) && id % 8 == 1 => {
                 self.must_reject.insert(id);
                 permit
             }

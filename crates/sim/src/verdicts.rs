@@ -15,7 +15,7 @@ use cored_store::redo::Configuration;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::Revision;
 
-use crate::checker::{States, as_txn, keys_of_lease};
+use crate::checker::{States, as_txn};
 use crate::history::Point;
 use crate::model::ControlModel;
 
@@ -37,10 +37,6 @@ impl Window<'_> {
             Err(Error::Member(error)) => self.allows_member_error(*error),
             // An import is compared with the counter, which the history does not contain.
             Err(_) if matches!(self.request, Request::Import(_)) => true,
-            // An outdated permit is a valid reason even if the lease has no keys.
-            Err(Error::Auth(error)) if matches!(self.request, Request::LeaseRevoke { .. }) => {
-                self.points.iter().any(|point| point.control.auth.admit(self.permit) == Err(*error))
-            }
             Err(error @ (Error::Rejected(_) | Error::Auth(_) | Error::LeaseExists)) => {
                 self.any_state(|control, at| self.errors(control, at).contains(&Some(*error)))
             }
@@ -113,32 +109,29 @@ impl Window<'_> {
             future if future > at => rejected(TxnError::FutureRevision),
             _ => None,
         };
-        match self.request {
-            Request::Range(range) => [stale, read_at(range.revision)],
-            Request::HashKv { revision } => [None, read_at(*revision)],
-            Request::ReadIndex | Request::Watermark | Request::Limits(_) => [stale, None],
+        let other = match self.request {
+            // Its range was checked when it began.
+            Request::Slice(_) => return [None, None],
+            Request::Range(range) => read_at(range.revision),
+            Request::HashKv { revision } => read_at(*revision),
             Request::Compact { revision, .. } if *revision <= control.compacted.0 => {
-                [None, rejected(TxnError::Compacted)]
+                rejected(TxnError::Compacted)
             }
-            Request::Compact { revision, .. } => [None, read_at(*revision)],
+            Request::Compact { revision, .. } => read_at(*revision),
             Request::LeaseGrant { id, .. } => {
-                [None, control.leases.contains_key(id).then_some(Error::LeaseExists)]
+                control.leases.contains_key(id).then_some(Error::LeaseExists)
             }
-            // Revoking a lease needs permission only for its keys.
-            Request::LeaseRevoke { id, .. } if control.leases.contains_key(id) => {
-                let rows = self.states.at(at).expect("a revision of the history");
-                [keys_of_lease(rows, *id).next().and(stale), None]
-            }
-            Request::LeaseRevoke { .. } => [None, rejected(TxnError::LeaseNotFound)],
+            Request::LeaseRevoke { id, .. } if control.leases.contains_key(id) => None,
+            Request::LeaseRevoke { .. } => rejected(TxnError::LeaseNotFound),
             Request::Auth { by, command } => {
                 let changed = auth.check_admin(by.as_ref()).and_then(|()| auth.change(command));
-                [changed.err().map(Error::from), None]
+                changed.err().map(Error::from)
             }
-            request => match as_txn(request) {
-                Some(txn) => [stale, self.txn_error(&txn, control, at).map(Error::from)],
-                None => [None, None],
-            },
-        }
+            request => {
+                as_txn(request).and_then(|txn| self.txn_error(&txn, control, at)).map(Error::from)
+            }
+        };
+        [stale, other]
     }
 
     fn txn_error(
@@ -181,5 +174,16 @@ impl Window<'_> {
                 (_, error) => error == MemberError::NotEnoughStarted,
             }
         })
+    }
+}
+
+/// Whether the response reflects everything that was acknowledged before the request.
+pub(super) fn needs_leader(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => !range.serializable,
+        Request::Status | Request::HashKv { .. } | Request::Watermark | Request::Checkpoint => {
+            false
+        }
+        _ => true,
     }
 }

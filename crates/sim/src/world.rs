@@ -578,7 +578,7 @@ impl World {
         self.restarts.on_reply(id, &reply)?;
         if let [member] = &self.members[..] {
             let serving = member.cores.iter().filter(|core| core.engine.is_serving());
-            self.users.known(serving.map(|core| &**core.engine.auth()))?;
+            self.users.known(serving.map(|core| &*core.engine.control().auth))?;
         }
         let is_rejected = match reply {
             Err(Error::Corrupt) => self.is_corrupt || self.has_failed_read,

@@ -65,7 +65,7 @@ pub(crate) struct AuditEntry {
     /// The error, or `None` for success.
     failure: Option<Status>,
     max_txn_ops: usize,
-    users: Arc<cored_store::auth::Store>,
+    users: Option<Arc<cored_store::auth::Store>>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -96,7 +96,7 @@ impl Api {
         Some(Box::new(AuditEntry {
             log,
             method,
-            is_stranger: user.is_none() && self.queue.auth().is_enabled(),
+            is_stranger: user.is_none() && !self.queue.is_auth_disabled(),
             user,
             client: caller.client,
             fields: Map::new(),
@@ -180,7 +180,9 @@ impl AuditEntry {
             // An unknown name could be a password that was typed into the wrong field.
             Method::Authenticate => {
                 let name = std::str::from_utf8(bytes(1)).ok();
-                self.user = name.filter(|name| self.users.user(name).is_some()).map(Arc::from);
+                let exists =
+                    |name: &str| self.users.as_ref().is_some_and(|it| it.user(name).is_some());
+                self.user = name.filter(|name| exists(name)).map(Arc::from);
             }
             Method::Alarm => {
                 let alarm = pb::AlarmRequest::decode(request.clone());

@@ -2,8 +2,9 @@
 //! and is the only code that has the transport receive a message:
 //!
 //! ```text
-//! identify ─▶ authorize the method ─▶ the user's rate ─▶ receive and decompress, up to the largest
-//! request of this method and caller ─▶ charge it until the call ends ─▶ proxy, or decode and serve
+//! wait until users and roles are known ─▶ identify ─▶ authorize the method ─▶ the user's rate
+//! ─▶ receive and decompress, up to the largest request of this method and caller ─▶ charge it until
+//! the call ends ─▶ proxy, or decode and serve
 //! ```
 
 pub mod audit;
@@ -63,10 +64,11 @@ impl Api {
         responses: Responses,
     ) {
         let method = call.method;
-        self.enter(&mut call).await;
+        let entered = self.enter(&mut call).await;
         let audit = RefCell::new(self.audit(&call));
         let (input, requests) = stream::pair();
         let end = async {
+            entered?;
             if let Err(rejected) = self.admit(&mut call).await {
                 // As in etcd, the first message is rejected, not the stream: a Go client that
                 // sends on a closed stream reports "EOF" instead of the status.
@@ -96,17 +98,22 @@ impl Api {
     }
 
     /// Identifies the caller, and charges its connection to that user.
-    async fn enter(&self, call: &mut Call) {
+    async fn enter(&self, call: &mut Call) -> Result<(), Status> {
         let is_stream = call.method.kind() != Kind::Unary;
         self.metrics.clients.count(call.client_api_version.as_deref(), is_stream);
-        if !self.queue.auth().is_enabled() {
-            return;
+        if self.queue.is_auth_disabled() {
+            return Ok(());
+        }
+        if self.queue.auth().is_err() && !properties(call.method).is_health_check() {
+            self.require_leader(call)?;
+            Box::pin(self.wait_for_auth()).await?;
         }
         // Most tokens that a standby sees were issued by its source, and will never arrive.
         call.who = self.identify_first(&mut call.caller, !self.may_proxy(call.method)).await;
         if let (Some(user), Some(share)) = (call.who.user(), call.memory.share()) {
             share.identify(user);
         }
+        Ok(())
     }
 
     async fn admit(&self, call: &mut Call) -> Result<(), Status> {
@@ -114,12 +121,12 @@ impl Api {
         if may_proxy && matches!(call.who, Credential::Invalid) {
             call.is_known_at_source = Box::pin(self.is_known_at_source(call)).await;
         }
-        if call.is_stranger() && self.queue.auth().is_enabled() {
+        if call.is_stranger() && !self.queue.is_auth_disabled() {
             admit_stranger(call)?;
         }
         if !may_proxy {
             self.require_leader(call)?;
-            call.permit = Some(self.authorize(call, &call.who).await?);
+            call.permit = self.authorize(call, &call.who).await?;
         }
         // An administrator can always lift a limit.
         if call.who.user().is_some() && properties(call.method).access != Access::Root {
@@ -128,23 +135,41 @@ impl Api {
         Ok(())
     }
 
-    /// Checks the method's [`Access`].
-    async fn authorize(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+    /// Checks the method's [`Access`]. A method that anyone may call needs no permit.
+    async fn authorize(&self, call: &Call, who: &Credential) -> Result<Option<Permit>, Status> {
         match properties(call.method).access {
-            Access::Anyone | Access::Checked => Ok(self.queue.auth().permit()),
-            Access::User => Box::pin(self.authorize_user(call, who)).await,
-            Access::Root => Box::pin(self.authorize_root(call, who)).await,
+            Access::Anyone => Ok(self.queue.auth().ok().map(|auth| auth.permit())),
+            Access::Checked => Ok(Some(self.queue.auth()?.permit())),
+            Access::User => Box::pin(self.authorize_user(call, who)).await.map(Some),
+            Access::Root => Box::pin(self.authorize_root(call, who)).await.map(Some),
         }
     }
 
     async fn authorize_user(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
         let permitted = self.permit_latest(who, Store::check_authenticated).await;
-        self.or_permitted_at_source(call, Method::MemberList, permitted, false).await
+        if permitted.is_ok() {
+            return permitted;
+        }
+        self.verdict_of_source(call, Method::MemberList).await.unwrap_or(permitted)
     }
 
-    async fn authorize_root(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
-        let permitted = self.permit_latest(who, Store::check_admin).await;
-        self.check_root_at_source(call, permitted).await
+    /// Checks that the caller has the root role *now*. This member may have missed `auth enable`, a
+    /// revoked role or a changed password, so its own verdict is not enough (R13).
+    pub(crate) async fn authorize_root(
+        &self,
+        caller: &Caller,
+        who: &Credential,
+    ) -> Result<Permit, Status> {
+        // A standby only has a copy of its source's users, and does not know the source's tokens.
+        // The source in turn does not know those that were issued here while it was down.
+        let at_source = self.verdict_of_source(caller, Method::UserList).await;
+        let permitted = match at_source {
+            Some(Ok(permit)) => return Ok(permit),
+            Some(Err(denied)) if self.queue.is_auth_disabled() => return Err(denied),
+            Some(Err(denied)) => self.permit(who, Store::check_admin).or(Err(denied)),
+            None => self.permit_latest(who, Store::check_admin).await,
+        };
+        self.confirm_root(caller, permitted?).await
     }
 
     /// The largest message in bytes. If only the lack of an identity limits it, also returns the
@@ -208,10 +233,14 @@ impl Api {
         let Handler::Stream(serve) = properties(call.method).handler else {
             return Err(Status::unimplemented(call.method.name()));
         };
+        // A standby has left the call to its source, but serves it itself after all.
+        let mut readmitted = None;
         if call.permit.is_none() {
             self.require_leader(call)?;
-            self.authorize(call, &self.identify(call)).await?;
+            let permit = self.authorize(call, &self.identify(call)).await?;
+            readmitted = Some(Box::new(Call { permit, ..call.clone() }));
         }
+        let call = readmitted.as_deref().unwrap_or(call);
         let disconnected = async {
             responses.closed().await;
             Ok(())

@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_engine::request::{Error, ReadLimits, Request};
+use cored_engine::request::{Error, ReadLimits};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
 use cored_store::standby::SourceRecord;
@@ -81,6 +81,10 @@ impl Api {
 
     /// Fails if this is a standby without the latest data of its source.
     pub(crate) fn check_standby(&self) -> Result<(), Status> {
+        if self.settings.source.is_some() {
+            // Until the member has replayed its log, it does not know its record either.
+            self.queue.auth()?;
+        }
         let record = self.queue.view().source_record.clone();
         let state = record.state(self.queue.view().follows, cored_os::unix_ms());
         // A leader of release 0.3 writes no record, and a rolling upgrade waits for each member.
@@ -113,7 +117,7 @@ impl Api {
             _ => false,
         };
         let is_known = || matches!(self.identify(caller), Credential::User(_));
-        may_be_stale && (!self.queue.auth().is_enabled() || is_known())
+        may_be_stale && (self.queue.is_auth_disabled() || is_known())
     }
 
     /// Proxies a unary call. Returns `None` if the call must be served locally instead, e.g.
@@ -211,7 +215,7 @@ impl Api {
     /// without this one knowing, so this first catches up with the leader.
     async fn confirm_standby(&self) -> Result<bool, Status> {
         while self.queue.view().follows && self.queue.view().has_peers {
-            match self.queue.call(Permit::MEMBER, Request::ReadIndex).await {
+            match self.queue.read_index().await {
                 // This member just lost leadership. Retry with the next leader.
                 Err(Error::LeaderChanged) => {}
                 confirmed => {
@@ -312,37 +316,18 @@ impl Api {
         })
     }
 
-    /// Lets the source overrule a permission error in `permitted`, because a standby may not know
-    /// the tokens that the source has issued.
-    ///
-    /// The source is asked by calling `method` with an empty request as the caller. With
-    /// `must_proxy`, it is asked even if `permitted` is `Ok`. If it is down, `permitted` stands.
-    pub(crate) async fn or_permitted_at_source(
+    /// Asks the source whether the caller may call `method`, by calling it with an empty request.
+    /// Returns `None` if this cluster is no standby, or if the source is down.
+    pub(crate) async fn verdict_of_source(
         &self,
         caller: &Caller,
         method: Method,
-        permitted: Result<Permit, Status>,
-        must_proxy: bool,
-    ) -> Result<Permit, Status> {
-        let requests = permitted.is_err() || must_proxy;
-        let Some(source) = self.followed().filter(|_| requests) else { return permitted };
-        let permit = permitted.clone().unwrap_or(self.queue.auth().permit());
-        match ask(source, method, caller, Bytes::new()).await {
-            Err(status) if status.code == Code::Unavailable => permitted,
-            response => response.map(|_| permit),
+    ) -> Option<Result<Permit, Status>> {
+        match ask(self.followed()?, method, caller, Bytes::new()).await {
+            Ok(_) => Some(self.queue.auth().map(|auth| auth.permit()).map_err(Status::from)),
+            Err(status) if status.code == Code::Unavailable => None,
+            Err(status) => Some(Err(status)),
         }
-    }
-
-    /// Lets the source decide whether the caller has the root role, by calling `UserList`, which
-    /// only root may call; see [`Api::or_permitted_at_source`]. If auth is disabled here, the
-    /// source is always asked, because it may have enabled auth since its users were copied.
-    pub(crate) async fn check_root_at_source(
-        &self,
-        caller: &Caller,
-        permitted: Result<Permit, Status>,
-    ) -> Result<Permit, Status> {
-        let must_proxy = !self.queue.auth().is_enabled();
-        self.or_permitted_at_source(caller, Method::UserList, permitted, must_proxy).await
     }
 }
 

@@ -131,8 +131,9 @@ impl UnaryCall {
         receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
     ) -> Result<Step, Status> {
         let UnaryCall { api, call, request, held, audit, timer } = self;
-        api.enter(call).await;
+        let entered = api.enter(call).await;
         *audit = api.audit(call);
+        entered?;
         api.admit(call).await?;
         let (bytes_max, unidentified) = api.largest_request(call, &call.who);
         let mut receive = pin!(receive(bytes_max));
@@ -208,10 +209,10 @@ impl Api {
 
     /// Repeats the admission if it is outdated, or was left to the source.
     async fn admit_again(&self, call: &mut Call) -> Result<(), Status> {
-        if call.permit != Some(self.queue.auth().permit()) {
+        if !call.permit.is_some_and(|permit| self.queue.is_current(permit)) {
             self.require_leader(call)?;
             call.who = Box::pin(self.identify_first(&mut call.caller, true)).await;
-            call.permit = Some(self.authorize(call, &call.who).await?);
+            call.permit = self.authorize(call, &call.who).await?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cored_engine::request::Request;
+use cored_engine::request::{ConfirmPermit, Reply, Request, TypedRequest};
 use cored_store::auth::{Access, AuthError, ForbiddenKeys, Permit, Principal, Store};
 use cored_store::types::LeaseId;
 use futures_lite::future;
@@ -46,12 +46,33 @@ impl Credential {
     }
 }
 
+/// A check that needs nothing from the request, such as [`Store::check_admin`].
+pub(crate) type Check = fn(&Store, Option<&Principal>) -> Result<(), AuthError>;
+
 impl Api {
+    /// Waits until this core knows users and roles, for as long as a request waits for a leader.
+    pub(crate) async fn wait_for_auth(&self) -> Result<(), Status> {
+        let timeout = Duration::from_millis(self.settings.timeouts().request_ms);
+        let is_in_time = async {
+            self.queue.auth_known().await;
+            true
+        };
+        let is_late = async {
+            (self.settings.sleep)(timeout).await;
+            false
+        };
+        if !future::or(is_in_time, is_late).await {
+            return Err(Status::TIMEOUT);
+        }
+        self.queue.auth()?;
+        Ok(())
+    }
+
     /// Identifies the caller. A certificate's common name is used only if there is no token, and
     /// never in the JSON gateway, where in etcd it would be the gateway's own certificate
     /// (CVE-2018-16886, CVE-2020-15136).
     pub(crate) fn identify(&self, caller: &Caller) -> Credential {
-        let auth = self.queue.auth();
+        let Ok(auth) = self.queue.auth() else { return Credential::Invalid };
         if !auth.is_enabled() {
             return Credential::Anonymous;
         }
@@ -75,7 +96,7 @@ impl Api {
     /// to arrive.
     pub(crate) async fn identify_first(&self, caller: &mut Rc<Caller>, waits: bool) -> Credential {
         if let Some(token) = &caller.token
-            && self.queue.auth().is_enabled()
+            && !self.queue.is_auth_disabled()
         {
             let signed = match self.tokens.verified(token, self.queue.view().now_ms) {
                 Some(signed) => signed,
@@ -136,9 +157,61 @@ impl Api {
         check: impl FnOnce(&Store, Option<&Principal>) -> Result<(), AuthError>,
     ) -> Result<Permit, Status> {
         let principal = who.principal()?;
-        let auth = self.queue.auth();
+        let auth = self.queue.auth()?;
         check(&auth, principal)?;
+        auth.check_credential(principal)?;
         Ok(auth.permit())
+    }
+
+    /// Sends a request for a caller who got `permit` by passing `check`. If users or roles have
+    /// changed since, checks the caller again and retries, so that an unrelated change fails no call.
+    pub(crate) async fn call_checked<R: TypedRequest + Clone>(
+        &self,
+        caller: &Caller,
+        mut permit: Permit,
+        check: Check,
+        request: R,
+    ) -> Result<Reply<R::Reply>, Status> {
+        loop {
+            match self.queue.call(permit, request.clone()).await.map_err(Status::from) {
+                Err(status) if self.catch_up_after(&status, permit).await => {}
+                reply => return reply,
+            }
+            permit = self.permit(&self.identify(caller), check)?;
+        }
+    }
+
+    /// Has the leader confirm `permit`, which this member has granted to a root user. If it is
+    /// outdated, checks the caller again with the latest users and roles.
+    pub(crate) async fn confirm_root(
+        &self,
+        caller: &Caller,
+        mut permit: Permit,
+    ) -> Result<Permit, Status> {
+        while self.queue.view().needs_confirmation() {
+            match self.queue.call_any_leader(permit, ConfirmPermit).await.map_err(Status::from) {
+                Ok(_) => break,
+                // The quorum has exited in the meantime.
+                Err(_) if !self.queue.view().needs_confirmation() => {}
+                Err(status) if self.catch_up_after(&status, permit).await => {}
+                Err(status) => return Err(status),
+            }
+            let who = self.identify_first(&mut Rc::new(caller.clone()), true).await;
+            permit = self.permit(&who, Store::check_admin)?;
+        }
+        Ok(permit)
+    }
+
+    /// Returns whether a request has failed with `status` because `permit` was outdated. This core then
+    /// has newer users and roles.
+    pub(crate) async fn catch_up_after(&self, status: &Status, permit: Permit) -> bool {
+        if *status != Status::AUTH_OLD_REVISION && *status != Status::USER_EMPTY {
+            return false;
+        }
+        if self.queue.is_current(permit) {
+            drop(Box::pin(self.read_index()).await);
+        }
+        !self.queue.is_current(permit)
     }
 
     /// Like [`Api::permit`], but catches up with the latest users and roles before denying access.
@@ -163,9 +236,9 @@ impl Api {
         check: impl Fn(&Store, Option<&Principal>) -> Result<(), AuthError>,
         rejected: Status,
     ) -> Result<Permit, Status> {
-        let known = self.queue.auth().permit();
+        let known = self.queue.auth()?.permit();
         drop(self.read_index().await);
-        let auth = self.queue.auth();
+        let auth = self.queue.auth()?;
         match who {
             _ if auth.permit() == known => Err(rejected),
             // Users or roles have changed, but the caller's credential is still valid. Repeat the
@@ -244,7 +317,7 @@ impl Api {
         if !forbidden.ranges.is_empty() {
             let forbidden = Arc::clone(&forbidden);
             self.call_for_header(permit, Request::CheckLeaseKeys { leases, forbidden }).await?;
-            self.queue.auth().admit(permit)?;
+            self.queue.auth()?.admit(permit)?;
         }
         Ok((permit, forbidden))
     }
@@ -255,8 +328,8 @@ impl Api {
         who: &Credential,
         access: Access,
     ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
-        let principal = who.principal()?;
-        let auth = self.queue.auth();
-        Ok((auth.permit(), Arc::new(auth.forbidden(principal, access))))
+        let permit = self.permit(who, Store::check_authenticated)?;
+        let forbidden = self.queue.auth()?.forbidden(who.principal()?, access);
+        Ok((permit, Arc::new(forbidden)))
     }
 }

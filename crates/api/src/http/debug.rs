@@ -16,7 +16,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cored_metrics::hot_keys::{self, Rate};
 use cored_metrics::slow_requests::{self, SlowRequest};
-use cored_store::auth::Store;
 use serde_json::{Value, json};
 
 use crate::http::endpoints::{JSON, Page, TEXT, decoded, values};
@@ -83,10 +82,18 @@ impl Api {
     ///
     /// A takeover and a reseeding are always audited. The other endpoints are polled.
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
-        let who =
-            self.identify_first(&mut Caller { json: false, ..caller.clone() }.into(), false).await;
-        let permitted = self.permit(&who, Store::check_admin);
-        let checked = self.check_root_at_source(caller, permitted).await.map(drop);
+        // Tools poll these pages on all members, and should not have to wait for a lost quorum.
+        let is_polled = matches!(name, "hot" | "slow");
+        if is_polled
+            && self.queue.view().needs_confirmation()
+            && self.settings.leader.id().is_none()
+        {
+            return Err(Status::NO_LEADER);
+        }
+        self.wait_for_auth().await?;
+        let mut operator = Caller { json: false, ..caller.clone() }.into();
+        let who = self.identify_first(&mut operator, false).await;
+        let checked = self.authorize_root(&operator, &who).await.map(drop);
         let (method, is_admin) = match name {
             "take-over" => ("/debug/take-over", true),
             "reseed" => ("/debug/reseed", true),
@@ -171,6 +178,7 @@ fn rejection(status: &Status) -> (u16, Value) {
     let http = match status.code {
         Code::Unauthenticated => 401,
         Code::PermissionDenied => 403,
+        Code::Unavailable => 503,
         _ => 400,
     };
     (http, json!({ "code": status.code as u8, "message": status.message }))

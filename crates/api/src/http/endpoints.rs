@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::Permit;
 use cored_store::format_version::Release;
 use cored_store::standby::is_fence;
 
@@ -98,7 +97,7 @@ impl Api {
     async fn health_page(&self, query: &str) -> Page {
         let serializable = values(query, "serializable").next().as_deref() == Some("true");
         let excluded: Vec<String> = values(query, "exclude").collect();
-        let status = self.engine_status().await.map(|(_, status)| status).unwrap_or_default();
+        let status = self.queue.own_status().await.unwrap_or_default();
         let is_included = |name: &str| !excluded.iter().any(|excluded| excluded == name);
         let alarm = status.alarms.iter().find(|alarm| is_included(&alarm_name(alarm.alarm)));
         let reason = if alarm.is_some_and(is_fence) {
@@ -167,7 +166,7 @@ impl Api {
     }
 
     async fn has_no_leader(&self) -> bool {
-        self.engine_status().await.is_ok_and(|(_, status)| status.leader == 0)
+        self.queue.own_status().await.is_ok_and(|status| status.leader == 0)
     }
 
     async fn run_check(&self, check: Check) -> Result<(), Status> {
@@ -182,18 +181,16 @@ impl Api {
             Check::LinearizableRead => self.read(false).await,
             Check::DataCorruption => {
                 let corrupt = pb::AlarmType::Corrupt;
-                if self.alarms().await.is_ok_and(|alarms| alarms.is_raised(corrupt)) {
+                if self.alarms().await?.is_raised(corrupt) {
                     let message = format!("alarm activated: {}", corrupt.as_str_name());
                     return Err(Status { code: Code::DataLoss, message: message.into() });
                 }
                 Ok(())
             }
-            Check::NonLearner => {
-                match self.engine_status().await.is_ok_and(|(_, status)| self.is_learner(&status)) {
-                    true => Err(Status::fixed(Code::FailedPrecondition, "member is a learner")),
-                    false => Ok(()),
-                }
-            }
+            Check::NonLearner => match self.is_learner(&self.queue.own_status().await?) {
+                true => Err(Status::fixed(Code::FailedPrecondition, "member is a learner")),
+                false => Ok(()),
+            },
         }
     }
 
@@ -212,7 +209,7 @@ impl Api {
             pb::RangeRequest { key, limit: 1, keys_only: true, serializable, ..Default::default() };
         match self.read_at_source(&range).await {
             Some(read) => read,
-            None => self.call_range(Permit::MEMBER, range).await.map(drop),
+            None => Ok(self.queue.probe(range).await?),
         }
     }
 }

@@ -14,7 +14,6 @@ use cored_engine::request::{
     Error, LargeRange, RangeReply, ReadLimits, Slice, SliceOutput, SliceReply,
 };
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::Permit;
 use cored_store::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::KeyRange;
@@ -255,10 +254,9 @@ impl Reader {
         self.held.record_progress();
         let (end, allows_large_rows) = (keys.end.clone(), self.allows_large_rows);
         let slice = Slice { rows_max, output, allows_large_rows, ..self.range.slice(keys) };
-        // The revision was confirmed when it was pinned, so it can be read under any leader.
         let slice = Box::new(slice);
         let ticket = self.held.enter(|| txn::cost::SCAN_WORK).await;
-        let mut sliced = match self.queue.call_any_leader(Permit::MEMBER, slice).await {
+        let mut sliced = match self.queue.slice(slice).await {
             Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
             reply => reply?.body,
         };

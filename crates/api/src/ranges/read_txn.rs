@@ -47,6 +47,7 @@ fn as_range(op: &Op) -> Option<&pb::RangeRequest> {
 struct PinnedRevision {
     revision: Revision,
     pin: Pin,
+    permit: Permit,
 }
 
 impl Api {
@@ -63,7 +64,7 @@ impl Api {
             let revision = self.queue.call(permit, current).await?.revision;
             if let Some(pin) = self.settings.pins.pin(revision)
                 && let Some(parts) =
-                    self.read_at(&PinnedRevision { revision, pin }, txn, &mut held).await?
+                    self.read_at(&PinnedRevision { revision, pin, permit }, txn, &mut held).await?
             {
                 break parts;
             }
@@ -130,7 +131,7 @@ impl Api {
         let revision = if range.revision == 0 { at.revision.0 } else { range.revision };
         // A local read suffices: `read_txn` already did any read-index check for this revision.
         let request = pb::RangeRequest { revision, serializable: true, ..range.clone() };
-        match self.queue.call(Permit::MEMBER, request).await {
+        match self.queue.call(at.permit, request).await {
             Err(Error::Rejected(TxnError::Compacted)) if range.revision == 0 => Ok(None),
             reply => Ok(Some(reply?.body)),
         }

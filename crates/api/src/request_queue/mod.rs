@@ -3,6 +3,7 @@
 //! delivers replies. Each core has its own queue, which no other thread touches.
 
 mod in_flight;
+mod member;
 mod renewals;
 mod view;
 mod watch_stream;
@@ -109,27 +110,31 @@ struct ResponseQueue {
     waker: Option<Waker>,
 }
 
-/// The future returned by [`RequestQueue::taken_over`].
-pub struct TakeoverFuture<'a> {
+type Condition = fn(&RequestQueue) -> bool;
+
+/// Completes once a condition holds that depends only on the view, and on whether the queue is
+/// closed.
+pub struct ViewFuture<'a> {
     queue: &'a RequestQueue,
     number: u64,
+    holds: Condition,
 }
 
-impl Future for TakeoverFuture<'_> {
+impl Future for ViewFuture<'_> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.queue.view().follows {
+        if (self.holds)(self.queue) {
             return Poll::Ready(());
         }
-        self.queue.takeover_wakers.borrow_mut().insert(self.number, cx.waker().clone());
+        self.queue.view_wakers.borrow_mut().insert(self.number, cx.waker().clone());
         Poll::Pending
     }
 }
 
-impl Drop for TakeoverFuture<'_> {
+impl Drop for ViewFuture<'_> {
     fn drop(&mut self) {
-        self.queue.takeover_wakers.borrow_mut().remove(&self.number);
+        self.queue.view_wakers.borrow_mut().remove(&self.number);
     }
 }
 
@@ -142,8 +147,8 @@ pub struct RequestQueue {
     encoded_identity: Vec<u8>,
     view: RefCell<Rc<EngineView>>,
     trace: Cell<Option<RequestTrace>>,
-    /// The calls that wait for a standby to take over.
-    takeover_wakers: RefCell<HashMap<u64, Waker>>,
+    /// The calls that wait in a [`ViewFuture`].
+    view_wakers: RefCell<HashMap<u64, Waker>>,
     next: Cell<u64>,
     inbox: RefCell<Inbox>,
     drive: RefCell<Option<Waker>>,
@@ -212,9 +217,23 @@ impl RequestQueue {
         Rc::clone(&self.view.borrow())
     }
 
+    /// Users and roles. Fails with [`Error::NoLeader`] while they are unknown.
     #[inline]
-    pub fn auth(&self) -> Ref<'_, Store> {
-        Ref::map(self.view.borrow(), |view| &*view.auth)
+    pub fn auth(&self) -> Result<Ref<'_, Store>, Error> {
+        Ref::filter_map(self.view.borrow(), |view| view.auth.as_deref())
+            .map_err(|_| self.closed.get().unwrap_or(Error::NoLeader))
+    }
+
+    /// Whether authentication is known to be disabled.
+    #[inline]
+    pub(crate) fn is_auth_disabled(&self) -> bool {
+        self.view.borrow().auth.as_ref().is_some_and(|auth| !auth.is_enabled())
+    }
+
+    /// Whether `permit` is that of the current users and roles.
+    #[inline]
+    pub(crate) fn is_current(&self, permit: Permit) -> bool {
+        self.view.borrow().auth.as_ref().is_some_and(|auth| auth.permit() == permit)
     }
 
     pub fn tenants(&self) -> Ref<'_, Tenants> {
@@ -223,10 +242,20 @@ impl RequestQueue {
 
     /// For the drive loop: updates the view, at the end of each turn.
     pub fn publish(&self, update: impl FnOnce(&mut EngineView)) {
-        update(Rc::make_mut(&mut self.view.borrow_mut()));
-        if !self.view.borrow().follows && !self.takeover_wakers.borrow().is_empty() {
-            self.takeover_wakers.take().into_values().for_each(Waker::wake);
+        let mut shared = self.view.borrow_mut();
+        let view = Rc::make_mut(&mut shared);
+        let awaited = |view: &EngineView| (view.follows, view.auth.is_some());
+        let before = awaited(view);
+        update(view);
+        let has_changed = awaited(view) != before;
+        drop(shared);
+        if has_changed {
+            self.wake_view_futures();
         }
+    }
+
+    fn wake_view_futures(&self) {
+        self.view_wakers.take().into_values().for_each(Waker::wake);
     }
 
     /// Sends a request to the engine and waits for the reply. Dropping the future abandons the
@@ -312,14 +341,6 @@ impl RequestQueue {
             Some(error) => Err(error),
             None if self.in_flight() >= IN_FLIGHT_MAX => Err(Error::TooManyRequests),
             None => Ok(()),
-        }
-    }
-
-    /// Sends a request without waiting for the reply. Used to clean up after a disconnected caller.
-    pub fn send_detached(&self, request: Request) {
-        if self.closed.get().is_none() {
-            let id = RequestId::of_member(self.number());
-            self.push(|inbox| inbox.requests.push((id, request)));
         }
     }
 
@@ -425,8 +446,14 @@ impl RequestQueue {
     }
 
     /// Completes once this cluster is not a standby.
-    pub fn taken_over(&self) -> TakeoverFuture<'_> {
-        TakeoverFuture { queue: self, number: self.number() }
+    pub fn taken_over(&self) -> ViewFuture<'_> {
+        ViewFuture { queue: self, number: self.number(), holds: |queue| !queue.view().follows }
+    }
+
+    /// Completes once users and roles are known, or the member stops.
+    pub(crate) fn auth_known(&self) -> ViewFuture<'_> {
+        let holds = |queue: &RequestQueue| queue.auth().is_ok() || queue.closed.get().is_some();
+        ViewFuture { queue: self, number: self.number(), holds }
     }
 
     /// For the drive loop: fails all in-flight and future requests with `error`.
@@ -434,6 +461,7 @@ impl RequestQueue {
         self.closed.set(Some(error));
         self.fail(RequestId::of_member(u64::MAX), error);
         self.wake_streams();
+        self.wake_view_futures();
     }
 
     /// For the drive loop: starts serving clients on this core.

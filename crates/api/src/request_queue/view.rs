@@ -13,8 +13,8 @@ use cored_store::tenants::Tenants;
 /// reply sees at least the state from which that reply was made.
 #[derive(Clone, Debug, Default)]
 pub struct EngineView {
-    /// Users and roles.
-    pub auth: Arc<Store>,
+    /// Users and roles, or `None` until the engine [knows them](Engine::auth).
+    pub auth: Option<Arc<Store>>,
     pub tenants: Arc<Tenants>,
     pub version: ClusterVersion,
     /// The Raft term of lane 0.
@@ -26,6 +26,8 @@ pub struct EngineView {
     pub is_fenced: bool,
     /// Whether the cluster has had another member since this one started.
     pub has_peers: bool,
+    /// See [`Engine::has_outlived_quorum`].
+    pub has_outlived_quorum: bool,
     /// Monotonic time in milliseconds. May be up to 100 ms stale.
     pub now_ms: u64,
     /// When the turn finished, and its replies became ready.
@@ -33,9 +35,20 @@ pub struct EngineView {
 }
 
 impl EngineView {
+    /// Whether the leader must confirm an administrator's permit. There is one exception, so that
+    /// the survivor of a cluster without users can still be backed up: no majority is running that
+    /// could have enabled authentication, and a snapshot holds nothing that reads would not return.
+    pub(crate) fn needs_confirmation(&self) -> bool {
+        let has_no_users = self.auth.as_ref().is_some_and(|auth| auth.users().next().is_none());
+        self.has_peers && !(self.has_outlived_quorum && has_no_users)
+    }
+
     /// Updates the fields that come from the engine itself.
     pub fn copy_from(&mut self, engine: &Engine) {
-        share(&mut self.auth, engine.auth());
+        match (&mut self.auth, engine.auth()) {
+            (Some(own), Some(current)) => share(own, current),
+            (own, current) => *own = current.cloned(),
+        }
         share(&mut self.tenants, engine.tenants());
         share(&mut self.source_record, &engine.control().source);
         self.version = engine.version();

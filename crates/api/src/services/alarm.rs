@@ -1,4 +1,4 @@
-//! Lets a member raise and clear its own alarms.
+//! Lets a member raise and clear its own alarms. This is not for handlers, which act for a caller.
 
 use cored_proto::etcdserverpb as pb;
 use pb::AlarmType;

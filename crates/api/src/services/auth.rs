@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::authpb::{Permission, permission::Type};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{AuthError, Command, Hash, Permit, ROOT, Store};
+use cored_store::auth::{AuthError, Command, Hash, ROOT};
 
 use crate::Api;
 use crate::auth::passwords::truncate_password;
@@ -24,7 +24,7 @@ impl Api {
     ) -> Result<pb::AuthStatusResponse, Status> {
         call.who.principal()?;
         let header = Some(self.queue.header(self.read_index().await?.0));
-        let auth = self.queue.auth();
+        let auth = self.queue.auth()?;
         Ok(pb::AuthStatusResponse {
             header,
             enabled: auth.is_enabled(),
@@ -41,7 +41,7 @@ impl Api {
         let (password, client) = (truncate_password(password), call.client);
         self.read_index().await?;
         let known = || {
-            let auth = self.queue.auth();
+            let auth = self.queue.auth()?;
             if !auth.is_enabled() {
                 return Err(Status::AUTH_NOT_ENABLED);
             }
@@ -59,7 +59,7 @@ impl Api {
             let passwords = &self.settings.passwords;
             if !passwords.matches(&name, client, password.clone(), hash).await? {
                 // Don't log unknown names: they could be passwords typed into the wrong field.
-                let user = self.queue.auth().user(&name).map(|_| name.as_str());
+                let user = self.queue.auth()?.user(&name).map(|_| name.as_str());
                 tracing::warn!(user, "authentication failed: wrong user name or password");
                 return Err(Status::AUTH_FAILED);
             }
@@ -67,7 +67,7 @@ impl Api {
             // The password may have changed during the comparison.
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
-            if self.queue.auth().is_token_valid(&name, checked) {
+            if self.queue.auth()?.is_token_valid(&name, checked) {
                 let (issuer, now_ms) =
                     (Arc::clone(&self.settings.issuer), self.queue.view().now_ms);
                 let is_slow = issuer.is_slow();
@@ -89,12 +89,24 @@ impl Api {
         call: &Call,
         command: Command,
     ) -> Result<pb::AuthEnableResponse, Status> {
-        let by = call.who.principal()?.cloned();
-        let header = self.call_for_header(Permit::MEMBER, Request::Auth { by, command }).await?;
+        // Admission may have learned of `auth enable` after it identified the caller.
+        let by = self.identify(call).principal()?.cloned();
+        let revision = self.call_as_root(call, Request::Auth { by, command }).await?.revision;
+        let header = self.queue.header(revision.0);
         // Wait until this member has applied the change too, since it will authorize the client's
         // next call. The change stands even if the wait fails.
         drop(self.read_index().await);
         Ok(pb::AuthEnableResponse { header: Some(header) })
+    }
+
+    /// Waits until this member has the latest state, in which the caller must still have the root
+    /// role. Returns the response's header.
+    pub(crate) async fn catch_up_as_root(
+        &self,
+        call: &Call,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        let revision = self.call_as_root(call, Request::ReadIndex).await?.revision;
+        Ok(Some(self.queue.header(revision.0)))
     }
 
     pub(crate) async fn user_add(
@@ -133,9 +145,8 @@ impl Api {
         call: &Call,
         _: pb::AuthUserListRequest,
     ) -> Result<pb::AuthUserListResponse, Status> {
-        let header = Some(self.queue.header(self.read_index().await?.0));
-        self.permit(&call.who, Store::check_admin)?;
-        let users = self.queue.auth().users().map(|user| text(&user.name)).collect();
+        let header = self.catch_up_as_root(call).await?;
+        let users = self.queue.auth()?.users().map(|user| text(&user.name)).collect();
         Ok(pb::AuthUserListResponse { header, users })
     }
 
@@ -144,9 +155,8 @@ impl Api {
         call: &Call,
         _: pb::AuthRoleListRequest,
     ) -> Result<pb::AuthRoleListResponse, Status> {
-        let header = Some(self.queue.header(self.read_index().await?.0));
-        self.permit(&call.who, Store::check_admin)?;
-        let roles = self.queue.auth().roles().map(|role| text(&role.name)).collect();
+        let header = self.catch_up_as_root(call).await?;
+        let roles = self.queue.auth()?.roles().map(|role| text(&role.name)).collect();
         Ok(pb::AuthRoleListResponse { header, roles })
     }
 
@@ -156,9 +166,12 @@ impl Api {
         call: &Call,
         request: pb::AuthUserGetRequest,
     ) -> Result<pb::AuthUserGetResponse, Status> {
-        let principal = call.who.principal()?;
+        call.who.principal()?;
         let header = Some(self.queue.header(self.read_index().await?.0));
-        let auth = self.queue.auth();
+        // The caller's password may have changed in what this member has just applied.
+        let who = self.identify(call);
+        let principal = who.principal()?;
+        let auth = self.queue.auth()?;
         let own = principal.map_or("", |principal| &*principal.user);
         auth.check_admin(principal)
             .or_else(|denied| if request.name == own { Ok(()) } else { Err(denied) })?;
@@ -172,9 +185,12 @@ impl Api {
         call: &Call,
         request: pb::AuthRoleGetRequest,
     ) -> Result<pb::AuthRoleGetResponse, Status> {
-        let principal = call.who.principal()?;
+        call.who.principal()?;
         let header = Some(self.queue.header(self.read_index().await?.0));
-        let auth = self.queue.auth();
+        // The caller's password may have changed in what this member has just applied.
+        let who = self.identify(call);
+        let principal = who.principal()?;
+        let auth = self.queue.auth()?;
         let user = principal.and_then(|principal| auth.user(&principal.user));
         let is_own = user.is_some_and(|user| user.has_role(&request.role));
         auth.check_admin(principal).or_else(|denied| if is_own { Ok(()) } else { Err(denied) })?;

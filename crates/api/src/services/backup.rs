@@ -8,12 +8,12 @@ use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::backup::Format;
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::Permit;
 use sha2::{Digest, Sha256};
 
+use crate::call::Call;
 use crate::status::{Code, Status};
 use crate::stream::Responses;
-use crate::{Api, BoxFuture, Caller, ETCD_CLUSTER_VERSION, encode};
+use crate::{Api, BoxFuture, ETCD_CLUSTER_VERSION, encode};
 
 /// Maximum blob size. In etcd only the last blob may be smaller; here any may.
 const BLOB_BYTES: usize = 32 << 10;
@@ -46,17 +46,19 @@ impl Api {
     /// Takes a checkpoint and streams it at the client's pace.
     pub(crate) async fn snapshot(
         &self,
-        caller: &Caller,
+        call: &Call,
         request: pb::SnapshotRequest,
         responses: &Responses,
     ) -> Result<(), Status> {
         let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
-        self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+        self.maintain(call, Request::Checkpoint).await?;
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
         let mut backup = source.open(format).await.map_err(io_status)?;
+        // The backup may be of a later position than the request, at which the caller has no access.
+        self.maintain(call, Request::Watermark).await?;
         // From here on, the connection is closed if the client stops receiving for minutes. Start
         // this stall timer only now, because opening the backup can take longer than the timeout.
-        let held = caller.memory.reserve(1).await.start_sending_backup();
+        let held = call.memory.reserve(1).await.start_sending_backup();
         let mut left_bytes = backup.len_bytes();
         let mut sha = Sha256::new();
         while left_bytes > 0 {

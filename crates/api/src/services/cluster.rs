@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use cored_config::Url;
-use cored_engine::request::{Error, MemberChange, MemberError, StatusReply};
+use cored_engine::request::{self, MemberChange, MemberError, StatusReply};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster;
 
@@ -42,7 +42,7 @@ impl Api {
             Ok(urls) => urls,
             // An unknown member takes precedence.
             Err(status) => {
-                let (_, StatusReply { members, .. }) = self.engine_status().await?;
+                let members = self.call_as_root(call, request::Status).await?.body.members;
                 let is_known = members.iter().any(|member| member.id == request.id);
                 return Err(if is_known { status } else { MemberError::NotFound.into() });
             }
@@ -68,14 +68,13 @@ impl Api {
         call: &Call,
         change: MemberChange,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        let permit = call.permit();
         let own_id = self.queue.identity().member_id;
         let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
-        let reply = match self.queue.call(permit, change.clone()).await {
+        let reply = match self.call_as_root(call, change.clone()).await {
             // This member is the leader and is transferring leadership before its removal.
-            Err(Error::NoLeader) if removes_this => {
+            Err(status) if removes_this && status == Status::NO_LEADER => {
                 self.wait_for_leader(|leader| leader != own_id).await?;
-                self.queue.call(permit, change).await?
+                self.call_as_root(call, change).await?
             }
             reply => reply?,
         };
@@ -84,13 +83,13 @@ impl Api {
 
     pub(crate) async fn member_list(
         &self,
-        _: &Call,
+        call: &Call,
         list: pb::MemberListRequest,
     ) -> Result<pb::MemberListResponse, Status> {
         if list.linearizable {
             self.read_index().await?;
         }
-        let (_, StatusReply { mut members, .. }) = self.engine_status().await?;
+        let StatusReply { mut members, .. } = self.call_as_user(call, request::Status).await?.body;
         let own_id = self.queue.identity().member_id;
         if let Some(own) = members.iter_mut().find(|member| member.id == own_id) {
             // After a restart, the membership may not have this member's new client URLs yet.

@@ -55,7 +55,7 @@ impl Api {
         held: Reservation,
     ) -> Result<Response, Status> {
         let permit = self.permit_write(who, &Request::DeleteRange(delete.clone())).await?;
-        let _history = self.pin_history().await?;
+        let _history = self.pin_history(permit).await?;
         let keys = KeyRange::from_request(&delete.key, &delete.range_end);
         let delete = Request::DeleteRange(pb::DeleteRangeRequest { prev_kv: false, ..delete });
         let (reply, held) = self.queue.call_with_reservation(permit, delete, held).await?;
@@ -75,7 +75,7 @@ impl Api {
         held: Reservation,
     ) -> Result<Response, Status> {
         let permit = self.permit_write(who, &Request::Txn(txn.clone())).await?;
-        let mut pins = vec![self.pin_history().await?];
+        let mut pins = vec![self.pin_history(permit).await?];
         let mut sent = txn.clone();
         for branch in [&mut sent.success, &mut sent.failure] {
             defer_rows(branch, &mut |at| {
@@ -91,9 +91,9 @@ impl Api {
     }
 
     /// Keeps the current revision and all later ones readable.
-    async fn pin_history(&self) -> Result<Pin, Status> {
+    async fn pin_history(&self, permit: Permit) -> Result<Pin, Status> {
         loop {
-            let revision = self.queue.call(Permit::MEMBER, Request::Watermark).await?.revision;
+            let revision = self.queue.call(permit, Request::Watermark).await?.revision;
             if let Some(pin) = self.settings.pins.pin(revision) {
                 return Ok(pin);
             }

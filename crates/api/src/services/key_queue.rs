@@ -100,11 +100,6 @@ pub(crate) fn delete_if(compare: pb::Compare) -> pb::TxnRequest {
     pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() }
 }
 
-fn modified_at(key: &Bytes, mod_revision: i64) -> pb::Compare {
-    let target_union = Some(TargetUnion::ModRevision(mod_revision));
-    pb::Compare { target: CompareTarget::Mod as i32, target_union, ..created_at(key, 0) }
-}
-
 /// A key that is at the head of its queue.
 pub(crate) struct Head {
     pub(crate) key: Bytes,
@@ -201,8 +196,8 @@ impl Api {
             return Ok(Some(Head { key, created, entered, seen: entered }));
         }
 
-        let leave = Request::Txn(delete_if(modified_at(&key, entered.0)));
-        let mut on_disconnect = SendOnDrop { queue: &self.queue, request: Some(leave) };
+        let mut on_disconnect =
+            UndoOnDrop { queue: &self.queue, key: Some(key.clone()), written: entered };
         self.wait_for_older_keys(caller, keys, created).await?;
         let (seen, own, _) = self.read_one(caller, get).await?;
         // Another call with the same lease may have recreated the key further back in the queue.
@@ -215,7 +210,7 @@ impl Api {
             }
             own => own.is_some(),
         };
-        on_disconnect.request = None;
+        on_disconnect.key = None;
         Ok(is_head.then_some(Head { key, created, entered, seen }))
     }
 
@@ -301,16 +296,17 @@ impl Changes {
     }
 }
 
-/// Sends a request to the engine on drop, unless it was removed.
-struct SendOnDrop<'a> {
+/// Undoes the put of `key` on drop, unless that is `None`.
+struct UndoOnDrop<'a> {
     queue: &'a RequestQueue,
-    request: Option<Request>,
+    key: Option<Bytes>,
+    written: Revision,
 }
 
-impl Drop for SendOnDrop<'_> {
+impl Drop for UndoOnDrop<'_> {
     fn drop(&mut self) {
-        if let Some(request) = self.request.take() {
-            self.queue.send_detached(request);
+        if let Some(key) = self.key.take() {
+            self.queue.undo_put(key, self.written);
         }
     }
 }

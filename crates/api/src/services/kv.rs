@@ -76,8 +76,8 @@ impl Api {
                 return Box::pin(self.read_txn(permit, txn, held)).await.map(Step::Done);
             }
             // Without authentication everything is permitted, so the keys need no walk.
-            _ if matches!(who, Credential::Anonymous) && !self.queue.auth().is_enabled() => {
-                self.queue.auth().permit()
+            _ if matches!(who, Credential::Anonymous) && self.queue.is_auth_disabled() => {
+                self.queue.auth()?.permit()
             }
             Request::Range(range) => {
                 self.permit_latest(who, |auth, by| auth.check_range(by, range)).await?
@@ -180,13 +180,12 @@ impl Api {
 
     pub(crate) async fn compact(
         &self,
-        _: &Call,
+        call: &Call,
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Status> {
         let compact = Request::Compact { revision: request.revision, physical: request.physical };
-        Ok(pb::CompactionResponse {
-            header: Some(self.call_for_header(Permit::MEMBER, compact).await?),
-        })
+        let revision = self.call_as_root(call, compact).await?.revision;
+        Ok(pb::CompactionResponse { header: Some(self.queue.header(revision.0)) })
     }
 
     /// Streams a range in chunks that merge into the response of `Range`. The last chunk

@@ -3,7 +3,7 @@
 use std::iter;
 
 use bytes::Bytes;
-use cored_engine::request::{self, Error, Reply, Request};
+use cored_engine::request::{self, Reply, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Store};
 use cored_store::tenants::Kind;
@@ -53,7 +53,7 @@ impl Api {
         let Reply { revision, body: lease } = self.queue.call(permit, query).await?;
         if !lease.keys.is_empty() {
             forbidden.check(&lease.keys)?;
-            self.queue.auth().admit(permit)?;
+            self.queue.auth()?.admit(permit)?;
         }
         let header = Some(self.queue.header(revision.0));
         let response = pb::LeaseTimeToLiveResponse {
@@ -120,18 +120,27 @@ impl Api {
         ids: &[LeaseId],
         responses: &Responses,
     ) -> Result<(), Status> {
-        let who = self.identify(caller);
-        let mut permit = self.permit(&who, Store::check_authenticated)?;
-        // An anonymous caller gets this far only if authentication is disabled.
-        if !matches!(who, Credential::Anonymous) {
-            let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
-            (permit, _) = self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
-        }
         let respond = |revision: Revision, id: LeaseId, ttl| {
             let header = Some(self.queue.header(revision.0));
             responses.push(encode(&pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
         };
-        Ok(self.queue.keep_alive(permit, ids, respond).await?)
+        loop {
+            let who = self.identify(caller);
+            let permit = self.permit(&who, Store::check_authenticated)?;
+            let renewed = async {
+                // An anonymous caller gets this far only if authentication is disabled.
+                if !matches!(who, Credential::Anonymous) {
+                    let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
+                    self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
+                }
+                Ok(self.queue.keep_alive(permit, ids, respond).await?)
+            };
+            // An error closes the stream, which an unrelated change to users or roles must not do.
+            match renewed.await {
+                Err(status) if self.catch_up_after(&status, permit).await => {}
+                renewed => return renewed,
+            }
+        }
     }
 
     /// Grants a lease, raising its TTL to the minimum and generating an ID if the caller gave none.
@@ -143,9 +152,11 @@ impl Api {
         let who = self.identify(caller);
         let permit = self.permit(&who, Store::check_authenticated);
         if !self.has_space(cost::LEASE_BYTES) {
-            let may_write = who.user().is_none_or(|user| self.queue.auth().may_write_any(user));
-            if permit.is_ok() && may_write {
-                self.raise_no_space().await;
+            let may_write = |user| self.queue.auth().is_ok_and(|auth| auth.may_write_any(user));
+            if let Ok(permit) = permit
+                && who.user().is_none_or(may_write)
+            {
+                self.raise_no_space(permit).await;
             }
             return Err(Status::NO_SPACE);
         }
@@ -161,10 +172,13 @@ impl Api {
         let id =
             Some(LeaseId(request.id)).filter(|id| id.is_some()).unwrap_or_else(random_lease_id);
         let grant = request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
-        let reply = self.queue.call(permit, grant).await.map_err(|error| match error {
-            Error::Rejected(TxnError::TooManyLeases) => self.exceeded_by(&who, Kind::Leases),
-            error => error.into(),
-        })?;
+        let reply = match self.call_checked(caller, permit, Store::check_authenticated, grant).await
+        {
+            Err(status) if status == TxnError::TooManyLeases.into() => {
+                return Err(self.exceeded_by(&who, Kind::Leases));
+            }
+            reply => reply?,
+        };
         let header = Some(self.queue.header(reply.revision.0));
         Ok(pb::LeaseGrantResponse { header, id: id.0, ttl: reply.body, error: String::new() })
     }

@@ -70,7 +70,7 @@ impl Api {
         }
         let limits = request.limits.into_iter().map(|limit| self.validated(limit));
         let limits = Request::Limits(limits.collect::<Result<_, _>>()?);
-        let header = Some(self.call_for_header(call.permit(), limits).await?);
+        let header = Some(self.queue.header(self.call_as_root(call, limits).await?.revision.0));
         // The limits stand even if this member fails to catch up with them.
         drop(self.read_index().await);
         Ok(coredpb::LimitSetResponse { header })
@@ -78,17 +78,17 @@ impl Api {
 
     pub(crate) async fn limit_list(
         &self,
-        _: &Call,
+        call: &Call,
         _: coredpb::LimitListRequest,
     ) -> Result<coredpb::LimitListResponse, Status> {
-        let header = Some(self.queue.header(self.read_index().await?.0));
+        let header = self.catch_up_as_root(call).await?;
         Ok(coredpb::LimitListResponse { header, limits: self.queue.tenants().report() })
     }
 
     fn validated(&self, limit: coredpb::Limit) -> Result<coredpb::Limit, Status> {
         let invalid = |message| Status::fixed(Code::InvalidArgument, message);
         let kind = Kind::try_from(limit.kind).map_err(|_| invalid("unknown kind of limit"))?;
-        let is_user = |name| self.queue.auth().user(name).is_some();
+        let is_user = |name| self.queue.auth().is_ok_and(|auth| auth.user(name).is_some());
         if limit.max < -1 {
             Err(invalid("a limit must not be negative"))
         } else if PREFIX_KINDS.contains(&kind) && limit.subject.len() > PREFIX_BYTES_MAX {
@@ -209,7 +209,9 @@ impl Api {
         let mut debt = Debt { limit: self.limit_of(who, Kind::WriteBytes), bytes, _turn: turn };
         let replied = self.queue.call_with_reservation(permit, write, held).await;
         match &replied {
-            Ok((reply, _)) => debt.bytes = self.stored(kept, reply.revision).await.unwrap_or(bytes),
+            Ok((reply, _)) => {
+                debt.bytes = self.stored(permit, kept, reply.revision).await.unwrap_or(bytes);
+            }
             Err(Error::Timeout | Error::LeaderChanged) => {}
             Err(_) => debt.bytes = 0,
         }
@@ -217,12 +219,17 @@ impl Api {
     }
 
     /// The size of the values that the write at revision `at` has stored under `keys`.
-    async fn stored(&self, keys: BTreeSet<Bytes>, at: Revision) -> Result<u64, Status> {
+    async fn stored(
+        &self,
+        permit: Permit,
+        keys: BTreeSet<Bytes>,
+        at: Revision,
+    ) -> Result<u64, Status> {
         let mut bytes = 0;
         for key in keys {
             let range =
                 pb::RangeRequest { key, revision: at.0, serializable: true, ..<_>::default() };
-            let rows = self.call_range(Permit::MEMBER, range).await?.1.kvs;
+            let rows = self.call_range(permit, range).await?.1.kvs;
             let found = pb::RangeResponse::decode(rows).expect("a valid message");
             let written = found.kvs.first().filter(|kv| kv.mod_revision == at.0);
             bytes += written.map_or(0, |kv| kv.value.len() as u64);
@@ -234,7 +241,12 @@ impl Api {
     /// the alarm for an exceeded quota.
     pub(crate) async fn write_error(&self, error: Error) -> Status {
         match error {
-            Error::Rejected(TxnError::OverQuota) => Box::pin(self.raise_no_space()).await,
+            Error::Rejected(TxnError::OverQuota) => {
+                // The engine has just accepted the write's permit.
+                if let Ok(permit) = self.queue.auth().map(|auth| auth.permit()) {
+                    Box::pin(self.raise_no_space(permit)).await;
+                }
+            }
             Error::Rejected(TxnError::PrefixFull { crc, of_keys }) => {
                 if let Some((prefix, tenant)) = self.queue.tenants().prefix_by_crc(crc) {
                     return exceeded(PREFIX_KINDS[usize::from(of_keys)], prefix, tenant);

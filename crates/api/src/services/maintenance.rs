@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
-use cored_engine::request::{self, HashReply, Reply, Request, StatusReply};
+use cored_engine::request::{self, HashReply, Reply, Request, StatusReply, TypedRequest};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Permit, Store};
+use cored_store::auth::Store;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo::is_internal_alarm;
 use pb::alarm_request::AlarmAction;
@@ -27,12 +27,12 @@ pub(crate) const FULL_DISK: &str = "the disk of this member is full";
 impl Api {
     pub(crate) async fn hash_kv(
         &self,
-        _: &Call,
+        call: &Call,
         request: pb::HashKvRequest,
     ) -> Result<pb::HashKvResponse, Status> {
         let began = Instant::now();
         let query = request::HashKv { revision: request.revision };
-        let Reply { revision, body } = self.queue.call_any_leader(Permit::MEMBER, query).await?;
+        let Reply { revision, body } = self.maintain(call, query).await?;
         self.metrics.durations.hash_kv.observe(began.elapsed());
         let HashReply { hash, compact_revision, hash_revision } = body;
         let header = Some(self.queue.header(revision.0));
@@ -41,11 +41,11 @@ impl Api {
 
     pub(crate) async fn hash(
         &self,
-        _: &Call,
+        call: &Call,
         _: pb::HashRequest,
     ) -> Result<pb::HashResponse, Status> {
         let began = Instant::now();
-        let reply = self.queue.call_any_leader(Permit::MEMBER, request::Hash).await?;
+        let reply = self.maintain(call, request::Hash).await?;
         self.metrics.durations.hash.observe(began.elapsed());
         Ok(pb::HashResponse {
             header: Some(self.queue.header(reply.revision.0)),
@@ -55,11 +55,11 @@ impl Api {
 
     pub(crate) async fn defragment(
         &self,
-        _: &Call,
+        call: &Call,
         _: pb::DefragmentRequest,
     ) -> Result<pb::DefragmentResponse, Status> {
         // The new checkpoint omits compacted versions.
-        self.queue.call_any_leader(Permit::MEMBER, Request::Checkpoint).await?;
+        self.maintain(call, Request::Checkpoint).await?;
         // Like etcd, send no header.
         Ok(pb::DefragmentResponse { header: None })
     }
@@ -67,7 +67,7 @@ impl Api {
     /// Transfers leadership from this member to another voter and waits for completion.
     pub(crate) async fn move_leader(
         &self,
-        _: &Call,
+        call: &Call,
         request: pb::MoveLeaderRequest,
     ) -> Result<pb::MoveLeaderResponse, Status> {
         // Like etcd, send no header.
@@ -77,7 +77,7 @@ impl Api {
         if leader.id() != Some(own_id) {
             return Err(Status::NOT_LEADER);
         }
-        let (_, StatusReply { members, .. }) = self.engine_status().await?;
+        let StatusReply { members, .. } = self.call_as_root(call, request::Status).await?.body;
         if !members.iter().any(|member| member.id == to && !member.is_learner) {
             return Err(Status::BAD_LEADER_TRANSFEREE);
         }
@@ -87,7 +87,7 @@ impl Api {
         leader.hand_to(Some(to));
         // `hand_to` only records the target. A status request triggers a turn on every core, so
         // that core 0 notices it and starts the transfer.
-        self.engine_status().await?;
+        self.queue.own_status().await?;
         self.wait_for_leader(|leader| leader == to).await.map(|()| done)
     }
 
@@ -108,7 +108,7 @@ impl Api {
     /// As in etcd, cancelling when there is no downgrade succeeds.
     pub(crate) async fn downgrade(
         &self,
-        _: &Call,
+        call: &Call,
         request: pb::DowngradeRequest,
     ) -> Result<pb::DowngradeResponse, Status> {
         let action =
@@ -120,7 +120,7 @@ impl Api {
         {
             return Err(Status::WRONG_DOWNGRADE_VERSION_FORMAT);
         }
-        let revision = self.read_index().await?;
+        let revision = self.call_as_root(call, Request::ReadIndex).await?.revision;
         let ClusterVersion { mut release, downgrade } = self.queue.view().version;
         let change = if action == DowngradeAction::Cancel {
             (downgrade != Downgrade::No).then_some(Request::Downgrade { to: None })
@@ -135,7 +135,7 @@ impl Api {
             })
         };
         if let Some(change) = change {
-            self.call_for_header(Permit::MEMBER, change).await?;
+            self.call_as_root(call, change).await?;
         }
         let header = Some(self.queue.header(revision.0));
         Ok(pb::DowngradeResponse { header, version: release.to_string() })
@@ -143,10 +143,11 @@ impl Api {
 
     pub(crate) async fn status(
         &self,
-        _: &Call,
+        call: &Call,
         _: pb::StatusRequest,
     ) -> Result<pb::StatusResponse, Status> {
-        let (header, status) = self.engine_status().await?;
+        let Reply { revision, body: status } = self.call_as_user(call, request::Status).await?;
+        let header = self.queue.header(revision.0);
         let is_learner = self.is_learner(&status);
         let mut errors = Vec::new();
         if status.leader == 0 {
@@ -187,15 +188,23 @@ impl Api {
         status.members.iter().any(|member| member.id == own_id && member.is_learner)
     }
 
-    /// Fetches the engine's status, which is available even while it is not serving.
-    pub(crate) async fn engine_status(&self) -> Result<(pb::ResponseHeader, StatusReply), Status> {
-        let reply = self.queue.call(Permit::MEMBER, request::Status).await?;
-        Ok((self.queue.header(reply.revision.0), reply.body))
+    /// Like [`Api::call_as_root`], but retries after a leader change. Only for requests that this
+    /// member serves by itself, and that are idempotent.
+    pub(crate) async fn maintain<R: TypedRequest + Clone>(
+        &self,
+        call: &Call,
+        request: R,
+    ) -> Result<Reply<R::Reply>, Status> {
+        loop {
+            match self.call_as_root(call, request.clone()).await {
+                Err(status) if status == Status::LEADER_CHANGED => {}
+                reply => return reply,
+            }
+        }
     }
 
     pub(crate) async fn alarms(&self) -> Result<Alarms, Status> {
-        let (_, StatusReply { alarms, .. }) = self.engine_status().await?;
-        Ok(alarms.into_iter().collect())
+        Ok(self.queue.own_status().await?.alarms.into_iter().collect())
     }
 
     /// Lists, raises or clears alarms. Rejects unknown actions; in etcd 3.7 they cause a panic that
@@ -209,14 +218,18 @@ impl Api {
             AlarmAction::Get => Store::check_authenticated,
             AlarmAction::Activate | AlarmAction::Deactivate => Store::check_admin,
         };
-        self.permit(&call.who, check)?;
+        let mut permit = self.permit(&call.who, check)?;
+        if request.action() != AlarmAction::Get {
+            permit = self.confirm_root(call, permit).await?;
+        }
         if AlarmAction::try_from(request.action).is_err() {
             return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));
         }
         if is_internal_alarm(request.alarm) {
             return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
         }
-        let Reply { revision, body: alarms } = self.queue.call(Permit::MEMBER, request).await?;
+        let Reply { revision, body: alarms } =
+            self.call_checked(call, permit, check, request).await?;
         Ok(pb::AlarmResponse { header: Some(self.queue.header(revision.0)), alarms })
     }
 }

@@ -8,11 +8,12 @@
 //! alarm, and ends once a compaction has made room.
 
 use cored_engine::request::Request;
-use cored_proto::etcdserverpb::AlarmType;
+use cored_proto::etcdserverpb::alarm_request::AlarmAction;
+use cored_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use cored_store::auth::Permit;
 
 use crate::Api;
 use crate::auth::authorize::Credential;
-use crate::services::alarm::{self, AlarmAction};
 use crate::status::{Code, Status};
 
 const INDEX_FULL: Status = Status::fixed(
@@ -46,17 +47,23 @@ impl Api {
             return INDEX_FULL;
         }
         if self.validate_kv(who, write, len_bytes).is_ok()
-            && self.permit_write(who, write).await.is_ok()
+            && let Ok(permit) = self.permit_write(who, write).await
         {
-            self.raise_no_space().await;
+            self.raise_no_space(permit).await;
         }
         Status::NO_SPACE
     }
 
-    pub(crate) async fn raise_no_space(&self) {
-        let (member, alarm) = (self.queue.identity().member_id, AlarmType::Nospace);
-        // An error means there is no leader, in which case writes are impossible anyway.
-        let _ = alarm::change(&self.queue, member, alarm, AlarmAction::Activate).await;
+    /// Raises the alarm for a write that has `permit`.
+    pub(crate) async fn raise_no_space(&self, permit: Permit) {
+        let raise = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: self.queue.identity().member_id,
+            alarm: AlarmType::Nospace as i32,
+        };
+        // Without a leader, writes are impossible anyway. With an outdated permit, the next write
+        // raises the alarm.
+        let _ = self.queue.call_any_leader(permit, raise).await;
     }
 }
 

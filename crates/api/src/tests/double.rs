@@ -110,7 +110,10 @@ impl World {
 
     fn make(settings: Settings, source: Option<Rc<dyn Source>>) -> World {
         let queue = RequestQueue::new(IDENTITY);
-        queue.publish(|view| view.term = TERM);
+        queue.publish(|view| {
+            view.term = TERM;
+            view.auth = Some(Arc::default());
+        });
         queue.open();
         settings.leader.set(Some(IDENTITY.member_id));
         let metrics = settings.cores.first().cloned().unwrap_or_default();
@@ -273,7 +276,7 @@ impl World {
                 self.model.requests.push(request.clone());
                 let admitted = self.model.auth.admit(id.permit).map_err(Error::from);
                 let reply = admitted.and_then(|()| self.model.request(request));
-                self.queue.publish(|view| view.auth = self.model.auth.clone());
+                self.queue.publish(|view| view.auth = Some(self.model.auth.clone()));
                 self.queue.deliver(id, reply);
             }
             for (id, input) in inbox.watch {

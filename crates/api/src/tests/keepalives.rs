@@ -84,7 +84,7 @@ fn a_stream_without_credentials_stays_open_until_its_first_request() {
     let mut auth = Store::default();
     auth.apply(&Auth { enabled: true, revision: 2, users: Vec::new(), roles: Vec::new() });
     world.model.auth = Arc::new(auth);
-    world.queue.publish(|view| view.auth = world.model.auth.clone());
+    world.queue.publish(|view| view.auth = Some(world.model.auth.clone()));
     let mut stream = world.open("etcdserverpb.Lease/LeaseKeepAlive", Caller::default());
     assert!(world.serves(&stream));
     world.send(&stream, &pb::LeaseKeepAliveRequest { id: 1 });

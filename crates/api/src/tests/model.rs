@@ -189,6 +189,7 @@ impl Model {
             | Request::Publish(_)
             | Request::Downgrade { .. }
             | Request::ReadIndex
+            | Request::ConfirmPermit
             | Request::Watermark => ReplyBody::Done,
             Request::Members(_) => ReplyBody::Members(Vec::new()),
             Request::PeerHash { .. } | Request::HashContent { .. } => {

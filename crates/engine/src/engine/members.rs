@@ -83,6 +83,11 @@ impl MemberChanges {
         while self.pending_lanes == 0
             && let Some((origin, change)) = self.waiting.pop_front()
         {
+            // Users or roles may have changed while it was queued.
+            if let Err(error) = core.control.auth.admit(origin.id.permit) {
+                core.respond(origin, Err(error.into()), fx);
+                continue;
+            }
             let lane = &core.lanes[0];
             let is_new = |member| core.members.voters.excludes(member);
             let may_reply = |member| !is_new(member) && !lane.is_silent(member);

@@ -54,6 +54,7 @@ mod transfer;
 mod turn;
 mod watches;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
@@ -334,8 +335,26 @@ impl Engine {
         self.core.term()
     }
 
-    pub fn auth(&self) -> &Arc<auth::Store> {
-        &self.core.control.auth
+    /// The users and roles by which this core may authorize callers, or `None` while they are
+    /// unknown (R13). Once known, they stay known.
+    ///
+    /// A core knows them once it is open. Until then, its state is that of some point in its log,
+    /// where authentication may still be disabled. A member that finds no leader continues with
+    /// the users that it had before its restart, if it has ever served and its logs prove them.
+    #[inline]
+    pub fn auth(&self) -> Option<&Arc<auth::Store>> {
+        let core = &self.core;
+        let has_earlier_users = || {
+            self.forwarding.has_waited_alone()
+                && self.applier.recovered.is_auth_proven
+                && core.control.published.contains_key(&core.members.id)
+        };
+        (core.is_open() || has_earlier_users()).then_some(&core.control.auth)
+    }
+
+    /// Whether this core is open, and the voters that have not `exited` are no quorum.
+    pub fn has_outlived_quorum(&self, exited: &BTreeSet<u64>) -> bool {
+        self.core.is_open() && !self.core.members.has_quorum_without(exited)
     }
 
     pub fn tenants(&self) -> &Arc<Tenants> {

@@ -96,6 +96,8 @@ pub struct CommittedState {
     pub exposed: (u64, Position),
     /// Whether a serializable read gives the same result at both positions.
     pub is_all_proven: bool,
+    /// Whether users and roles are the same at both positions.
+    pub is_auth_proven: bool,
 }
 
 /// The initial state of every core.
@@ -151,14 +153,16 @@ impl Recovery {
         push(&mut held, &lanes, true)?;
         held.step(Position::MAX, |_, _| true);
         let (proven, mut is_all_proven) = (held.at(), true);
+        let mut is_auth_proven = true;
         push(&mut held, &lanes, false)?;
         held.step(Position::MAX, |record, _| {
             is_all_proven &= !is_visible(&record);
+            is_auth_proven &= !changes_auth(&record);
             true
         });
         probe_if("recovery cannot prove what clients may have seen", !is_all_proven);
-        let committed =
-            CommittedState { proven, exposed: (held.epoch().number, held.at()), is_all_proven };
+        let exposed = (held.epoch().number, held.at());
+        let committed = CommittedState { proven, exposed, is_all_proven, is_auth_proven };
 
         // The next epoch takes its number from lane 0's next term, which must exceed all others.
         let term = lanes.iter().map(RecoveredLane::term).fold(held.last_epoch().number, u64::max);
@@ -222,6 +226,10 @@ fn push(merge: &mut Merge, lanes: &[RecoveredLane], is_committed: bool) -> Resul
         };
         merge.push(lane, &entries.map(entry).collect::<Vec<_>>())
     })
+}
+
+fn changes_auth(record: &RecordRef<'_>) -> bool {
+    matches!(record, RecordRef::Other(Record::Control { control: Control::Auth(_), .. }))
 }
 
 /// Whether clients can see a record's effect without a leader.

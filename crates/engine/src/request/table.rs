@@ -40,6 +40,9 @@ requests! {
         ReadIndex -> (), ThisConfirmed, None;
         /// Return the revision that this member has reached, for a serializable read.
         Watermark -> (), This, None;
+        /// Reply once the leader has confirmed that the request's permit is current (R13). Unlike
+        /// `ReadIndex`, it does not wait for this member to catch up.
+        ConfirmPermit -> (), Leader, None;
         /// Run [`Request::HashContent`] or [`Request::HashKv`] on another member.
         PeerHash {
             member: u64,
@@ -104,7 +107,8 @@ requests! {
 }
 
 // How a request is forwarded to another member; see `codec`. Each member reads slices for its own
-// clients, at a locally pinned revision, and `PeerHash` is sent as the request that it runs.
+// clients, at a locally pinned revision. `PeerHash` is sent as its hash, and `ConfirmPermit` as
+// `ReadIndex`, whose permit a leader of release 0.4 checks too.
 variants! { Request {
     1 Range(range),
     2 Put(put),
@@ -129,7 +133,7 @@ variants! { Request {
     25 Limits(limits),
     26 HashContent { revision },
     flat Members,
-    never Slice Watermark Import PeerHash,
+    never Slice Watermark Import PeerHash ConfirmPermit,
 } }
 
 impl Request {

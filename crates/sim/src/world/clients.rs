@@ -51,7 +51,7 @@ impl World {
         }
         // A standby takes its users from the source.
         let has_users = self.has_taken_over();
-        let auth = self.members[place.0].cores[place.1].engine.auth();
+        let auth = &self.members[place.0].cores[place.1].engine.control().auth;
         let change = has_users.then(|| self.users.change(self.next, auth)).flatten();
         self.send_request_to(place, client, change.unwrap_or(request));
     }
@@ -92,7 +92,7 @@ impl World {
             *waits = Some(id);
         }
         self.pending.insert(id, (client, place));
-        let auth = self.members[place.0].cores[place.1].engine.auth();
+        let auth = &self.members[place.0].cores[place.1].engine.control().auth;
         self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
         self.record_request(place, RequestId { number: id, permit }, &request);
@@ -133,7 +133,7 @@ impl World {
         let core = self.members[place.0].cores[place.1].who;
         self.log(Actor::Watch(stream), format_args!("opens at {core}: {}", Brief(&create)));
         // The server has authorized this user with users that have changed since.
-        let has_auth = self.members[place.0].cores[place.1].engine.auth().is_enabled();
+        let has_auth = self.members[place.0].cores[place.1].engine.control().auth.is_enabled();
         let is_forbidden = has_auth && self.random.one_in(4);
         self.checker.watch_opened(stream, create.clone(), is_forbidden);
         self.streams.insert(stream, place);

@@ -24,7 +24,7 @@ use crate::history::{History, LoggedEntry, Point};
 use crate::member::{Core, Member, Phase};
 use crate::model::ControlModel;
 use crate::trace::Brief;
-use crate::verdicts::Window;
+use crate::verdicts::{Window, needs_leader};
 
 /// The end of a run waits for the expiry of leases with at most this TTL.
 const AWAITED_TTL_MAX_S: i64 = 10;
@@ -206,8 +206,11 @@ impl World {
         let later = history.memberships().iter().filter(|it| it.version > membership.version);
         let (mut points, memberships) = (history.since(at)?, later.chain([&membership]).collect());
         // The client's next request at this member must see the effect, even if it is serializable.
-        // A renewal waits for no entries, and a member that was removed gets no more.
-        let is_waiting = !matches!(request, Request::LeaseKeepAlive { .. } | Request::Members(_));
+        // A renewal or a confirmation waits for no entries, and a removed member gets no more.
+        let is_waiting = !matches!(
+            request,
+            Request::LeaseKeepAlive { .. } | Request::ConfirmPermit | Request::Members(_)
+        );
         if reply.is_ok() && is_waiting {
             let reached = self.members[place.0].order.position();
             points = &points[..points.partition_point(|point| point.at <= reached).max(1)];
@@ -246,6 +249,8 @@ impl World {
         }
         // A member that has found no leader since its start serves what its own logs prove (R4).
         match reply {
+            // Its revision is the member's own, and no client sees it.
+            _ if *request == Request::ConfirmPermit => Ok(()),
             Ok(reply) if needs_leader(request) || self.members[place.0].cores[place.1].is_open => {
                 self.check_published(place, reply.revision)
             }
@@ -377,6 +382,9 @@ impl World {
         if core.is_open && !self.plan.follows {
             self.restarts.served(member, &core.engine)?;
         }
+        if !self.plan.follows {
+            self.restarts.authorizes(member, &core.engine)?;
+        }
         if core.is_open {
             let (at, recovered) = (core.engine.position(), self.members[member].recovered);
             self.restarts.opened_at(member, at)?;
@@ -399,16 +407,6 @@ impl World {
             }
         }
         Ok(())
-    }
-}
-
-fn needs_leader(request: &Request) -> bool {
-    match request {
-        Request::Range(range) => !range.serializable,
-        Request::Status | Request::HashKv { .. } | Request::Watermark | Request::Checkpoint => {
-            false
-        }
-        _ => true,
     }
 }
 

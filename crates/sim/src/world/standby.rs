@@ -140,7 +140,7 @@ impl World {
         });
         if let Some(reply) = running.reply.take() {
             let (follows, epoch, users) =
-                (core.engine.follows(), core.engine.term(), Arc::clone(core.engine.auth()));
+                (core.engine.follows(), core.engine.term(), core.engine.auth().cloned());
             let source = Arc::clone(&core.engine.control().source);
             if source.has_diverged() && !following.source.borrow().is_lost {
                 following.has_false_divergence |= !following.source.borrow().is_broken();

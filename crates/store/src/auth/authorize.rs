@@ -32,7 +32,8 @@ type CheckResult = Result<(), AuthError>;
 pub struct Permit(u64);
 
 impl Permit {
-    /// The permit for the member's internal requests.
+    /// The permit for the member's internal requests, which is always valid. No handler may name
+    /// it; `tests/tidy.rs` checks that.
     pub const MEMBER: Permit = Permit(u64::MAX);
 
     /// The wire encoding. It maps [`Permit::MEMBER`] to 0 because small numbers encode compactly.
@@ -152,6 +153,16 @@ impl Store {
     /// Checks that the caller is authenticated, unless auth is disabled.
     pub fn check_authenticated(&self, who: Option<&Principal>) -> CheckResult {
         if self.enabled && who.is_none() { Err(AuthError::UserEmpty) } else { Ok(()) }
+    }
+
+    /// Checks that a caller who was identified at an earlier auth revision would still be: the user
+    /// exists and has the same password.
+    pub fn check_credential(&self, who: Option<&Principal>) -> CheckResult {
+        let Some(Principal { user, revision }) = who else { return Ok(()) };
+        if self.enabled && *revision < self.revision && !self.is_token_valid(user, *revision) {
+            return Err(AuthError::OldRevision);
+        }
+        Ok(())
     }
 
     pub fn permit(&self) -> Permit {

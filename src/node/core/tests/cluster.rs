@@ -147,7 +147,10 @@ fn a_member_that_has_confirmed_a_revision_knows_all_users() {
                 }
             }
             call_with_retry(&queue, Request::ReadIndex).await;
-            assert!(queue.auth().user(&name).is_some(), "member {member} does not know {name}");
+            assert!(
+                queue.auth().is_ok_and(|auth| auth.user(&name).is_some()),
+                "member {member} does not know {name}"
+            );
         }
         together(&done, 3).await;
     });

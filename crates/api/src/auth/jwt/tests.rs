@@ -102,7 +102,7 @@ fn a_key_pair_is_used_only_off_the_core() {
         roles: vec![],
     });
     world.model.auth = Arc::new(auth);
-    world.queue.publish(|view| view.auth = world.model.auth.clone());
+    world.queue.publish(|view| view.auth = Some(world.model.auth.clone()));
     let caller = Caller { token, ..Caller::default() };
     let call = world.start_as(caller, "etcdserverpb.Auth/UserList", Vec::new().into());
     assert_eq!(world.outcome(&call), None, "no thread checks signatures yet");

@@ -51,7 +51,7 @@ fn a_password_change_invalidates_signed_tokens_for_every_method() {
         let users = vec![("root".into(), Some(root))];
         auth.apply(&Auth { enabled: true, revision, users, roles: Vec::new() });
         world.model.auth = Arc::new(auth.clone());
-        world.queue.publish(|view| view.auth = world.model.auth.clone());
+        world.queue.publish(|view| view.auth = Some(world.model.auth.clone()));
     };
     let caller = || Caller { token: Some(token.clone()), ..Caller::default() };
     let list = "etcdserverpb.Auth/UserList";

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{self, Principal};
+use cored_store::auth::{self, Permit, Principal};
 use cored_store::redo::{Control, FOLLOWS};
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
@@ -111,7 +111,13 @@ impl ProposedState {
         by: Option<&Principal>,
         command: &auth::Command,
     ) {
-        let change = self.auth.check_admin(by).and_then(|()| self.auth.change(command));
+        let mut permitted = self.auth.check_admin(by);
+        // A follower of release 0.4 forwards this request with the member's permit, so only the
+        // principal shows whether the caller's password has changed since.
+        if origin.id.permit == Permit::MEMBER {
+            permitted = permitted.and_then(|()| self.auth.check_credential(by));
+        }
+        let change = permitted.and_then(|()| self.auth.change(command));
         let (control, reply) = match change {
             Ok(Some(change)) => {
                 Arc::make_mut(&mut self.auth).apply(&change);

@@ -150,6 +150,9 @@ impl Coordinator {
         command: Command,
         fx: &mut Effects,
     ) {
+        if let Err(error) = core.control.auth.admit(origin.id.permit) {
+            return core.reply_state(origin, Err(error.into()));
+        }
         let records = &mut self.leading.records;
         let operation = match command {
             Command::Compact { revision, physical } => {
@@ -186,9 +189,6 @@ impl Coordinator {
                 return proposed.change_auth(core, records, origin, by.as_ref(), &command);
             }
             Command::Limits(limits) => {
-                if let Err(error) = core.control.auth.admit(origin.id.permit) {
-                    return core.reply_state(origin, Err(error.into()));
-                }
                 let then = OnEffect::Reply(origin, Ok(ReplyBody::Done));
                 return records.log(core, Control::Limits(limits), then);
             }

@@ -1,5 +1,6 @@
 //! This core's view of the cluster membership.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cored_store::redo::Configuration;
@@ -34,6 +35,11 @@ impl Membership {
 
     pub fn has_vote(&self) -> bool {
         self.is_voter(self.id)
+    }
+
+    pub fn has_quorum_without(&self, absent: &BTreeSet<u64>) -> bool {
+        let present = self.voters.voters.iter().filter(|voter| !absent.contains(voter));
+        present.count() >= self.quorum()
     }
 
     pub fn quorum(&self) -> usize {

@@ -67,7 +67,9 @@ impl Engine {
         waiting.into_iter().for_each(|id| self.start_if_possible(id, fx));
     }
 
-    /// Routes a request to the local shard or core that can serve it.
+    /// Routes a request to the local shard or core that can serve it. Each route checks the permit
+    /// where the request takes effect (R13): a shard when it evaluates the request, this core in
+    /// `serve_here`, and the coordinator in `Coordinator::command`.
     pub(super) fn dispatch(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
         self.reports.requests += 1;
         if let Some(key) = request.sole_key() {
@@ -126,8 +128,9 @@ impl Engine {
 
     fn serve_here(&mut self, id: RequestId, request: LocalRequest, fx: &mut Effects) {
         let core = &mut self.core;
-        let body =
-            core.control.auth.admit(id.permit).map(|()| ReplyBody::Done).map_err(Error::from);
+        if let Err(error) = core.control.auth.admit(id.permit) {
+            return core.reply(id, Err(error.into()), fx);
+        }
         match request {
             LocalRequest::Status => self.reads.begin_status(core, id, fx),
             LocalRequest::PeerHash { member, revision, within_ms, hashes_content } => {
@@ -143,11 +146,12 @@ impl Engine {
             }
             // A linearizable read must see the latest membership change, on any member (R14).
             LocalRequest::ReadIndex if core.configured_at > core.position() => {
-                core.reply_at(core.configured_at, Origin { core: core.id, id }, body);
+                let origin = Origin { core: core.id, id };
+                core.reply_at(core.configured_at, origin, Ok(ReplyBody::Done));
             }
-            LocalRequest::ReadIndex | LocalRequest::Watermark => {
+            LocalRequest::ReadIndex | LocalRequest::Watermark | LocalRequest::ConfirmPermit => {
                 let revision = core.revision();
-                core.reply(id, body.map(|body| Reply { revision, body }), fx);
+                core.reply(id, Ok(Reply { revision, body: ReplyBody::Done }), fx);
             }
         }
     }

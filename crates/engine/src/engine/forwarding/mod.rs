@@ -64,6 +64,11 @@ pub struct Forwarding {
     /// serving without one.
     alone_since_ms: Option<u64>,
     serves_alone: bool,
+    /// Whether this member has restored its state and then waited for a leader in vain. Once true,
+    /// stays true.
+    has_waited_alone: bool,
+    /// The peers that were found to have exited before this core opened.
+    exited: BTreeSet<u64>,
     /// Counts of failed and of retried requests for a confirmed position.
     pub failed_read_indexes: u64,
     pub slow_read_indexes: u64,
@@ -128,7 +133,10 @@ impl Forwarding {
             }
             (Responder::Leader | Responder::LeaderWriting, Some(leader)) => {
                 waiting.stage = RequestStage::Sent(leader);
-                let request = waiting.request.clone();
+                let request = match &waiting.request {
+                    Request::ConfirmPermit => Request::ReadIndex,
+                    request => request.clone(),
+                };
                 let requester = RemoteOrigin { session: self.session, core: core.id, id };
                 fx.peers.push((leader, PeerMessage::Forward { requester, request }));
             }
@@ -231,10 +239,9 @@ impl Forwarding {
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
             }
-            // A renewal must not wait behind the entries on a slow link, or its lease would expire.
-            // As in etcd, its header has this member's own revision.
-            Ok(Reply { body: ReplyBody::Ttls(all), .. }) if is_open && !all.contains(&0) => {
-                let reply = Reply { revision: reached.revision, body: ReplyBody::Ttls(all) };
+            // As in etcd, the header then has this member's own revision.
+            Ok(Reply { body, .. }) if overtakes_entries(&waiting.request, &body, is_open) => {
+                let reply = Reply { revision: reached.revision, body };
                 core.replies.reply_as_follower(id, Ok(reply), fx);
             }
             // A removed member receives no more entries, so it cannot wait for any.
@@ -286,6 +293,9 @@ impl Forwarding {
         if self.leader() == Some(member) {
             self.set_leader(core, None);
             core.send(CoreId(0), epoch::Message::LeaderGone, fx);
+        }
+        if !core.is_open() {
+            self.exited.insert(member);
         }
         self.disconnected(core, member, fx);
         self.stop_notices.iter_mut().for_each(|notices| notices.member_gone(member));
@@ -356,10 +366,17 @@ impl Forwarding {
         }
         let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms());
         let has_waited = core.now_ms() >= since_ms + core.timeouts.serve_alone_ms;
+        let is_hopeless = core.now_ms() >= since_ms + core.timeouts.authorize_alone_ms
+            || !core.members.has_quorum_without(&self.exited);
+        self.has_waited_alone |= core.is_restored() && has_waited && is_hopeless;
         let is_new = !self.serves_alone && core.is_restored() && is_all_proven && has_waited;
         probe_if("a restarted member serves without a leader", is_new);
         self.serves_alone |= is_new;
         is_new
+    }
+
+    pub fn has_waited_alone(&self) -> bool {
+        self.has_waited_alone
     }
 
     /// Whether [`Forwarding::tick`] has nothing to do, other than for waiting requests.
@@ -435,6 +452,17 @@ impl Forwarding {
             fx.peers.push((from, PeerMessage::Reply { requester, reply, others: 0 }));
         }
         accepted
+    }
+}
+
+/// Whether a reply is passed on before this member has applied the entries that precede it.
+fn overtakes_entries(request: &Request, body: &ReplyBody, is_open: bool) -> bool {
+    match (request, body) {
+        // A member that lags, or whose disk is full, must remain available to its administrators.
+        (Request::ConfirmPermit, _) => true,
+        // A renewal must not wait behind the entries on a slow link, or its lease would expire.
+        (_, ReplyBody::Ttls(all)) => is_open && !all.contains(&0),
+        _ => false,
     }
 }
 

@@ -9,7 +9,7 @@ use super::*;
 impl Node {
     fn change_users(&mut self, core: usize, by: &str, command: Command) -> Result<(), Error> {
         let user = by.into();
-        let revision = self.engines[core].auth().revision();
+        let revision = self.engines[core].control().auth.revision();
         let by = Some(Principal { user, revision });
         self.call(core, Request::Auth { by, command }).map(drop)
     }
@@ -67,7 +67,7 @@ fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
         let one = pb::RangeRequest { key: "x".into(), ..Default::default() };
         [put("x"), Request::Txn(across), Request::Range(everything()), Request::Range(one)]
     };
-    let old = node.engines[0].auth().permit();
+    let old = node.engines[0].control().auth.permit();
     for core in 0..2 {
         for request in requests() {
             node.call_with(core, old, request).expect("permitted");
@@ -81,10 +81,56 @@ fn a_request_authorized_before_an_auth_change_is_rejected_after_it() {
             assert_eq!(rejected, Some(AuthError::OldRevision.into()), "{request:?}");
         }
     }
-    let auth_disabled = Node::new(1, 1).engines[0].auth().permit();
+    let auth_disabled = Node::new(1, 1).engines[0].control().auth.permit();
     assert_eq!(node.call_with(0, auth_disabled, put("x")).err(), Some(AuthError::UserEmpty.into()));
     assert_eq!(node.all(0), before);
     assert_eq!(node.change_users(0, "bob", user("eve")), Err(AuthError::PermissionDenied.into()));
+}
+
+#[test]
+fn every_kind_of_request_is_rejected_with_an_outdated_permit() {
+    let mut node = node_with_auth();
+    let old = node.engines[0].control().auth.permit();
+    node.change_users(1, ROOT, user("bob")).expect("added");
+    let (id, forbidden) = (LeaseId(7), Arc::<ForbiddenKeys>::default());
+    let requests = [
+        Request::Status,
+        Request::ReadIndex,
+        Request::Watermark,
+        Request::ConfirmPermit,
+        Request::Compact { revision: 1, physical: false },
+        Request::LeaseGrant { id, ttl_s: 600, user: None },
+        Request::LeaseRevoke { id, forbidden: Arc::clone(&forbidden) },
+        Request::LeaseKeepAlive { ids: vec![id] },
+        Request::LeaseTimeToLive { id, keys: false },
+        Request::LeaseLeases,
+        Request::CheckLeaseKeys { leases: None, forbidden },
+        Request::HashKv { revision: 0 },
+        Request::Hash,
+        Request::Alarm(pb::AlarmRequest::default()),
+        Request::Auth { by: None, command: Command::Disable },
+        Request::Limits(Vec::new()),
+        Request::Checkpoint,
+        Request::Downgrade { to: None },
+        Request::Members(crate::request::MemberChange::Remove(9)),
+    ];
+    for (at, request) in requests.into_iter().enumerate() {
+        let rejected = node.call_with(at % 2, old, request.clone()).err();
+        assert_eq!(rejected, Some(AuthError::OldRevision.into()), "{request:?}");
+    }
+}
+
+/// A follower of release 0.4 forwards it with the member's permit.
+#[test]
+fn an_auth_change_without_a_permit_is_rejected_if_its_callers_password_has_changed() {
+    let mut node = node_with_auth();
+    let revision = node.engines[0].control().auth.revision();
+    let by = Some(Principal { user: ROOT.into(), revision });
+    let password = Some(Hash("new".into()));
+    let change = Command::UserChangePassword { name: ROOT.into(), password };
+    node.change_users(0, ROOT, change).expect("changed");
+    let rejected = node.call(0, Request::Auth { by, command: user("eve") }).err();
+    assert_eq!(rejected, Some(AuthError::OldRevision.into()));
 }
 
 #[test]
@@ -93,14 +139,15 @@ fn no_unauthorized_write_appears_after_the_response_to_a_repeated_change() {
     for command in [user(ROOT), grant(ROOT, ROOT)] {
         node.change_users(0, ROOT, command).expect("changed");
     }
-    let by = Some(Principal { user: ROOT.into(), revision: node.engines[0].auth().revision() });
+    let by =
+        Some(Principal { user: ROOT.into(), revision: node.engines[0].control().auth.revision() });
     let enable = || Request::Auth { by: by.clone(), command: Command::Enable };
     node.send(0, enable());
     let only_the_change = node.written[0].drain(..).map(Input::Persisted).collect();
     let write = node.send(0, put("x"));
     node.turn(0, only_the_change);
     node.turn(0, Vec::new());
-    assert!(node.engines[0].auth().is_enabled() && !node.replies.contains_key(&write));
+    assert!(node.engines[0].control().auth.is_enabled() && !node.replies.contains_key(&write));
 
     let repeated = node.call(0, enable()).expect("enabled");
     let written = node.replies.remove(&write).expect("a reply").expect("written");
@@ -110,7 +157,8 @@ fn no_unauthorized_write_appears_after_the_response_to_a_repeated_change() {
 #[test]
 fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
     let mut node = node_with_auth();
-    let by = Some(Principal { user: ROOT.into(), revision: 0 });
+    let revision = node.engines[0].control().auth.revision();
+    let by = Some(Principal { user: ROOT.into(), revision });
     let commands = [user("bob"), user("bob"), grant("bob", "r"), grant("bob", "r")];
     let ids = commands.map(|command| {
         let by = by.clone();
@@ -121,9 +169,9 @@ fn auth_changes_are_evaluated_in_order_and_survive_a_restart() {
     assert_eq!(replies, [Ok(()), Err(AuthError::UserAlreadyExist.into()), Ok(()), Ok(())]);
     for _ in 0..2 {
         for engine in &node.engines {
-            assert!(engine.auth().is_enabled());
-            assert!(engine.auth().user("bob").is_some_and(|bob| bob.has_role("r")));
-            assert_eq!(engine.auth().revision(), node.engines[0].auth().revision());
+            assert!(engine.control().auth.is_enabled());
+            assert!(engine.control().auth.user("bob").is_some_and(|bob| bob.has_role("r")));
+            assert_eq!(engine.control().auth.revision(), node.engines[0].control().auth.revision());
         }
         node = node.restart();
     }
@@ -134,8 +182,8 @@ fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
     let mut node = node_with_auth();
     node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600, user: None }).expect("a grant");
     node.put_leased(0, "x", "1", 7).expect("attached");
-    let ann = Principal { user: "ann".into(), revision: node.engines[0].auth().revision() };
-    let forbidden = node.engines[0].auth().forbidden(Some(&ann), Access::Write);
+    let ann = Principal { user: "ann".into(), revision: node.engines[0].control().auth.revision() };
+    let forbidden = node.engines[0].control().auth.forbidden(Some(&ann), Access::Write);
     let forbidden = Arc::new(forbidden);
     let check_keys = |forbidden: &Arc<ForbiddenKeys>| {
         let forbidden = Arc::clone(forbidden);
@@ -161,7 +209,7 @@ fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
 #[test]
 fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     let mut node = node_with_auth();
-    let revision = node.engines[1].auth().revision();
+    let revision = node.engines[1].control().auth.revision();
     let watch = |key: &str| {
         let create = pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() };
         let union = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -198,14 +246,15 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
 #[test]
 fn an_auth_change_is_acknowledged_only_after_every_core_has_had_a_turn() {
     let mut node = node_with_auth();
-    let (permit, revision) = (node.engines[0].auth().permit(), node.engines[0].auth().revision());
+    let (permit, revision) =
+        (node.engines[0].control().auth.permit(), node.engines[0].control().auth.revision());
     let by = Some(Principal { user: ROOT.into(), revision });
     let change = node.send(0, Request::Auth { by, command: user("bob") });
     (0..10).for_each(|_| node.persist_and_turn(0));
-    assert_ne!(node.engines[0].auth().permit(), permit);
+    assert_ne!(node.engines[0].control().auth.permit(), permit);
     assert!(!node.replies.contains_key(&change), "core 1 may be about to log a write");
     // Core 1 applies the change before it evaluates anything else.
-    assert_eq!(node.engines[1].auth().permit(), permit);
+    assert_eq!(node.engines[1].control().auth.permit(), permit);
     assert_eq!(node.call_with(1, permit, put("x")).err(), Some(AuthError::OldRevision.into()));
     assert!(node.replies.remove(&change).is_some_and(|reply| reply.is_ok()));
 }

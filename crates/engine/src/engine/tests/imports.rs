@@ -48,7 +48,9 @@ fn a_standby_replaces_its_users_and_roles() {
         let (epoch, first) = (node.order.epoch(), Revision(2));
         let import = Import { epoch, first, users, ..Import::default() };
         node.call(0, Request::Import(Box::new(import))).expect("imported");
-        assert!(node.engines.iter().all(|engine| engine.auth().record() == source.record()));
+        assert!(
+            node.engines.iter().all(|engine| engine.control().auth.record() == source.record())
+        );
     };
     replace(["root", "ann"], true);
     replace(["root", "bob"], false);

@@ -1,0 +1,59 @@
+//! The requests that the API makes in the member's name, which the engine does not check. None of
+//! them gives a caller anything that it has not been permitted. For any other request, a handler
+//! needs its caller's permit.
+
+use bytes::Bytes;
+use cored_engine::request::{
+    self, Error, Reply, Request, RequestId, Slice, SliceReply, StatusReply,
+};
+use cored_proto::etcdserverpb as pb;
+use cored_store::auth::Permit;
+use cored_store::types::Revision;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+
+use super::RequestQueue;
+
+impl RequestQueue {
+    /// Returns the current revision, confirmed by a quorum, once this member has applied it.
+    pub(crate) async fn read_index(&self) -> Result<Revision, Error> {
+        Ok(self.call(Permit::MEMBER, request::ReadIndex).await?.revision)
+    }
+
+    /// The engine's status, for health checks and for choosing an error. It is available even while
+    /// the engine is not serving.
+    pub(crate) async fn own_status(&self) -> Result<StatusReply, Error> {
+        Ok(self.call(Permit::MEMBER, request::Status).await?.body)
+    }
+
+    /// Reads a range for a health check, and discards the result.
+    pub(crate) async fn probe(&self, range: pb::RangeRequest) -> Result<(), Error> {
+        self.call(Permit::MEMBER, range).await.map(drop)
+    }
+
+    /// Continues a large range, whose permit was checked when its revision was pinned. That
+    /// revision can be read under any leader.
+    pub(crate) async fn slice(&self, slice: Box<Slice>) -> Result<Reply<SliceReply>, Error> {
+        self.call_any_leader(Permit::MEMBER, slice).await
+    }
+
+    /// Deletes a key that a call has written at `written`, unless it was modified since. This cleans
+    /// up after a caller that has left or lost its permission, so nobody waits for the reply.
+    pub(crate) fn undo_put(&self, key: Bytes, written: Revision) {
+        if self.closed.get().is_some() {
+            return;
+        }
+        let compare = pb::Compare {
+            result: CompareResult::Equal as i32,
+            target: CompareTarget::Mod as i32,
+            key: key.clone(),
+            range_end: Bytes::new(),
+            target_union: Some(TargetUnion::ModRevision(written.0)),
+        };
+        let delete = pb::DeleteRangeRequest { key, ..Default::default() };
+        let request = Some(pb::request_op::Request::RequestDeleteRange(delete));
+        let success = vec![pb::RequestOp { request }];
+        let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+        let id = RequestId::of_member(self.number());
+        self.push(|inbox| inbox.requests.push((id, Request::Txn(txn))));
+    }
+}
