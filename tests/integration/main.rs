@@ -15,6 +15,7 @@ mod costs;
 mod drop_in;
 mod dump;
 mod errors;
+mod every_caller;
 mod every_method;
 mod exact_mirror;
 mod exit_codes;

@@ -163,18 +163,24 @@ impl Cluster {
 
     /// Like [`Cluster::grow`], without waiting.
     pub fn join(&mut self, through: usize, is_learner: bool) -> Value {
-        let (place, at) = (ServerSetup::new(), self.members.len());
+        let place = ServerSetup::new();
         let url = format!("http://127.0.0.1:{}", place.peer);
         let body = json!({ "peerURLs": [url], "isLearner": is_learner });
         let (status, response) = self.call(through, "/v3/cluster/member/add", &body);
         assert_eq!(status, 200, "{response}");
-        self.list += &format!(",m{at}={url}");
         let mut flags = self.members[through].flags.clone();
         flags.retain(|flag| flag == LONG_ELECTION_TIMEOUT);
+        self.start_added(place, flags);
+        response["member"]["ID"].clone()
+    }
+
+    /// Starts a member that has been added, without waiting for it.
+    pub fn start_added(&mut self, place: ServerSetup, mut flags: Vec<String>) {
+        let at = self.members.len();
+        self.list += &format!(",m{at}=http://127.0.0.1:{}", place.peer);
         flags.push("--initial-cluster-state=existing".to_owned());
         let process = launch(&place, at, &self.list, &flags, |_| ());
         self.members.push(Member { place, flags, process, before: String::new() });
-        response["member"]["ID"].clone()
     }
 
     pub fn member_ids(&self, at: usize) -> Vec<Value> {
