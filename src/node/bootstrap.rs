@@ -57,6 +57,18 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
             Err(error) => errors.push(error.to_string()),
         }
     }
+    if !config.joins && found.is_empty() {
+        // Silence does not show that the cluster is new, but the first founder can hear nothing else.
+        // So this only chooses an ID. The member serves nothing until a quorum has accepted its
+        // directory ID, which a cluster that knows it with another one never does (R14).
+        if !errors.is_empty() {
+            tracing::info!(
+                errors = errors.join("; "),
+                "no other member responds; assuming that the cluster is new"
+            );
+        }
+        return Ok((members, None));
+    }
     if !config.joins {
         if let Some(other) = found.iter().find(|found| found.cluster_id != members.cluster_id) {
             return Err(Error::OtherCluster(other.cluster_id));

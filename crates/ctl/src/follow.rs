@@ -137,7 +137,7 @@ async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
     // A script that cannot be asked goes on only if every host says that its member has exited.
     let has_exited =
         |it: &ProbeResult| matches!(it.seen, Seen::Down(Down::Silent { is_closed: true, .. }));
-    let is_clear = !has_diverged && seen.iter().all(has_exited);
+    let is_clear = !has_diverged && !seen.is_empty() && seen.iter().all(has_exited);
     let question =
         "If any client can still write to the source, both clusters will accept writes. Take over?";
     match has_yes || terminal::ask(question)?.unwrap_or(is_clear) {
