@@ -54,7 +54,7 @@ fn scan(checkpoint: &Checkpoint, start: &[u8], at: Revision, limit: usize) -> us
     let mut cursor = checkpoint.cursor(&KeyRange { start: start.to_vec(), end: None });
     let (mut keys, mut bytes) = (0, 0);
     while keys < limit
-        && let Some(key) = cursor.peek().expect("intact")
+        && let Some(key) = cursor.peek()
     {
         bytes += key.at(at).map_or(0, |version: VersionRef<'_>| version.value.len());
         keys += 1;
@@ -83,13 +83,13 @@ fn reads(c: &mut Criterion) {
     };
     group.bench_function("latest", |b| {
         b.iter(|| {
-            let version = checkpoint.latest(&next_key()).expect("intact");
+            let version = checkpoint.latest(&next_key());
             black_box(version.map(|version| version.stored()))
         });
     });
     group.bench_function("get_at", |b| {
         b.iter(|| {
-            let version = checkpoint.get_at(&next_key(), at).expect("intact");
+            let version = checkpoint.get_at(&next_key(), at);
             black_box(version.map(|version| version.stored()))
         });
     });
@@ -97,7 +97,7 @@ fn reads(c: &mut Criterion) {
         b.iter(|| {
             let mut key = next_key();
             key[7] ^= 1;
-            black_box(checkpoint.latest(&key).expect("intact").is_none())
+            black_box(checkpoint.latest(&key).is_none())
         });
     });
     group.bench_function("scan_10", |b| {
@@ -107,13 +107,13 @@ fn reads(c: &mut Criterion) {
         b.iter(|| black_box(scan(&checkpoint, &next_key(), at, 1_000)));
     });
     group.bench_function("rank", |b| {
-        b.iter(|| black_box(checkpoint.rank(&next_key()).expect("intact")));
+        b.iter(|| black_box(checkpoint.rank(&next_key())));
     });
     group.bench_function("history_1000", |b| {
         b.iter(|| {
             let from = Revision(i64::from(next_key()[0]) * 3_000 + 2);
             let history = checkpoint.history(&[KeyRange::all()], from, Revision(from.0 + 999));
-            black_box(history.map(|version| version.expect("intact").value.len()).sum::<usize>())
+            black_box(history.map(|version| version.value.len()).sum::<usize>())
         });
     });
     group.bench_function("load_block", |b| {

@@ -124,17 +124,16 @@ fn write_etcd(
     let StoredCheckpoint { manifest, checkpoint } = found;
     let backup = backup::Backup::of_control(&manifest.control, manifest.at, manifest.compacted)
         .map_err(io::Error::other)?;
-    let versions = || {
-        let all = checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at());
-        all.map(|version| version.map_err(io::Error::other))
-    };
+    let versions = || checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at());
     let is_wanted = || if measured.is_canceled() { Err(cancelled()) } else { Ok(()) };
     let layout = Layout::of(|file: &mut Writer<'_>| {
-        etcd::write(file, &backup, versions().map(|version| is_wanted().and(version)), None)
+        etcd::write(file, &backup, versions().map(|version| is_wanted().map(|()| version)), None)
     })?;
     measured.send(layout.len_bytes()).map_err(|_| cancelled())?;
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, Chunks(chunks));
-    layout.write(&mut out, |file| etcd::write(file, &backup, versions(), Some(checkpoint.reader())))
+    layout.write(&mut out, |file| {
+        etcd::write(file, &backup, versions().map(Ok), Some(checkpoint.reader()))
+    })
 }
 
 /// A writer that sends its bytes to the core in chunks.

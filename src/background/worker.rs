@@ -44,14 +44,12 @@ const RESUME_ATTEMPTS_MAX: u32 = 3;
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) enum Job {
+enum Job {
     Build(Box<CheckpointBuild>),
     Drop(Vec<mvcc::ReplacedLayers>),
     /// Copy the latest checkpoint of the given peer, at these URLs, and restart from it. A repair
-    /// may need only some values.
+    /// needs only some values.
     Copy(Purpose, u64, Vec<String>),
-    /// Remove the repair marker, now that the `CORRUPT` alarm has been cleared.
-    ClearRepairMarker,
 }
 
 /// The result of a [`Job::Build`]: the new checkpoint, or `None` if it failed.
@@ -74,7 +72,7 @@ impl Background {
         mut checkpoints: Checkpoints,
         (reserve, cache_size): (DiskReserve, CacheSize),
         peers: CheckpointClient,
-        replaced: impl Fn(Purpose) + Send + 'static,
+        replaced: impl Fn() + Send + 'static,
         ring: impl Fn() + Send + 'static,
     ) -> io::Result<Background> {
         let (jobs, received) = mpsc::channel();
@@ -114,11 +112,10 @@ impl Background {
                     }
                     Job::Copy(purpose, member, urls) => {
                         if try_copy(&mut checkpoints, &peers, purpose, (member, &urls)) {
-                            replaced(purpose);
+                            replaced();
                         }
                         is_copying.store(false, Relaxed);
                     }
-                    Job::ClearRepairMarker => checkpoints.clear_repair_marker(),
                     Job::Drop(layers) => {
                         drop(layers);
                         // All cores use the new checkpoint now, so files that only the old one
@@ -164,7 +161,7 @@ impl Background {
         self.latest.clone()
     }
 
-    pub(crate) fn push(&self, job: Job) {
+    fn push(&self, job: Job) {
         // The thread runs until the process exits.
         let _ = self.jobs.send(job);
     }

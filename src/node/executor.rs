@@ -14,7 +14,6 @@ use cored_api::request_queue::{self, RequestQueue};
 use cored_api::{Api, Settings};
 use cored_config::Config;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
-use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs::{self, CoreLog};
@@ -34,7 +33,6 @@ use cored_store::types::CoreId;
 use cored_store::watch::HubConfig;
 use cored_wal::disk::direct::DirectDisk;
 
-use super::alarms;
 use super::barrier::Barrier;
 use super::core::{self, Parts};
 use super::corruption_check;
@@ -80,7 +78,7 @@ pub(super) enum Event {
     /// The result of the initial corruption check.
     Compared(Result<(), Failure>),
     /// The checkpoint was replaced with a peer's, so this member must restart.
-    Replaced(Purpose),
+    Replaced,
     /// An operator has asked to seed this standby again, so this member must restart.
     Reseeding,
     Signal(&'static str),
@@ -91,9 +89,6 @@ pub(super) enum Event {
 /// State and settings that all cores share.
 pub(super) struct Shared {
     pub has_initial_corrupt_check: bool,
-    /// Whether the checkpoint replaced a corrupt one and the `CORRUPT` alarm still has to be
-    /// cleared.
-    pub is_repaired: bool,
     pub clock: Clock,
     pub order: Arc<Order>,
     pub memory_bytes: u64,
@@ -188,7 +183,7 @@ async fn live(
         later.take().into_iter().for_each(|open| open());
     }
     if core == CoreId(0) {
-        let helpers = (background.clone().filter(|_| !is_alone), setup.engine_requests);
+        let helpers = (background.is_some() && !is_alone, setup.engine_requests);
         start_tasks(shared, &queue, helpers, &events);
     }
     let ends = events.clone();
@@ -280,11 +275,11 @@ fn front_config(
     }
 }
 
-/// Spawns core 0's background tasks. `background` is `None` if the member has no peers.
+/// Spawns core 0's background tasks.
 fn start_tasks(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
-    (background, engine_requests): (Option<Background>, Option<standby::EngineRequests>),
+    (has_peers, engine_requests): (bool, Option<standby::EngineRequests>),
     events: &Sender<Event>,
 ) {
     if let Some(engine_requests) = engine_requests {
@@ -292,11 +287,10 @@ fn start_tasks(
     }
     shared.metrics[0].note_members(shared.identity.member, &shared.members.configuration.members);
     corruption_check::start(queue, shared);
-    let Some(background) = background else { return };
-    runtime::spawn(publish(Rc::clone(queue), Arc::clone(&shared.members)));
-    if shared.is_repaired {
-        runtime::spawn(alarms::clear_after_repair(Rc::clone(queue), background));
+    if !has_peers {
+        return;
     }
+    runtime::spawn(publish(Rc::clone(queue), Arc::clone(&shared.members)));
     if shared.has_initial_corrupt_check {
         let (queue, shared, events) = (Rc::clone(queue), Arc::clone(shared), events.clone());
         runtime::spawn(async move {

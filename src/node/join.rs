@@ -6,9 +6,13 @@
 //! leader       builds a checkpoint if necessary, and keeps the entries after it
 //! ```
 //!
-//! There is no timeout. The member cannot vote yet, so the cluster does not wait for it.
+//! So does a member whose index is corrupt, from any peer. It keeps its logs, and with them its votes
+//! and everything that it has acknowledged. The peer needs no quorum to build a checkpoint.
+//!
+//! There is no timeout. The member does not vote meanwhile.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,26 +30,29 @@ use crate::background::worker;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// Copies a peer's checkpoint. `follows` is set for the initial members of a standby cluster. Fails
-/// with `cored_disk::Error::Removed` if this member is removed in the meantime.
+/// Copies a peer's checkpoint. Fails with `cored_disk::Error::Removed` if this member is removed in
+/// the meantime.
 pub(super) fn copy_checkpoint(
     checkpoints: &mut Checkpoints,
-    (peers, tls): (&cored_peer::CheckpointClient, &Tls),
+    mut purpose: Purpose,
     mut members: Members,
+    lanes: u16,
+    tls: &Arc<Tls>,
     config: &Config,
-    follows: bool,
 ) -> Result<(), Failure> {
     let (began, mut retry) = (Instant::now(), RETRY_MIN);
     let timeouts = crate::timeouts(config);
+    let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(tls), timeouts);
     let mut last_errors = BTreeMap::new();
     while members.own().is_some() {
         for member in members.others() {
-            // A new standby cluster has no leader yet, so any member will do.
-            let must_lead =
-                !follows && began.elapsed() < Duration::from_millis(timeouts.leaders_checkpoint_ms);
+            if let Purpose::Join { must_lead } = &mut purpose {
+                *must_lead &=
+                    began.elapsed() < Duration::from_millis(timeouts.leaders_checkpoint_ms);
+            }
             let from = format!("{:016x}", member.id);
             let peer = (member.id, &member.peer_ur_ls[..]);
-            let copied = worker::copy(checkpoints, peers, Purpose::Join { must_lead }, peer);
+            let copied = worker::copy(checkpoints, &peers, purpose, peer);
             match copied.map_err(|error| error.to_string()) {
                 Ok(None) => {}
                 Ok(Some(revision)) => {

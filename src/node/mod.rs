@@ -11,7 +11,7 @@
 //! bootstrap         the initial membership            discovery  finds it via DNS or etcd
 //! listen            listening sockets, certificates   limits     resource limits
 //! io_methods        io_uring, or epoll and threads    failure    errors and exit codes
-//! corruption_check  corruption checks across members  alarms     this member's alarms
+//! corruption_check  corruption checks across members
 //! dev               a local development cluster       banner     the startup banner on a terminal
 //! load              counts requests by key            profile    CPU profiles
 //! disk_watch        logs disk stalls                  certificates  when they expire
@@ -22,7 +22,6 @@
 //!
 //! The data directory and its contents are handled by [`cored_disk`].
 
-mod alarms;
 mod auth;
 mod banner;
 mod barrier;
@@ -61,7 +60,7 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::checkpoints::transfer::{Purpose, Source};
+use cored_disk::checkpoints::transfer::Source;
 use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::DiskReserve;
@@ -145,7 +144,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
     let bell = || meshes[0].bell();
     reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
-    let is_repaired = checkpoints.is_repaired();
     let (lanes, timeouts) = (data_dir.identity().lanes, crate::timeouts(&config));
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls), timeouts);
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
@@ -157,7 +155,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: config.features.has(INITIAL_CORRUPT_CHECK)
             && members.others().next().is_some(),
-        is_repaired,
         clock: Clock::start(),
         order,
         memory_bytes: cored_os::memory_bytes(),
@@ -242,7 +239,7 @@ fn start_background(
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
-    let replaced = move |what| drop(events.send(Event::Replaced(what)));
+    let replaced = move || drop(events.send(Event::Replaced));
     Background::start(
         checkpoints,
         (reserve.clone(), cache_size(config)),
@@ -408,14 +405,14 @@ fn supervise(
                 }
             }
             Ok(
-                event @ (Event::Signal(_) | Event::Removed | Event::Replaced(_) | Event::Reseeding),
+                event @ (Event::Signal(_) | Event::Removed | Event::Replaced | Event::Reseeding),
             ) if !shared.shutdown.is_requested() => {
-                restarts = matches!(event, Event::Replaced(_) | Event::Reseeding);
+                restarts = matches!(event, Event::Replaced | Event::Reseeding);
                 deadline = StopDeadline::Until(Instant::now() + GRACE + DRAIN_TIMEOUT);
                 acceptor.stop();
                 begin_shutdown(shared, &event);
             }
-            Ok(Event::Removed | Event::Replaced(_) | Event::Reseeding) => {}
+            Ok(Event::Removed | Event::Replaced | Event::Reseeding) => {}
             Ok(Event::Signal(signal)) => {
                 restarts = false;
                 tracing::warn!(signal, "received another signal; stopping immediately");
@@ -453,19 +450,19 @@ fn supervise(
 fn begin_shutdown(shared: &Shared, event: &Event) {
     match event {
         Event::Signal(signal) => tracing::info!(signal, "received signal; shutting down"),
-        Event::Replaced(_) => tracing::info!("the checkpoint was replaced; restarting"),
+        Event::Replaced => tracing::info!("the checkpoint was replaced; restarting"),
         Event::Reseeding => tracing::warn!("restarting to seed this standby again"),
         // etcd's message, for which Bitnami's start script waits.
         _ => tracing::warn!(
             "the member has been permanently removed from the cluster; shutting down"
         ),
     }
-    if !matches!(event, Event::Replaced(_) | Event::Reseeding) {
+    if !matches!(event, Event::Replaced | Event::Reseeding) {
         systemd::notify("STOPPING=1");
     }
     // Transfer leadership before stopping.
     shared.order.leader().hand_to(None);
-    if matches!(event, Event::Replaced(Purpose::CatchUp { .. })) {
+    if matches!(event, Event::Replaced) {
         // This member lacks log entries, so requests that wait for later revisions would never
         // finish.
         shared.shutdown.fail_in_flight();

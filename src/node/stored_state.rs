@@ -1,5 +1,5 @@
 //! Loads a member's persistent state: its latest checkpoint and the logs after it. A member that
-//! joins a cluster first copies the leader's checkpoint.
+//! joins a cluster, or whose index is corrupt, first copies a peer's checkpoint.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
+use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::{self, DataDirectory};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::file_system::OsFileSystem;
@@ -56,19 +57,22 @@ impl StoredState {
                 &settings,
             )
         };
-        let mut checkpoints = open(&data_dir).map_err(|error| corrupt(error.into()))?;
+        let mut opened = open(&data_dir);
+        if let Err(error @ cored_disk::Error::Index { .. }) = &opened
+            && !config.force_new_cluster
+            && repair(error, &mut data_dir, config, io, peer_tls).map_err(corrupt)?
+        {
+            began = Instant::now();
+            opened = open(&data_dir);
+        }
+        let mut checkpoints = opened.map_err(|error| corrupt(error.into()))?;
         let follows = standby::startup::needs_checkpoint(config, data_dir.has_data());
         if data_dir.joins_cluster() || follows {
             let members = data_dir.members(config, &InitialState::default())?;
             let lanes = data_dir.identity().lanes;
-            let peers = cored_peer::CheckpointClient::new(
-                &members,
-                lanes,
-                Arc::clone(peer_tls),
-                crate::timeouts(config),
-            );
-            let peers = (&peers, &**peer_tls);
-            join::copy_checkpoint(&mut checkpoints, peers, members, config, follows)?;
+            // A new standby cluster has no leader yet, so any member will do.
+            let purpose = Purpose::Join { must_lead: !follows };
+            join::copy_checkpoint(&mut checkpoints, purpose, members, lanes, peer_tls, config)?;
             data_dir.note_checkpoint();
             began = Instant::now();
             checkpoints = open(&data_dir)?;
@@ -97,6 +101,32 @@ impl StoredState {
         let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
         Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }
+}
+
+/// Replaces a checkpoint whose index is corrupt by a peer's. Returns false if there are no peers.
+fn repair(
+    error: &cored_disk::Error,
+    data_dir: &mut DataDirectory,
+    config: &Config,
+    io: IoMethods,
+    peer_tls: &Arc<Tls>,
+) -> Result<bool, Failure> {
+    let fs = Arc::new(OsFileSystem);
+    let mut checkpoints = Checkpoints::open_for_repair(fs, data_dir.path(), data_dir.identity())?;
+    // The logs may have a later membership than the checkpoint.
+    let directory = WalDirectory::open(&config.wal_dir, io.log)?;
+    let logs = data_dir.startup(config, &directory, &checkpoints.state()?, None).open()?;
+    let members = data_dir.members(config, &logs.recovery.start)?;
+    logs.close(data_dir.identity())?;
+    checkpoints.set_identity(data_dir.identity());
+    if members.others().next().is_none() {
+        return Ok(false);
+    }
+    tracing::error!(%error, "found a corrupt checkpoint; this member starts once it has copied another member's");
+    let lanes = data_dir.identity().lanes;
+    join::copy_checkpoint(&mut checkpoints, Purpose::Repair, members, lanes, peer_tls, config)?;
+    data_dir.note_checkpoint();
+    Ok(true)
 }
 
 fn open_logs(

@@ -574,11 +574,9 @@ fn members_compare_hashes_and_repair_corruption() {
 
     cluster.restart(corrupt);
     let output = &cluster.members[corrupt].process.output;
-    let restarts = "the checkpoint was replaced; restarting";
-    assert!(output.wait_for(restarts, 0), "{}", output.text());
-    let began = output.text().find(restarts).expect("just seen");
-    assert!(output.wait_for(common::READY, began), "{}", output.text());
-    wait_until("the alarm is cleared", || (0..3).all(|at| !is_alarmed(&cluster, at)));
+    assert!(output.wait_for(common::READY, 0), "{}", output.text());
+    assert!(output.text().contains("found a corrupt checkpoint"), "{}", output.text());
+    assert!((0..3).all(|at| !is_alarmed(&cluster, at)));
     cluster.wait_equal();
     let put = Http::connect(cluster.members[corrupt].place.client).put("after", "repair");
     put.expect("a response").expect("a put is accepted");

@@ -198,41 +198,18 @@ fn a_corrupt_checkpoint_manifest_exits_with_19() {
 }
 
 #[test]
-fn a_corrupt_block_fails_its_keys_and_blocks_all_writes() {
+fn a_single_member_with_a_corrupt_block_exits() {
     if common::is_other_server() {
         return;
     }
-    let corrupt = json!({"code": 15, "message": "etcdserver: corrupt cluster"});
     let mut server = with_a_checkpoint();
     flip(&server, "blocks", 1_000);
+    let (status, output) = Process::spawn(&mut server.place.command()).end();
+    assert_eq!(status.code(), Some(19), "{output}");
+    assert!(output.contains(".blocks: wrong checksum"), "{output}");
+    flip(&server, "blocks", 1_000);
     server.restart();
-    // Keys in other blocks are readable.
-    assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
-    let get = |key: &str| server.call("/v3/kv/range", &json!({"key": b64(key)}));
-    assert_eq!(get("key00"), (500, corrupt.clone()));
-    let raised = || {
-        let (status, response) = server.call("/v3/maintenance/alarm", &json!({"action": "GET"}));
-        assert_eq!(status, 200, "{response}");
-        response["alarms"][0]["alarm"] == "CORRUPT"
-    };
-    // The alarm is written to the log before it is reported.
-    wait_until("the alarm is raised", raised);
-    assert!(server.process.output.wait_for("found a corrupt checkpoint", 0));
-    let put = |server: &Server, key: &str| {
-        server.call("/v3/kv/put", &json!({"key": b64(key), "value": b64("new")}))
-    };
-    for key in ["key00", "key59", "new"] {
-        assert_eq!(put(&server, key), (500, corrupt.clone()), "{key}");
-    }
-    assert_eq!(get("key00"), (500, corrupt.clone()));
-    assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
-    assert_eq!(server.get("new"), None);
-    let health = server.http().request("GET", "/health", b"").expect("a response").text();
-    assert!(health.contains("ALARM CORRUPT"), "{health}");
-    // The alarm survives a restart.
-    server.crash();
-    assert_eq!(put(&server, "new"), (500, corrupt));
-    assert_eq!(server.get("key59").map(|value| value.len()), Some(20_000));
+    assert_eq!(server.get("key00").map(|value| value.len()), Some(20_000));
 }
 
 #[test]

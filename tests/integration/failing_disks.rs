@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cored_engine::checkpoint_format::Manifest;
+use cored_store::mvcc::checkpoint::BlockRef;
 use serde_json::{Value, json};
 
 use crate::common;
@@ -158,6 +159,7 @@ fn falsify(data: &Path, value: &[u8], other: &[u8]) {
     let place = bytes.windows(value.len()).position(|it| it == value).expect("the value");
     bytes[place..][..value.len()].copy_from_slice(other);
     block.crc = crc32c::crc32c(bytes);
+    block.hash = Some(BlockRef::hash_of(bytes));
     fs::write(blocks, file).expect("writable");
     fs::write(path, manifest.encode()).expect("writable");
 }

@@ -151,6 +151,45 @@ fn a_backup_that_finds_a_corrupt_value_starts_the_repair() {
     }
 }
 
+/// The latest file of the checkpoint with this extension.
+fn checkpoint_file(place: &ServerSetup, extension: &str) -> std::path::PathBuf {
+    let entries = std::fs::read_dir(place.member().join("checkpoint")).expect("readable");
+    let files = entries.map(|entry| entry.expect("an entry").path());
+    files.filter(|path| path.extension().is_some_and(|it| it == extension)).max().expect("a file")
+}
+
+#[test]
+fn a_member_that_has_lost_a_file_repairs_itself_while_it_is_needed_for_a_quorum() {
+    for extension in ["values", "blocks"] {
+        let mut cluster = Cluster::start_with("http", |_| vec![NO_CACHE.into()]);
+        write_accounts(&cluster, 0);
+        // Member 2 falls behind, member 0 goes down, and member 1 loses a file.
+        cluster.members[2].process.signal(libc::SIGTERM);
+        cluster.members[2].process.end();
+        cluster.leader(&[0, 1]);
+        Http::connect(cluster.ports()[1]).put("late", "1").expect("a response").expect("written");
+        for at in [0, 1] {
+            cluster.members[at].process.kill();
+        }
+        std::fs::remove_file(checkpoint_file(&cluster.members[1].place, extension))
+            .expect("removed");
+        for at in [1, 2] {
+            cluster.restart(at);
+        }
+        cluster.wait_ready(1);
+        let local = json!({ "key": b64(account(50)), "serializable": true });
+        wait_until("member 1 has the value again", || {
+            cluster.call(1, "/v3/kv/range", &local).1["kvs"][0]["value"] == b64(balance(50))
+        });
+        if extension == "values" {
+            assert!(cluster.members[1].process.output.wait_for(REPAIRED, 0));
+        }
+        wait_until("the acknowledged write is served", || {
+            cluster.call(2, "/v3/kv/range", &json!({ "key": b64("late") })).1["count"] == "1"
+        });
+    }
+}
+
 #[test]
 fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     let mut cluster = Cluster::start();

@@ -77,7 +77,7 @@ pub const CLUSTER: &[Mutant] = &[
         with: "Some(bytes)",
     },
     Mutant {
-        name: "a copy reuses a segment by its ID alone",
+        name: "a copy reuses a segment by its number alone",
         rule: "R16",
         file: "crates/disk/src/checkpoints/transfer/request.rs",
         replace: "SegmentCopy { number: row.number, id: row.id, len, crc }",

@@ -102,7 +102,7 @@ fn convert(from: &Path, to: &Path) {
     let snapshot = BackupFile::open(from).and_then(|file| file.own()).expect("a backup");
     let fill = |file: &mut bbolt::Writer<'_>| {
         let versions = snapshot.checkpoint().history(&[KeyRange::all()], Revision::ZERO, REVISION);
-        let versions = versions.map(|version| Ok(version.expect("valid")));
+        let versions = versions.map(Ok);
         etcd::write(file, &snapshot.backup, versions, Some(snapshot.checkpoint().reader()))
     };
     let mut bytes = Vec::new();
@@ -132,7 +132,6 @@ fn found(data_dir: &Path) -> (Manifest, Checkpoint) {
     let manifest = Manifest::decode(&manifest).expect("valid");
     let checkpoint =
         load(&manifest, |file| fs::read(directory.join(file.to_string())).expect("a file"));
-    checkpoint.touch(&KeyRange::all()).expect("valid");
     (manifest, checkpoint)
 }
 

@@ -37,7 +37,6 @@ mod inline;
 pub mod latest;
 mod parts;
 mod reclaim;
-mod repair;
 pub mod transfer;
 mod writer;
 
@@ -71,7 +70,7 @@ pub struct StoredCheckpoint {
 pub enum BuildError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// Data of the previous checkpoint that the new one needs is corrupt.
+    /// Data that must be converted is corrupt.
     #[error(transparent)]
     Corrupt(Corruption),
     #[error("the new checkpoint reads back differently from what was written: {0}")]
@@ -106,6 +105,8 @@ pub struct Checkpoints {
     path: PathBuf,
     identity: Identity,
     latest: Option<StoredCheckpoint>,
+    /// Instead of `latest`, if the directory was [opened for repair](Checkpoints::open_for_repair).
+    corrupt: Option<Manifest>,
     /// `latest`, for other threads.
     shared: LatestCheckpoint,
     /// Whether a peer's checkpoint has superseded `latest`. A build would start from the old,
@@ -126,8 +127,9 @@ impl Checkpoints {
     /// that can be slow.
     ///
     /// # Errors
-    /// [`Error::Checkpoint`] if the latest checkpoint is corrupt. An older one cannot replace it,
-    /// because the logs no longer hold the entries in between. Also [`Error::Directory`],
+    /// [`Error::Checkpoint`] if the latest manifest is corrupt, and [`Error::Index`] if one of its
+    /// blocks is. An older checkpoint cannot replace it, because the logs no longer hold the entries
+    /// in between. Also [`Error::Directory`],
     /// [`Error::NewerFormat`] and [`Error::NotOurs`].
     pub fn open(
         fs: Arc<dyn FileSystem>,
@@ -152,6 +154,7 @@ impl Checkpoints {
                 let path = checkpoints.name(manifest.number, MANIFEST);
                 let converted = checkpoints.convert(&manifest).map_err(|error| match error {
                     BuildError::Io { path, source } => Error::Directory { path, source },
+                    BuildError::Corrupt(source) => Error::Index { path, source },
                     error => Error::Checkpoint { path, why: error.to_string() },
                 });
                 checkpoints.set_latest(converted?);
@@ -159,6 +162,19 @@ impl Checkpoints {
             Some(manifest) => checkpoints.set_latest(checkpoints.load(manifest)?),
             None => {}
         }
+        Ok(checkpoints)
+    }
+
+    /// Opens the directory after [`Error::Index`], only to [receive](Checkpoints::receive) a peer's
+    /// checkpoint that is not older.
+    pub fn open_for_repair(
+        fs: Arc<dyn FileSystem>,
+        data_dir: &Path,
+        identity: &Identity,
+    ) -> Result<Checkpoints, Error> {
+        let mut checkpoints =
+            Checkpoints::empty(fs, data_dir, identity, &ValueSettings::default())?;
+        checkpoints.corrupt = checkpoints.latest_manifest()?;
         Ok(checkpoints)
     }
 
@@ -192,6 +208,7 @@ impl Checkpoints {
             path,
             identity: identity.clone(),
             latest: None,
+            corrupt: None,
             shared: LatestCheckpoint::default(),
             is_replaced: false,
             next: names.iter().map(|(number, _)| number + 1).max().unwrap_or(1),
@@ -209,7 +226,7 @@ impl Checkpoints {
 
     /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
     pub fn state(&self) -> Result<CheckpointState, Error> {
-        let Some(StoredCheckpoint { manifest, .. }) = &self.latest else {
+        let Some(manifest) = self.manifest() else {
             return Ok(CheckpointState::default());
         };
         CheckpointState::of(manifest).map_err(|error| {
@@ -221,6 +238,10 @@ impl Checkpoints {
                 DecodeError::At { .. } => Error::Checkpoint { path, why: error.to_string() },
             }
         })
+    }
+
+    fn manifest(&self) -> Option<&Manifest> {
+        self.latest.as_ref().map(|found| &*found.manifest).or(self.corrupt.as_ref())
     }
 
     pub fn latest(&self) -> Option<&StoredCheckpoint> {
@@ -242,7 +263,7 @@ impl Checkpoints {
     }
 
     /// Has the next checkpoint replace the files that were removed from the directory. They stay
-    /// readable while they are open, but the next startup would fail.
+    /// readable while they are open, but would be lost at the next startup.
     pub fn report_missing_files(&self) {
         let (Some(checkpoint), Ok(names)) = (self.checkpoint(), self.fs.list(&self.path)) else {
             return;
@@ -283,8 +304,11 @@ impl Checkpoints {
 
     fn load(&self, manifest: Manifest) -> Result<StoredCheckpoint, Error> {
         let path = self.name(manifest.number, MANIFEST);
-        let corrupt = |why: String| Error::Checkpoint { path: path.clone(), why };
-        let loader = self.loader(&manifest, None).map_err(|error| corrupt(error.to_string()))?;
+        let failed = |error| match error {
+            ReadError::Corrupt(source) => Error::Index { path: path.clone(), source },
+            ReadError::Io { file, source } => Error::Directory { path: self.file(file), source },
+        };
+        let loader = self.loader(&manifest, None).map_err(failed)?;
         let (blocks, next) = (loader.unloaded().len(), AtomicUsize::new(0));
         thread::scope(|scope| {
             // `finish` loads what these leave, and reports the errors.
@@ -296,7 +320,7 @@ impl Checkpoints {
                 let _ = thread::Builder::new().name("load-index".into()).spawn_scoped(scope, load);
             }
         });
-        let checkpoint = loader.finish().map_err(|error| corrupt(error.to_string()))?;
+        let checkpoint = loader.finish().map_err(failed)?;
         Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint: Arc::new(checkpoint) })
     }
 
@@ -328,6 +352,7 @@ impl Checkpoints {
     }
 
     fn build_next(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
+        assert!(self.corrupt.is_none(), "the build would lack the keys of the corrupt checkpoint");
         if self.is_replaced {
             probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
@@ -426,11 +451,6 @@ impl Checkpoints {
             pace.pause((50 + 25 * done / new.len()) as u8);
         }
         let checkpoint = loader.finish()?;
-        if let Some(bad) =
-            checkpoint.bad_block().filter(|_| previous.and_then(Checkpoint::bad_block).is_none())
-        {
-            return Err(bad.into());
-        }
         let new: Vec<_> =
             manifest.contents.segments.iter().filter(|row| row.file == manifest.number).collect();
         for (done, row) in new.iter().enumerate() {

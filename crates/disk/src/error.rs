@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use cored_engine::replay::RecoverError;
 use cored_store::format_version::Release;
+use cored_store::mvcc::checkpoint::Corruption;
 use cored_wal::Error as LogError;
 use cored_wal::disk::is_full;
 
@@ -99,6 +100,9 @@ pub enum Error {
     Rewrite { source: LogError },
     #[error("checkpoint {path}: {why}; its data cannot be recovered from the WAL")]
     Checkpoint { path: PathBuf, why: String },
+    /// A block is corrupt or missing. A copy of a peer's checkpoint repairs that.
+    #[error("checkpoint {path}: {source}; its data cannot be recovered from the WAL")]
+    Index { path: PathBuf, source: Corruption },
     #[error("the logs contradict each other: {0}")]
     Recover(RecoverError),
     #[error("log {log} holds records of lane {lane}, which does not belong there")]
@@ -134,7 +138,10 @@ impl Error {
                 _ => 20,
             },
             Error::Removed { .. } => 22,
-            Error::Recover(_) | Error::Lane { .. } | Error::Checkpoint { .. } => EXIT_CORRUPT,
+            Error::Recover(_)
+            | Error::Lane { .. }
+            | Error::Checkpoint { .. }
+            | Error::Index { .. } => EXIT_CORRUPT,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cored_disk::Error;
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::checkpoints::transfer::Senders;
+use cored_disk::checkpoints::transfer::{Senders, Source};
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, Logs};
 use cored_engine::lane::LogRecord;
@@ -192,6 +192,8 @@ pub(super) struct Member {
     /// The queue of the background thread.
     pub(super) jobs: VecDeque<Job>,
     pub(super) senders: Senders,
+    /// The peer whose checkpoint the next startup copies if its own index is corrupt.
+    pub(super) repair_source: Option<Source>,
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
     pub(super) is_full: bool,
@@ -257,6 +259,7 @@ impl Member {
             checkpoints: directory.checkpoints(sizes).expect("the directory is empty"),
             jobs: VecDeque::new(),
             senders: Senders::default(),
+            repair_source: None,
             directory,
             disks: Vec::new(),
             wal: WalModel::default(),
@@ -364,8 +367,12 @@ impl Member {
                 same @ 1.. if random.coin() => same,
                 _ => sizes.draw_cores(random),
             };
-            self.checkpoints =
-                self.directory.checkpoints(self.sizes).expect("the checkpoint is valid");
+            let mut opened = self.directory.checkpoints(self.sizes);
+            if let Err(Error::Index { .. }) = opened {
+                self.repair_index();
+                opened = self.directory.checkpoints(self.sizes);
+            }
+            self.checkpoints = opened.expect("the checkpoint is valid");
             let state = &self.checkpoints.state().expect("the checkpoint is valid");
             let checkpoint = self.checkpoints.checkpoint();
             let input = StartupInput { state, checkpoint, cores, sizes, is_forced };

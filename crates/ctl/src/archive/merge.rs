@@ -48,7 +48,7 @@ impl<'a> MergedKeys<'a> {
     ) -> MergedKeys<'a> {
         let mut cursor = snapshot.checkpoint().cursor(&KeyRange::all());
         let read: KeyReader<'a> = Box::new(move |versions| {
-            if let Some(key) = cursor.peek().map_err(Failure::own(&file.path))? {
+            if let Some(key) = cursor.peek() {
                 for version in key.versions() {
                     versions.push(snapshot.load(version).map_err(Failure::own(&file.path))?);
                 }

@@ -114,7 +114,6 @@ impl Snapshot {
     /// Verifies the segments and blocks, and copies them to `sink`. Returns their places in it.
     /// Only the sink causes [`Error::Io`].
     pub fn copy_to(&self, sink: &mut impl Sink<Error = io::Error>) -> Result<Contents, Error> {
-        self.checkpoint.bad_block().map_or(Ok(()), Err)?;
         let mut contents = self.checkpoint.contents().clone();
         if contents.format == Format::Inline {
             let compacted = self.backup.control.compacted;
@@ -148,9 +147,8 @@ impl Snapshot {
         let mut digest = Digest::hash_kv();
         let mut record = Vec::new();
         for version in self.checkpoint.history(&[KeyRange::all()], Revision::ZERO, revision) {
-            let version = version?;
             if version.modified <= compacted {
-                let kept = self.checkpoint.get_at(version.key, kept_at)?;
+                let kept = self.checkpoint.get_at(version.key, kept_at);
                 let kept = kept.filter(|kept| !kept.is_tombstone());
                 if kept.map(|kept| kept.id()) != Some(version.id()) {
                     continue;

@@ -45,7 +45,6 @@ impl Part {
 
     /// Verifies all blocks and segments.
     pub(crate) fn check_all(checkpoint: &Checkpoint) -> Result<(), ReadError> {
-        checkpoint.bad_block().map_or(Ok(()), Err)?;
         Part::all(checkpoint.contents()).try_for_each(|part| part.check(checkpoint, &mut || ()))
     }
 

@@ -23,8 +23,8 @@ impl Checkpoints {
 
     /// Removes files that are neither referenced by the latest manifest nor open.
     fn tidy(&mut self) -> io::Result<()> {
-        if self.is_replaced {
-            // The peer's files would look unreferenced.
+        if self.is_replaced || self.corrupt.is_some() {
+            // The files of the latest manifest would look unreferenced.
             return Ok(());
         }
         self.check_in_place()?;

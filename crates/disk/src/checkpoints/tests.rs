@@ -8,7 +8,7 @@ use cored_engine::lane::Cut;
 use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::Store;
 use cored_store::redo::{self, Configuration, Control};
-use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::types::{LeaseId, Revision};
 
 use super::*;
 use crate::file_system::OsFileSystem;
@@ -82,12 +82,18 @@ impl TestDirectory {
         TestDirectory { settings, ..TestDirectory::new() }.fill(keys)
     }
 
-    /// Like [`TestDirectory::with`], but the first block was corrupt at startup.
+    /// Like [`TestDirectory::with`], but the first block is corrupt, so it is opened for repair.
     pub(super) fn with_corrupt_block(keys: usize) -> (TestDirectory, Checkpoints) {
         let (disk, _) = TestDirectory::with(keys);
         disk.change(BLOCKS_1, |bytes| bytes[1_000] ^= 1);
-        let checkpoints = disk.open();
+        let checkpoints = disk.open_for_repair();
         (disk, checkpoints)
+    }
+
+    pub(super) fn open_for_repair(&self) -> Checkpoints {
+        assert!(matches!(self.try_open(), Err(Error::Index { .. })));
+        Checkpoints::open_for_repair(Arc::new(OsFileSystem), self.directory.path(), &self.identity)
+            .expect("an intact manifest")
     }
 
     fn fill(self, keys: usize) -> (TestDirectory, Checkpoints) {
@@ -199,7 +205,7 @@ pub(super) fn write(
 }
 
 pub(super) fn value(found: &StoredCheckpoint, number: usize) -> Option<u8> {
-    let latest = found.checkpoint.latest(key(number).as_bytes()).expect("a whole block");
+    let latest = found.checkpoint.latest(key(number).as_bytes());
     let first = found.checkpoint.reader().read_loaded(latest?, |version| version.value.bytes()[0]);
     Some(first.expect("an intact value"))
 }
@@ -235,7 +241,6 @@ fn a_built_checkpoint_can_be_reopened() {
         (checkpoint.at.revision, checkpoint.lanes),
         (Revision(5_001), built.manifest.cuts.clone())
     );
-    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
     assert_eq!((value(latest(&again), 0), value(latest(&again), 4_999)), (Some(1), Some(1)));
     assert_eq!(value(latest(&again), 5_000), None);
 }
@@ -300,32 +305,19 @@ fn a_foreign_or_newer_manifest_is_rejected() {
 }
 
 #[test]
-fn a_missing_or_truncated_block_file_fails_on_open() {
+fn a_corrupt_truncated_or_missing_block_file_fails_on_open() {
     let (disk, _) = TestDirectory::with(5_000);
     let whole = fs::read(disk.file(BLOCKS_1)).expect("readable");
+    disk.change(BLOCKS_1, |bytes| bytes[1_000] ^= 1);
+    disk.assert_open_fails(19, &[MANIFEST_1, BLOCKS_1, "wrong checksum"]);
     disk.change(BLOCKS_1, |bytes| bytes.truncate(bytes.len() / 2));
     disk.assert_open_fails(19, &[MANIFEST_1, BLOCKS_1, "extends past the end of the file"]);
     fs::write(disk.file(BLOCKS_1), []).expect("written");
     disk.assert_open_fails(19, &[MANIFEST_1]);
     fs::remove_file(disk.file(BLOCKS_1)).expect("removed");
-    disk.assert_open_fails(19, &[MANIFEST_1, "No such file"]);
+    disk.assert_open_fails(19, &[MANIFEST_1, "the file is missing"]);
     fs::write(disk.file(BLOCKS_1), whole).expect("written");
-    assert_eq!(latest(&disk.open()).checkpoint.touch(&KeyRange::all()), Ok(()));
-}
-
-#[test]
-fn a_corrupt_block_fails_reads_and_builds_that_need_it() {
-    let (_disk, mut checkpoints) = TestDirectory::with_corrupt_block(5_000);
-    let checkpoint = Arc::clone(&latest(&checkpoints).checkpoint);
-    assert_eq!(value(latest(&checkpoints), 4_999), Some(1));
-    let corrupt = checkpoint.latest(key(0).as_bytes()).expect_err("a flipped bit");
-    assert_eq!((corrupt.file.to_string(), corrupt.offset), (BLOCKS_1.to_owned(), 0));
-    let error = write(&mut checkpoints, [0], 2).expect_err("it has to be read");
-    assert!(matches!(&error, BuildError::Corrupt(found) if *found == corrupt), "{error}");
-    // Unchanged blocks are not read.
-    let found = write(&mut checkpoints, [4_999], 2).expect("other blocks");
-    assert_eq!(value(&found, 4_999), Some(2));
-    assert_eq!(found.checkpoint.latest(key(0).as_bytes()).expect_err("still").offset, 0);
+    disk.open();
 }
 
 #[test]
@@ -376,7 +368,6 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
     );
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
     assert_eq!((value(latest(&again), 5_000), value(latest(&again), 5_001)), (Some(2), Some(1)));
     // All keys have changed, so no block of the first file is needed any more.
     let mut checkpoints = again;
@@ -392,20 +383,13 @@ fn unchanged_blocks_are_referenced_instead_of_copied() {
 fn a_verified_block_stays_verified_in_the_next_checkpoint() {
     let (disk, mut checkpoints) = TestDirectory::with(3_000);
     let before = latest(&checkpoints).clone();
-    assert_eq!(before.checkpoint.touch(&KeyRange::all()), Ok(()));
     // Corrupt a byte of a value in a verified block. It is noticed only if the block is verified
     // again.
     let last = before.manifest.contents.blocks.last().expect("some").offset as usize;
     disk.change(BLOCKS_1, |bytes| bytes[last + 100] ^= 1);
     let found = write(&mut checkpoints, [0], 2).expect("the last block is reused");
-    assert_eq!(found.checkpoint.touch(&KeyRange::all()), Ok(()));
     drop((before, found, checkpoints));
-    disk.open()
-        .latest()
-        .expect("made")
-        .checkpoint
-        .touch(&KeyRange::all())
-        .expect_err("a flipped bit");
+    disk.assert_open_fails(19, &["wrong checksum"]);
 }
 
 /// Makes two builds fail by placing a directory where the file of this `kind` belongs. Startup must
@@ -423,14 +407,12 @@ fn assert_survives(kind: &str) {
         assert_eq!(latest(&checkpoints).manifest, before);
         let found = disk.read();
         assert_eq!(latest(&found).manifest, before);
-        assert_eq!(latest(&found).checkpoint.touch(&KeyRange::all()), Ok(()));
         fs::remove_dir(disk.file(&name)).expect("empty");
     }
     let found = checkpoints.build(&build).expect("nothing is in the way now");
     assert_eq!((found.manifest.number, value(&found, 3_000)), (4, Some(2)));
     let again = disk.open();
     assert_eq!(latest(&again).manifest, found.manifest);
-    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
@@ -476,7 +458,6 @@ fn the_number_of_block_files_is_bounded() {
     assert!(files > FILES_MAX / 2, "{files} files: the test never approached the limit");
     drop(checkpoints);
     let again = disk.open();
-    assert_eq!(latest(&again).checkpoint.touch(&KeyRange::all()), Ok(()));
     for round in 0..FILES_MAX + 8 {
         assert_eq!(value(latest(&again), round * 1_400), Some(2));
         assert_eq!(value(latest(&again), round * 1_400 + 1), Some(1));

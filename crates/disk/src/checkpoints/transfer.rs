@@ -103,7 +103,7 @@ impl Checkpoints {
         {
             self.find_copied_segments();
         }
-        let own = self.latest().map(|found| &*found.manifest);
+        let own = self.manifest();
         let mut request = Request::new(purpose, own.map(Manifest::position).unwrap_or_default());
         // A late message can report entries as missing that the member's own checkpoint contains.
         let is_late = matches!(purpose, Purpose::CatchUp { .. })
@@ -112,11 +112,11 @@ impl Checkpoints {
         if self.is_replaced || is_late {
             return None;
         }
-        request.segments = self.reusable_segments(purpose).into_keys().collect();
+        request.segments = self.reusable_segments().into_keys().collect();
         if let Some(checkpoint) = self.checkpoint()
             && purpose == Purpose::Repair
-            && checkpoint.bad_block().is_none()
         {
+            request.segments.clear();
             let lost = checkpoint.lost_values(LOST_BYTES_MAX).into_iter();
             request.values = lost.map(|(key, value)| (value.version, key)).collect();
             if request.values.is_empty() {
@@ -134,10 +134,9 @@ impl Checkpoints {
     }
 
     /// The segments that a copied checkpoint can share.
-    fn reusable_segments(&self, purpose: Purpose) -> BTreeMap<SegmentCopy, FileId> {
+    fn reusable_segments(&self) -> BTreeMap<SegmentCopy, FileId> {
         let mut files = self.copied.files.clone();
-        // A disk that has lost something may have lost more.
-        if let Some(checkpoint) = self.checkpoint().filter(|_| purpose != Purpose::Repair) {
+        if let Some(checkpoint) = self.checkpoint() {
             let faulty = checkpoint.faulty_files();
             let segments = &checkpoint.contents().segments;
             let intact = segments.iter().filter(|row| !faulty.contains(&row.file_id()));
@@ -205,9 +204,6 @@ impl Checkpoints {
             // The checkpoint is published, so the member must restart. Its next build retries this.
             tracing::warn!(%error, "cannot record in the identity file that a checkpoint exists");
         }
-        if request.purpose == Purpose::Repair {
-            self.note_repair();
-        }
         Ok(Some(manifest.at))
     }
 
@@ -261,7 +257,7 @@ impl Checkpoints {
         request: &Request,
         from: &mut impl Read,
     ) -> Result<(), BuildError> {
-        let (number, mut reusable) = (manifest.number, self.reusable_segments(request.purpose));
+        let (number, mut reusable) = (manifest.number, self.reusable_segments());
         reusable.retain(|content, _| request.segments.contains(content));
         let wanted: BTreeSet<_> = manifest.contents.segments.iter().map(SegmentCopy::of).collect();
         let outdated: Vec<_> =
@@ -304,8 +300,7 @@ fn receive_values(
         let (mut len, mut bytes) = ([0; 4], Vec::new());
         from.read_exact(&mut len)?;
         from.take(u32::from_le_bytes(len).into()).read_to_end(&mut bytes)?;
-        let value =
-            checkpoint.version_at(key, *id).ok().flatten().and_then(|version| version.stored());
+        let value = checkpoint.version_at(key, *id).and_then(|version| version.stored());
         supplied += usize::from(value.is_some_and(|value| checkpoint.supply(&value, bytes.into())));
     }
     probe_if("a peer supplies a lost value", supplied > 0);

@@ -269,6 +269,14 @@ impl<D: cored_wal::Disk> Logs<D> {
         Logs { open, checkpoint, recovery, records, bytes, used_bytes }
     }
 
+    /// Closes the logs without having used them.
+    pub fn close(self, identity: &Identity) -> Result<(), Error> {
+        for (log, open) in identity.logs.clone().zip(self.open) {
+            open.close().map_err(|source| Error::Log { log, source })?;
+        }
+        Ok(())
+    }
+
     /// Gives each core its lanes and its log.
     pub fn into_cores(self, settings: &EngineSettings) -> Vec<(Setup, CoreLog<D>)> {
         let Logs { open, checkpoint, recovery: Recovery { start, lanes, .. }, used_bytes, .. } =

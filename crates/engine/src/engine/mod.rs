@@ -139,15 +139,13 @@ impl Engine {
         let members =
             Membership::new(settings.member, Arc::new(members.unwrap_or(settings.members)));
         let checkpoint = setup.checkpoint;
-        let (in_use, mut are_keys_known) = (control.map.lanes(), true);
+        let in_use = control.map.lanes();
         let lanes = setup.groups.into_iter().map(|(lane, group)| {
             let mut shard = Shard::new(settings.limits);
             let owned = control.map.of_lane(lane).collect();
             shard.begin(owned, checkpoint.as_ref());
-            if lane == LaneId(0) || in_use.contains(&lane) {
-                // Loading fails if a checkpoint block with leased keys is corrupt; the alarm is
-                // raised later. Lane 0 reads all such blocks, so the coordinator knows.
-                are_keys_known &= shard.load_leases().is_ok();
+            if in_use.contains(&lane) {
+                shard.load_leases();
             }
             shard.compact(control.compacted);
             let group = Group::new(lane, members.id, &members.voters, group, &settings.limits);
@@ -172,10 +170,9 @@ impl Engine {
                 index_bytes: 0,
             };
             let director = CheckpointDirector::new(checkpoint, due, settings.scales_wal_limit);
-            let leases = Leases::new(are_keys_known);
-            let (member_id, follower) =
-                (settings.hub.member_id, Follower::new(merge, &committed, setup.cores));
-            Box::new(Coordinator::new(&core, member_id, compaction, leases, director, follower))
+            let leases = Leases::default();
+            let follower = Follower::new(merge, &committed, setup.cores);
+            Box::new(Coordinator::new(&core, compaction, leases, director, follower))
         });
         Engine {
             coordinator,

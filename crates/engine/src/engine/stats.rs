@@ -32,7 +32,7 @@ pub struct CoreStats {
     pub raft_applied: u64,
     /// Set only on lane 0's core.
     pub is_disk_full: bool,
-    /// Whether the checkpoint has a corrupt block or value. Set only on lane 0's core.
+    /// Whether the checkpoint has lost a value. Set only on lane 0's core.
     pub is_corrupt: bool,
     /// During a downgrade, whether this member still has data that the older release cannot read.
     /// Set only on lane 0's core.

@@ -30,9 +30,7 @@ mod tenants;
 
 use cored_store::mvcc::ValueRead;
 use cored_store::mvcc::build::MemorySink;
-use cored_store::mvcc::checkpoint::{
-    BlockRef, Checkpoint, CheckpointLoader, Source, ValueSettings,
-};
+use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, Source, ValueSettings};
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
 use cored_store::watch::{HubConfig, StreamId, WatchInput};
@@ -325,7 +323,7 @@ impl Node {
     /// Completes the requested checkpoint.
     fn finish_build(&mut self) {
         let build = self.build.take().expect("a requested build");
-        self.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
+        self.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
         self.settle();
     }
 
@@ -348,16 +346,21 @@ fn put_op(key: &str, lease: i64) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
-/// Builds the requested checkpoint, without a cache. `corrupt_file` may corrupt its file.
-fn build_checkpoint(
+/// Builds the requested checkpoint, without a cache.
+fn build_checkpoint(build: &CheckpointBuild) -> Arc<Checkpoint> {
+    build_checkpoint_with(build, |_| ())
+}
+
+/// Like [`build_checkpoint`]. `corrupt_file` may corrupt its file.
+fn build_checkpoint_with(
     build: &CheckpointBuild,
-    corrupt_file: impl FnOnce(&mut [u8], &[BlockRef]),
+    corrupt_file: impl FnOnce(&mut [u8]),
 ) -> Arc<Checkpoint> {
     let (settings, previous) = (ValueSettings::default(), build.checkpoint.as_deref());
     let last = previous.and_then(|checkpoint| checkpoint.files().keys().last());
     let mut file = MemorySink::new(last.map_or(1, |last| last.checkpoint + 1));
     let contents = build.contents(&mut file, &settings, true).expect("memory has no errors");
-    corrupt_file(&mut file.bytes, &contents.blocks);
+    corrupt_file(&mut file.bytes);
     let file: Arc<dyn Source> = Arc::new(file.bytes);
     let loader = CheckpointLoader::new(build.at.revision, contents, (&settings, previous), &|_| {
         Ok(file.clone())

@@ -137,12 +137,11 @@ impl Shard {
         let wants_previous = matching.iter().any(|(_, previous)| *previous);
         // Do not use the key's latest version: a transaction can write a key and then delete it.
         let version = self.store.version_at(key, at).expect("just applied");
-        let bad_reads = self.store.bad_reads();
         let before = if wants_previous { self.store.before(key, at) } else { None };
         // A change cannot wait for the disk. Watchers that need the value read it from the history.
         let complete = match before {
             Some(before) => self.store.read_cached(before, |before| event(&version, Some(&before))),
-            None => Some(event(&version, None)).filter(|_| self.store.bad_reads() == bad_reads),
+            None => Some(event(&version, None)),
         };
         let event = complete.unwrap_or_else(|| {
             let mut event = event(&version, None);

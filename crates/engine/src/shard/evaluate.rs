@@ -112,11 +112,7 @@ impl Shard {
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
     ) -> Result<Option<Outcome>, Error> {
-        let bad_reads = self.store.bad_reads();
         let plan = txn::plan(&ShardState::new(self, context), request);
-        if self.store.bad_reads() != bad_reads {
-            return Err(Error::Corrupt);
-        }
         if self.store.has_missed() {
             return Ok(None);
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use cored_store::lease;
 use cored_store::limits::Limits;
-use cored_store::mvcc::checkpoint::{Checkpoint, Corruption};
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{HeldValues, KeyChunk, MissingValues, ReplacedLayers, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::{KeyRange, LeaseId, Revision};
@@ -175,12 +175,7 @@ impl Shard {
     }
 
     /// Loads the leases of the owned keys from the checkpoint.
-    ///
-    /// # Errors
-    /// [`Corruption`] for the first corrupt block with leased keys. Revoking a lease could then
-    /// leave some of its keys behind, so none may be revoked until a restart can read all blocks,
-    /// even if the `CORRUPT` alarm is cleared.
-    pub fn load_leases(&mut self) -> Result<(), Corruption> {
+    pub fn load_leases(&mut self) {
         self.store.leased(&mut |key, lease| {
             let checkpoint =
                 self.store.checkpoint().filter(|_| key.len() > self.limits.copied_key_bytes);
@@ -188,7 +183,7 @@ impl Shard {
                 Some(key) => self.attached.insert((key, lease)),
                 None => self.attached.bind(key, lease),
             }
-        })
+        });
     }
 
     /// Has some long leased keys use the checkpoint's bytes; see [`lease::AttachedKeys::share`].

@@ -299,9 +299,9 @@ fn a_lease_includes_keys_that_are_only_in_the_checkpoint() {
     let mut low = Shard::new(Limits::SMALL);
     let mut high = Shard::new(Limits::SMALL);
     low.begin(vec![to_letter("c")], Some(&checkpoint));
-    low.load_leases().expect("not corrupt");
+    low.load_leases();
     high.begin(vec![from_letter("c")], Some(&checkpoint));
-    high.load_leases().expect("not corrupt");
+    high.load_leases();
     assert_eq!(low.keys_of(LeaseId(9)), ["b"], "each shard has its own");
     assert_eq!(high.keys_of(LeaseId(9)), ["d", "f"]);
 
@@ -325,7 +325,7 @@ fn long_leased_keys_use_the_bytes_of_the_latest_checkpoint() {
     let old = new_checkpoint();
     let mut shard = Shard::new(Limits::SMALL);
     shard.begin(vec![KeyRange::all()], Some(&old));
-    shard.load_leases().expect("not corrupt");
+    shard.load_leases();
     let shared = |shard: &Shard, checkpoint: &Checkpoint| {
         let is_held =
             |key: &&Bytes| checkpoint.held_key(key).is_some_and(|it| it.as_ptr() == key.as_ptr());
@@ -347,9 +347,9 @@ fn a_range_move_transfers_the_leases_of_checkpointed_keys() {
     let checkpoint = new_checkpoint();
     let (mut from, mut to) = (Shard::new(Limits::SMALL), Shard::new(Limits::SMALL));
     from.begin(vec![KeyRange::all()], Some(&checkpoint));
-    from.load_leases().expect("not corrupt");
+    from.load_leases();
     to.begin(Vec::new(), Some(&checkpoint));
-    to.load_leases().expect("not corrupt");
+    to.load_leases();
     put(&mut from, 8, "e", 2, 9);
     let (moving, last) = from.export(&from_letter("d"), 1 << 20);
     assert!(last);

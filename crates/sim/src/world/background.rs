@@ -6,14 +6,18 @@
 //! code runs once the stream has ended, with the bytes that have arrived.
 
 use std::io::ErrorKind::UnexpectedEof;
+use std::path::Path;
+use std::sync::Arc;
 
-use cored_disk::checkpoints::transfer::{Purpose, Request, Upload, UploadStep};
-use cored_disk::checkpoints::{BuildError, Part};
+use cored_disk::checkpoints::transfer::{Purpose, Request, Source, Upload, UploadStep};
+use cored_disk::checkpoints::{BuildError, Checkpoints, Part};
+use cored_disk::file_system::{Access, FileSystem as _};
 use cored_engine::{BackgroundWork, CheckpointBuild, Input, NeedsCheckpoint};
 use cored_handshake::CHECKPOINT;
 use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
+use crate::data_directory::MEMBER_DIR;
 use crate::file_system::Fault;
 use crate::member::Member;
 use crate::statistics::Category;
@@ -285,7 +289,8 @@ impl Member {
         }
     }
 
-    /// Flips a bit in a block or a segment of the latest checkpoint. Returns false if there is none.
+    /// Flips a bit in a block or a segment of the latest checkpoint, or truncates its file. Returns
+    /// false if there is none.
     pub(super) fn corrupt_checkpoint(&self, random: &mut Random) -> bool {
         let Some(contents) = self.checkpoints.latest().map(|found| &found.manifest.contents) else {
             return false;
@@ -295,8 +300,40 @@ impl Member {
             blocks.chain(contents.segments.iter().map(|row| (row.file_id(), row.part()))).collect();
         let Some((file, part)) = parts.get(random.index(parts.len().max(1))) else { return false };
         let offset = part.start + random.below(part.end - part.start);
-        self.directory.fs.flip_bit(&self.checkpoints.file(*file), offset as usize);
+        let path = self.checkpoints.file(*file);
+        if random.one_in(4) {
+            let file = self.directory.fs.open(&path, Access::Update).expect("it exists");
+            file.truncate(offset).and_then(|()| file.sync()).expect("no fault is planned");
+        } else {
+            self.directory.fs.flip_bit(&path, offset as usize);
+        }
         true
+    }
+
+    /// Whether `source` would send its checkpoint right now, if this member's were corrupt.
+    pub(super) fn can_be_repaired_by(&mut self, source: &Source) -> bool {
+        // Like a repair, this asks for any checkpoint that is not older than the member's own.
+        let Some(request) = self.checkpoints.request(Purpose::Join { must_lead: false }) else {
+            return false;
+        };
+        matches!(source.upload(request, self.binary, 0).step(0), Ok(UploadStep::Send(_)))
+    }
+
+    /// Copies the checkpoint of `repair_source`, as the server does before it starts.
+    pub(crate) fn repair_index(&mut self) {
+        let source = self.repair_source.take().expect("the index is intact");
+        let fs = Arc::new(self.directory.fs.clone());
+        let opened =
+            Checkpoints::open_for_repair(fs, Path::new(MEMBER_DIR), &self.directory.identity());
+        let mut checkpoints = opened.expect("the manifest is intact");
+        let request = checkpoints.request(Purpose::Repair).expect("it needs a checkpoint");
+        let mut upload = source.upload(request.clone(), self.release, 0);
+        let mut received = Vec::new();
+        while let UploadStep::Send(bytes) = upload.step(0).expect("the peer is intact") {
+            received.extend(bytes);
+        }
+        let copied = checkpoints.receive(&request, &mut &received[..]);
+        copied.expect("no fault is planned").expect("the peer has a checkpoint");
     }
 
     /// Verifies the latest checkpoint's files, as the server does periodically. Returns whether

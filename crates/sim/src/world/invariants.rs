@@ -152,7 +152,7 @@ impl World {
             let Effect::Background(BackgroundWork::Build(build)) = effect else { continue };
             compare_manifest(build, history, early_compactions)?;
         }
-        // Reading a corrupt block would start its repair.
+        // Reading a lost value would start its repair.
         for (lane, shard) in engine.settled_shards().filter(|_| !self.is_corrupt) {
             let is_new =
                 |checkpoint: &&Arc<Checkpoint>| last.checkpoint.as_ptr() != Arc::as_ptr(checkpoint);
@@ -461,10 +461,10 @@ fn compare_control(
 
 fn compare_blocks(checkpoint: &Checkpoint, rows: &Rows) -> Result<(), Violation> {
     let at = checkpoint.at();
-    let found: Vec<_> = rows.keys().filter_map(|key| checkpoint.latest(key).ok()?).collect();
+    let found: Vec<_> = rows.keys().filter_map(|key| checkpoint.latest(key)).collect();
     compare_keys(format_args!("the checkpoint at {at}"), &found, rows.iter())?;
     let mut reader = checkpoint.reader();
-    for version in checkpoint.history(&[KeyRange::all()], Revision::ZERO, at).flatten() {
+    for version in checkpoint.history(&[KeyRange::all()], Revision::ZERO, at) {
         let read = reader.read_loaded(version, |_| ());
         read.map_err(|error| {
             Violation::new(format!("the checkpoint at {at} lacks a value: {error}"))

@@ -8,8 +8,6 @@ use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::LeaseId;
 use cored_wal::testing::Crash;
-use pb::AlarmType;
-use pb::alarm_request::AlarmAction;
 
 use super::World;
 use super::finish::EarlyStop;
@@ -519,13 +517,24 @@ impl World {
     /// must not return wrong data, and must repair the checkpoint.
     pub(super) fn corrupt_checkpoint(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_member();
+        let peer = self.present().find(|at| *at != member);
+        // Without a new one, the peer's checkpoint is usually too old for a repair.
+        for at in [Some(member), peer.filter(|_| self.random.coin())].into_iter().flatten() {
+            self.send_to_member(at, 0, Request::Checkpoint);
+            self.run_until_idle()?;
+        }
         if !self.members[member].corrupt_checkpoint(&mut self.random) {
             return Ok(());
         }
         let who = Actor::Member(self.members[member].id);
         self.log(who, format_args!("has a corrupt checkpoint"));
         self.is_corrupt = true;
-        if self.random.coin() {
+        let peer = peer.map(|at| &self.members[at]);
+        if let Some(source) = peer.map(|it| it.checkpoints.source(it.order.clone()))
+            && self.members[member].can_be_repaired_by(&source)
+            && self.random.coin()
+        {
+            self.members[member].repair_source = Some(source);
             self.crash(member, Crash::Kill);
         }
         for _ in 0..REPAIR_TRIES {
@@ -534,12 +543,6 @@ impl World {
             self.send_to_member(member, 0, Request::HashKv { revision: 0 });
             self.run_until_idle()?;
             if self.members[member].scrub() && !self.digests.is_empty() {
-                let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Corrupt as i32);
-                self.send_request(
-                    0,
-                    Request::Alarm(pb::AlarmRequest { action, alarm, member_id: 0 }),
-                );
-                self.run_until_idle()?;
                 self.is_corrupt = false;
                 return Ok(());
             }

@@ -4,8 +4,8 @@
 //! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and summarizes
 //! each one. A block holds the small values, and the places of the others in *segments*.
 //!
-//! The blocks are verified when they are [loaded](CheckpointLoader). If one is corrupt, every read
-//! of it fails. No method here reads from the disk, except those in `values`.
+//! The blocks are verified when they are [loaded](CheckpointLoader), and a checkpoint with a corrupt
+//! one does not exist in memory. No method here reads from the disk, except those in `values`.
 
 mod block;
 mod cursor;
@@ -32,7 +32,6 @@ pub(super) use row::BlockStats;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -49,14 +48,13 @@ const BLOCK_STEPS: usize = 4;
 
 /// An immutable copy of all keys with their versions up to one revision.
 ///
-/// Methods are O(log blocks + log keys per block) unless stated otherwise. Any method that reads a
-/// corrupt block returns [`Corruption`].
+/// Methods are O(log blocks + log keys per block) unless stated otherwise.
 pub struct Checkpoint {
     at: Revision,
     contents: Contents,
     first_keys: FirstKeys,
     /// One for each of the checkpoint's blocks.
-    loaded: Vec<Result<LoadedBlock, CorruptionKind>>,
+    loaded: Vec<LoadedBlock>,
     segments: BTreeMap<u32, Segment>,
     files: BTreeMap<FileId, Arc<dyn Source>>,
     settings: ValueSettings,
@@ -68,9 +66,6 @@ pub struct Checkpoint {
     block_bytes: u64,
     index_bytes: u64,
     last_deleted_bytes: u64,
-    /// The first corrupt block, and the number of reads that have failed on one.
-    bad_block: Option<Corruption>,
-    bad_reads: AtomicU64,
     faults: Faults,
 }
 
@@ -165,70 +160,50 @@ impl Checkpoint {
         self.last_deleted_bytes
     }
 
-    /// The first corrupt block. Its keys are missing from all results.
-    pub fn bad_block(&self) -> Option<Corruption> {
-        self.bad_block
-    }
-
-    /// The first corrupt block, or else the first value that was found to be lost.
+    /// The first value that was found to be lost.
     pub fn fault(&self) -> Option<Corruption> {
-        self.bad_block.or(self.faults.bad_value.get().copied())
-    }
-
-    /// The number of reads that failed on a corrupt block. If it is unchanged after a caller's
-    /// reads, none of them failed.
-    pub fn bad_reads(&self) -> u64 {
-        self.bad_reads.load(Ordering::Relaxed)
-    }
-
-    /// Checks that every block that may hold a key in `range` is intact.
-    pub fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
-        self.blocks_of(range).try_for_each(|number| self.view(number).map(drop))
+        self.faults.bad_value.get().copied()
     }
 
     /// The latest version of `key`; it may be a tombstone.
-    pub fn latest(&self, key: &[u8]) -> Result<Option<VersionRef<'_>>, Corruption> {
-        let Some(number) = self.block_of(key) else { return Ok(None) };
-        let view = self.view(number)?;
-        Ok(view.find(key).ok().and_then(|k| view.latest(k)))
+    pub fn latest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
+        let number = self.block_of(key)?;
+        let view = self.view(number);
+        view.latest(view.find(key).ok()?)
     }
 
     /// The block's own bytes of `key`, which keep the block in memory. `None` if the checkpoint
-    /// lacks the key, or the block is corrupt.
+    /// lacks the key.
     pub fn held_key(&self, key: &[u8]) -> Option<Bytes> {
         let number = self.block_of(key)?;
-        let view = self.view(number).ok()?;
+        let view = self.view(number);
         let own = view.key(view.find(key).ok()?);
-        Some(self.loaded[number].as_ref().ok()?.bytes.slice_ref(own))
+        Some(self.loaded[number].bytes.slice_ref(own))
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
-    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<VersionRef<'_>>, Corruption> {
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         self.parts_of(key, |view, k| view.at(k, at))
     }
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
-    pub fn version_at(
-        &self,
-        key: &[u8],
-        id: VersionId,
-    ) -> Result<Option<VersionRef<'_>>, Corruption> {
+    pub fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
         self.parts_of(key, |view, k| view.version_at(k, id))
     }
 
     /// The number of live keys before `key`. Reads at most one block.
-    pub fn rank(&self, key: &[u8]) -> Result<u64, Corruption> {
-        let Some(number) = self.block_of(key) else { return Ok(0) };
+    pub fn rank(&self, key: &[u8]) -> u64 {
+        let Some(number) = self.block_of(key) else { return 0 };
         let before = self.live_before[number];
         if self.contents.blocks[number].first_key == key {
-            return Ok(before);
+            return before;
         }
-        let view = self.view(number)?;
-        Ok(before + view.live_before(view.lower_bound(key)))
+        let view = self.view(number);
+        before + view.live_before(view.lower_bound(key))
     }
 
     /// The net change in live keys in `range` caused by the versions above `at`, or `None` if
-    /// `steps` run out. Skips corrupt blocks.
+    /// `steps` run out.
     pub(super) fn change_since(
         &self,
         range: &KeyRange,
@@ -243,7 +218,7 @@ impl Checkpoint {
                 continue;
             }
             spend(steps, BLOCK_STEPS)?;
-            let Ok(view) = self.view(number) else { continue };
+            let view = self.view(number);
             spend(steps, (view.versions() - view.older((at.next(), 0))) / COMPARISONS_PER_STEP)?;
             let is_first = number == blocks.start || self.continues(number);
             let first = if is_first { view.lower_bound(&range.start) } else { 0 };
@@ -252,7 +227,7 @@ impl Checkpoint {
             for k in view.keys_changed_since(keys, at) {
                 spend(steps, 1)?;
                 let before = match self.continues(number) {
-                    true => self.get_at(view.key(k), at).unwrap_or_default(),
+                    true => self.get_at(view.key(k), at),
                     false => view.at(k, at),
                 };
                 change += i64::from(view.is_live(k)) - i64::from(is_live(before));
@@ -294,31 +269,23 @@ impl Checkpoint {
 
     /// Visits every key whose latest version has a lease, in key order. Reads only blocks that
     /// contain such keys.
-    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) {
         for number in 0..self.contents.blocks.len() {
             if self.contents.blocks[number].leased == 0 {
                 continue;
             }
-            let view = self.view(number)?;
+            let view = self.view(number);
             for latest in (0..view.keys()).filter_map(|k| view.latest(k)) {
                 if latest.lease.is_some() {
                     visit(latest.key, latest.lease);
                 }
             }
         }
-        Ok(())
     }
 
     #[inline]
-    fn view(&self, number: usize) -> Result<BlockView<'_>, Corruption> {
-        let row = &self.contents.blocks[number];
-        match &self.loaded[number] {
-            Ok(block) => Ok(BlockView::trusted(block, &row.first_key)),
-            Err(why) => {
-                self.bad_reads.fetch_add(1, Ordering::Relaxed);
-                Err(row.corruption(*why))
-            }
-        }
+    fn view(&self, number: usize) -> BlockView<'_> {
+        BlockView::trusted(&self.loaded[number], &self.contents.blocks[number].first_key)
     }
 
     /// The only block that can hold the latest version of `key`.
@@ -353,14 +320,14 @@ impl Checkpoint {
         &'a self,
         key: &[u8],
         find: impl Fn(BlockView<'a>, usize) -> Option<VersionRef<'a>>,
-    ) -> Result<Option<VersionRef<'a>>, Corruption> {
-        let Some(mut number) = self.block_of(key) else { return Ok(None) };
+    ) -> Option<VersionRef<'a>> {
+        let mut number = self.block_of(key)?;
         loop {
-            let view = self.view(number)?;
-            let Ok(k) = view.find(key) else { return Ok(None) };
+            let view = self.view(number);
+            let k = view.find(key).ok()?;
             let found = find(view, k);
             if found.is_some() || !self.continues(number) {
-                return Ok(found);
+                return found;
             }
             number -= 1;
         }

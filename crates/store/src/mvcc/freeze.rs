@@ -1,5 +1,4 @@
-//! A store's side of checkpointing: freezing the active layer, swapping in the new checkpoint, and
-//! checking the blocks of the checkpoint.
+//! A store's side of checkpointing: freezing the active layer, and swapping in the new checkpoint.
 //!
 //! ```text
 //! freeze at R   active          →  frozen up to R, active above
@@ -9,7 +8,7 @@
 use std::sync::Arc;
 
 use super::Store;
-use super::checkpoint::{Checkpoint, Corruption};
+use super::checkpoint::Checkpoint;
 use super::frozen::FrozenView;
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -95,26 +94,7 @@ impl Store {
 
     /// Visits every key whose latest version in the checkpoint has a lease. Reads only blocks that
     /// contain such keys.
-    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
-        self.checkpoint.leased(visit)
-    }
-
-    /// Whether the checkpoint has a corrupt block. Its keys are missing from all results.
-    pub fn has_bad_block(&self) -> bool {
-        self.checkpoint.get().is_some_and(|checkpoint| checkpoint.bad_block().is_some())
-    }
-
-    /// Checks every checkpoint block that an operation on the latest versions in `range` could
-    /// read, so that the operation itself cannot fail.
-    pub fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
-        match range.as_single() {
-            Some(key) if self.active.find(key).is_some() => Ok(()),
-            _ => self.checkpoint.touch(range),
-        }
-    }
-
-    /// The number of attempts to read a corrupt block, across all of the member's stores.
-    pub fn bad_reads(&self) -> u64 {
-        self.checkpoint.get().map_or(0, |checkpoint| checkpoint.bad_reads())
+    pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) {
+        self.checkpoint.leased(visit);
     }
 }

@@ -142,8 +142,6 @@ impl Store {
             && let Some(mut history) = self.checkpoint.walk(walk.checkpoint.take(), from, through)
         {
             while let Some(version) = history.peek() {
-                // Skip corrupt blocks. The caller detects them with `Store::bad_reads`.
-                let Ok(version) = version else { continue };
                 all = take(version);
                 if !all {
                     break;

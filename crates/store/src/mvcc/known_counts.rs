@@ -92,7 +92,7 @@ impl Store {
     /// The store must own the range, and must have applied all its versions up to `at`.
     pub fn remember_count(&mut self, range: KeyRange, at: Revision, count: usize) {
         let bytes = range.start.len() + range.end.as_ref().map_or(0, Vec::len);
-        if bytes > RANGE_BYTES_MAX || self.bad_reads() > 0 {
+        if bytes > RANGE_BYTES_MAX {
             return;
         }
         let previous = self.counts.preceding(&range, at).map(|(index, _)| index);

@@ -171,17 +171,8 @@ impl Store {
             ChangeRef::Put { value, create, version, lease } => {
                 self.apply_put(at, key, value, create, version, lease);
             }
-            ChangeRef::Delete => self.apply_delete(at, key),
+            ChangeRef::Delete => self.delete(at, key),
         }
-    }
-
-    /// Applies a deletion from a redo record. The record implies that the key was live.
-    pub fn apply_delete(&mut self, at: VersionId, key: &[u8]) {
-        self.tally(key, None);
-        let found = self.locate(key);
-        let lower =
-            if found.is_ok() { LowerVersion::NOTHING } else { self.deleted_lower_version(key) };
-        self.push(at, key, found, Version::tombstone(at), lower);
     }
 
     /// Applies a put from a redo record, which supplies the create revision and version number.
@@ -484,15 +475,6 @@ impl Store {
             return Some(version.view(entry.key()));
         }
         self.checkpoint.get_at(key, at)
-    }
-
-    /// The liveness and size of the version of `key` below the active layer, which a redo record is
-    /// about to delete. If that version's block is corrupt, the key is assumed to be live and its
-    /// size is estimated, so that the key count stays correct.
-    fn deleted_lower_version(&self, key: &[u8]) -> LowerVersion {
-        let before = self.bad_reads();
-        let lower = LowerVersion::of(self.lower_version(key));
-        if self.bad_reads() == before { lower } else { self.estimate_lower_version(key) }
     }
 
     /// The size of the version of `key` below the active layer, for a key known to be live there.

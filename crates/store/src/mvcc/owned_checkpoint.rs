@@ -1,12 +1,9 @@
 //! A store's view of the checkpoint, restricted to the key ranges that it owns.
-//!
-//! A corrupt block reads as empty. The checkpoint records the fault, and the engine checks for it
-//! before it responds to a request.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::checkpoint::{self, BlockRef, Checkpoint, Corruption, History, HistoryMerge, KeyRef};
+use super::checkpoint::{self, BlockRef, Checkpoint, History, HistoryMerge, KeyRef};
 use super::layer::LowerVersion;
 use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
@@ -94,32 +91,24 @@ impl OwnedCheckpoint {
         LowerVersion { live: self.checkpoint.is_some(), bytes }
     }
 
-    pub(super) fn touch(&self, range: &KeyRange) -> Result<(), Corruption> {
-        let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
-        self.parts(range).iter().try_for_each(|part| checkpoint.touch(part))
-    }
-
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub(super) fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         let checkpoint = self.of(key)?;
-        let found =
-            if at >= checkpoint.at() { checkpoint.latest(key) } else { checkpoint.get_at(key, at) };
-        found.unwrap_or_default()
+        if at >= checkpoint.at() { checkpoint.latest(key) } else { checkpoint.get_at(key, at) }
     }
 
     pub(super) fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
-        self.of(key)?.version_at(key, id).unwrap_or_default()
+        self.of(key)?.version_at(key, id)
     }
 
     /// The number of live keys in `range`. O(log n).
     pub(super) fn live(&self, range: &KeyRange) -> i64 {
         let Some(checkpoint) = &self.checkpoint else { return 0 };
         let live = |part: KeyRange| {
-            let start = checkpoint.rank(&part.start).ok()?;
-            let end = part.end.map_or(Some(checkpoint.live()), |end| checkpoint.rank(&end).ok())?;
-            Some(end.saturating_sub(start) as i64)
+            let end = part.end.map_or(checkpoint.live(), |end| checkpoint.rank(&end));
+            end.saturating_sub(checkpoint.rank(&part.start)) as i64
         };
-        self.parts(range).into_iter().filter_map(live).sum()
+        self.parts(range).into_iter().map(live).sum()
     }
 
     /// The number of keys in `range` that are live at `at`, or `None` if `steps` run out.
@@ -140,10 +129,7 @@ impl OwnedCheckpoint {
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> bool {
         let Some(checkpoint) = &self.checkpoint else { return true };
-        checkpoint
-            .history_from(&self.parts(range), from, through.min(checkpoint.at()))
-            .flatten()
-            .all(each)
+        checkpoint.history_from(&self.parts(range), from, through.min(checkpoint.at())).all(each)
     }
 
     /// Iterates over all owned versions in version ID order, resuming from `left` if given.
@@ -171,7 +157,7 @@ impl OwnedCheckpoint {
             .as_ref()
             .zip(parts.next())
             .map(|(checkpoint, part)| checkpoint.cursor(&part));
-        OwnedKeys { owned: self, whole: true, cursor, parts }
+        OwnedKeys { owned: self, cursor, parts }
     }
 
     /// The checkpoint, if `key` is owned.
@@ -182,13 +168,13 @@ impl OwnedCheckpoint {
     }
 
     /// Visits every owned key whose latest version has a lease.
-    pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) -> Result<(), Corruption> {
-        let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
+    pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) {
+        let Some(checkpoint) = &self.checkpoint else { return };
         checkpoint.leased(&mut |key, lease| {
             if self.of(key).is_some() {
                 visit(key, lease);
             }
-        })
+        });
     }
 
     /// The owned parts of `range`, in key order.
@@ -238,24 +224,21 @@ fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
     (u128::from(garbage) * passed / whole) as u64
 }
 
-/// A cursor over the owned keys in a range that skips corrupt blocks.
+/// A cursor over the owned keys in a range.
 pub(super) struct OwnedKeys<'a> {
     owned: &'a OwnedCheckpoint,
-    /// False once a corrupt block has been skipped.
-    whole: bool,
     cursor: Option<checkpoint::Cursor<'a>>,
     parts: std::vec::IntoIter<KeyRange>,
 }
 
 impl<'a> OwnedKeys<'a> {
     pub(super) fn peek(&mut self) -> Option<KeyRef<'a>> {
-        self.query(|cursor, _| cursor.peek())
+        self.query(checkpoint::Cursor::peek)
     }
 
     #[inline]
     pub(super) fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
-        // `is_ahead` does not hold once a corrupt block was skipped: `key` may have been in it.
-        self.query(|cursor, whole| cursor.compare(key, is_ahead && whole))
+        self.query(|cursor| cursor.compare(key, is_ahead))
     }
 
     #[inline]
@@ -263,26 +246,18 @@ impl<'a> OwnedKeys<'a> {
         self.cursor.iter_mut().for_each(checkpoint::Cursor::advance);
     }
 
-    /// Runs a query on the cursor at the next key, moving on to later ranges and past corrupt
-    /// blocks.
+    /// Runs a query on the cursor at the next key, moving on to later ranges.
     #[inline]
     fn query<T>(
         &mut self,
-        request: impl Fn(&mut checkpoint::Cursor<'a>, bool) -> Result<Option<T>, Corruption>,
+        request: impl Fn(&mut checkpoint::Cursor<'a>) -> Option<T>,
     ) -> Option<T> {
         loop {
-            let cursor = self.cursor.as_mut()?;
-            match request(cursor, self.whole) {
-                Ok(Some(result)) => return Some(result),
-                Ok(None) => {
-                    let next = self.owned.checkpoint.as_ref().zip(self.parts.next());
-                    self.cursor = next.map(|(checkpoint, part)| checkpoint.cursor(&part));
-                }
-                Err(_) => {
-                    self.whole = false;
-                    cursor.advance();
-                }
+            if let Some(result) = request(self.cursor.as_mut()?) {
+                return Some(result);
             }
+            let next = self.owned.checkpoint.as_ref().zip(self.parts.next());
+            self.cursor = next.map(|(checkpoint, part)| checkpoint.cursor(&part));
         }
     }
 }

@@ -109,7 +109,7 @@ impl Store {
     pub fn check_tallies(&self) {
         for (prefix, tally) in self.tallies.by_prefix.iter().filter(|(_, it)| it.next.is_none()) {
             let (counts, _) = self.count_from(prefix, prefix.to_vec(), usize::MAX);
-            assert!(counts == tally.counts.get() || self.bad_reads() > 0, "{prefix:?}: {counts:?}");
+            assert_eq!(counts, tally.counts.get(), "{prefix:?}");
         }
     }
 

@@ -5,7 +5,6 @@ mod memory;
 mod model;
 mod transcripts;
 mod values;
-mod walks;
 
 pub(super) use memory::Checkpoints;
 

@@ -21,7 +21,7 @@ pub enum Purpose {
     Join { must_lead: bool },
     /// It is missing entries of `lane`, which the peer has evicted up to `index`.
     CatchUp { lane: LaneId, index: u64 },
-    /// Its own checkpoint is corrupt.
+    /// It has lost values, or a block.
     Repair,
 }
 

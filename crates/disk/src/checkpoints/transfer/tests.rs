@@ -81,7 +81,6 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     let (to, mut own) = TestDirectory::with_corrupt_block(10);
     let request = own.request(Purpose::Repair).expect("needed");
     let bytes = response(&source_of(&checkpoints), &request);
-    let before = own.latest().expect("made").manifest.number;
     assert!(matches!(own.receive(&request, &mut &[NO_CHECKPOINT][..]), Ok(None)));
     for torn in [0, 10, HEAD + 10, bytes.len() - 1] {
         own.receive(&request, &mut &bytes[..torn]).expect_err("cut short");
@@ -91,10 +90,9 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     corrupt[last] ^= 1;
     own.receive(&request, &mut &corrupt[..]).expect_err("a flipped bit");
     drop(own);
-    let mut own = to.open();
-    assert_eq!(own.latest().expect("still there").manifest.number, before);
+    let mut own = to.open_for_repair();
     own.receive(&request, &mut &bytes[..]).expect("valid").expect("a checkpoint");
-    assert!(own.is_repaired() && own.request(Purpose::Repair).is_none());
+    assert!(own.request(Purpose::Repair).is_none());
     own.tidy_up();
     drop(own);
     let keys = |of: &Checkpoints| of.latest().expect("a checkpoint").checkpoint.keys();
@@ -112,7 +110,7 @@ fn a_checkpoint_is_never_replaced_by_an_older_one() {
     let error = own.receive(&request, &mut &unrequested[..]).expect_err("it is older");
     assert!(error.to_string().contains("older than requested"), "{error}");
 
-    let cut = own.latest().expect("made").manifest.cuts[1].index;
+    let cut = own.manifest().expect("made").cuts[1].index;
     let mut needs = |index| own.request(Purpose::CatchUp { lane: LaneId(1), index }).is_some();
     assert!(!needs(cut) && needs(cut + 1));
 }
@@ -209,6 +207,29 @@ fn a_lost_value_is_fetched_from_a_peer() {
     let own = to.open();
     scrub(&own).expect("intact");
     assert!((0..100).all(|number| value(latest(&own), number) == Some(1)));
+}
+
+#[test]
+fn the_values_of_a_truncated_or_missing_segment_are_fetched_from_a_peer() {
+    let (_from, checkpoints) = TestDirectory::with_segments(100);
+    for is_removed in [false, true] {
+        let (to, _) = TestDirectory::with_segments(100);
+        to.change(SEGMENT_1, |bytes| bytes.truncate(8192));
+        if is_removed {
+            std::fs::remove_file(to.file(SEGMENT_1)).expect("removed");
+        }
+        let mut own = to.open();
+        assert!(latest(&own).checkpoint.fault().is_some());
+        assert_eq!(value(latest(&own), 99), Some(1), "other segments are readable");
+        write(&mut own, [], 0).expect("the lost values keep their places");
+
+        let request = own.request(Purpose::Repair).expect("needed");
+        let bytes = response(&source_of(&checkpoints), &request);
+        own.receive(&request, &mut &bytes[..]).expect("valid");
+        assert_eq!(write(&mut own, [], 0).expect("a checkpoint").checkpoint.fault(), None);
+        let own = to.open();
+        assert!((0..100).all(|number| value(latest(&own), number) == Some(1)));
+    }
 }
 
 #[test]

@@ -132,7 +132,7 @@ impl Upload {
                 };
                 *sent += 1;
                 let encode = |value: &[u8]| [&(value.len() as u32).to_le_bytes(), value].concat();
-                let found = checkpoint.version_at(key, *id).ok().flatten();
+                let found = checkpoint.version_at(key, *id);
                 let read = found.and_then(|it| {
                     checkpoint.reader().read_loaded(it, |it| encode(it.value.bytes())).ok()
                 });

@@ -77,8 +77,6 @@ pub struct CheckpointDirector {
     next: Vec<Origin>,
     /// The latest checkpoint.
     latest: Option<Arc<Checkpoint>>,
-    /// The number of reads that had hit a corrupt block in `latest`, as of the last check.
-    bad_reads: u64,
     /// The earliest time for a checkpoint whose only purpose is to shrink the segments or the index.
     shrink_at_ms: u64,
     /// Whether the waiting clients have had one checkpoint, and wait for a second that cleans.
@@ -196,16 +194,6 @@ impl CheckpointDirector {
     /// What is corrupt in the latest checkpoint.
     pub fn fault(&self) -> Option<Corruption> {
         self.latest.as_ref()?.fault()
-    }
-
-    pub fn has_bad_block(&self) -> bool {
-        self.latest.as_ref().is_some_and(|it| it.bad_block().is_some())
-    }
-
-    /// Returns whether a read has hit a corrupt block since the last call.
-    pub fn take_bad_reads(&mut self) -> bool {
-        let bad_reads = self.latest.as_ref().map_or(0, |it| it.bad_reads());
-        std::mem::replace(&mut self.bad_reads, bad_reads) != bad_reads
     }
 
     fn needs_cleaning(&self) -> bool {
@@ -459,7 +447,7 @@ impl CheckpointDirector {
     pub fn swap(&mut self, core: &mut Core, fx: &mut Effects) {
         let Stage::Built { checkpoint, cuts } = &self.stage else { return };
         let (checkpoint, cuts) = (Arc::clone(checkpoint), Arc::clone(cuts));
-        (self.bad_reads, self.latest) = (0, Some(Arc::clone(&checkpoint)));
+        self.latest = Some(Arc::clone(&checkpoint));
         self.frozen.index_bytes = 0;
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
         let is_early = self.is_early;

@@ -34,10 +34,6 @@ pub struct Leases {
 }
 
 impl Leases {
-    pub fn new(are_keys_known: bool) -> Leases {
-        Leases { ends: LeaseRevocations::new(are_keys_known), ..Leases::default() }
-    }
-
     /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
     pub fn begin(&mut self, core: &Core) {
         self.ends.clock = Clock::default();
@@ -150,11 +146,11 @@ impl Leases {
             core.reply_state(origin, Ok(gone));
             return None;
         };
-        if keys && self.ends.are_keys_known {
+        if keys {
             return Some(ShardsOperation::KeysOf { lease, granted_s, ttl_s, origin });
         }
         let body = ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, granted_s, keys: Vec::new() });
-        core.reply_state(origin, if keys { Err(Error::Corrupt) } else { Ok(body) });
+        core.reply_state(origin, Ok(body));
         None
     }
 

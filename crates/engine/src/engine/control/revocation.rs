@@ -58,9 +58,6 @@ pub struct Revoker {
 pub struct LeaseRevocations {
     /// Expiry times of all leases. Maintained only on the leader.
     pub clock: lease::Clock,
-    /// False if a checkpoint block with leased keys is corrupt, so that some of a lease's keys may
-    /// be unknown.
-    pub are_keys_known: bool,
     /// All leases pending revocation, each with the clients that revoked it after it was queued.
     ending: BTreeMap<LeaseId, Vec<Revoker>>,
     /// The queue for the next operations. Each lease has its revoking client, or `None` if it
@@ -139,10 +136,6 @@ impl PendingRevocation {
 }
 
 impl LeaseRevocations {
-    pub fn new(are_keys_known: bool) -> LeaseRevocations {
-        LeaseRevocations { are_keys_known, ..LeaseRevocations::default() }
-    }
-
     /// Whether a lease has expired or is being revoked.
     pub fn is_ending(&self, lease: LeaseId) -> bool {
         self.ending.contains_key(&lease)
@@ -174,9 +167,6 @@ impl LeaseRevocations {
         if !core.control.leases.contains(lease) {
             return core.reply_state(origin, Err(TxnError::LeaseNotFound.into()));
         }
-        if !self.are_keys_known {
-            return core.reply_state(origin, Err(Error::Corrupt));
-        }
         match self.ending.get_mut(&lease) {
             Some(later) => later.push(by),
             None => self.add(lease, Some(by)),
@@ -189,8 +179,7 @@ impl LeaseRevocations {
         if !core.is_leading() || core.is_stopping() || self.is_under_way {
             return false;
         }
-        // In a corrupt store, some of the lease's keys could be unknown.
-        if self.are_keys_known && !core.control.alarms.suspends_lease_expiry() {
+        if !core.control.alarms.suspends_lease_expiry() {
             let room = LEASES_MAX.saturating_sub(self.waiting.len());
             for lease in self.clock.expired(core.now_ms(), room) {
                 if !self.is_ending(lease) {

@@ -1,29 +1,22 @@
-//! The coordinator's reaction to a corrupt checkpoint.
+//! The coordinator's reaction to a value that its checkpoint has lost.
 //!
 //! ```text
-//! if there are peers     the drive loop gets the lost values from one, for the next checkpoint to store.
-//!                        If a block is lost, it copies the peer's checkpoint and restarts this member
+//! if there are peers     the drive loop gets the lost values from one, for the next checkpoint to store
 //! on the leader          transfer the leadership, so that an intact member serves the data
-//! if nobody takes it     for a lost block, raise the `CORRUPT` alarm for this member. Its keys are unknown,
-//!                        whereas a lost value concerns only the requests that read it
 //! ```
 //!
-//! Meanwhile the engine rejects the requests that need the data, and the API retries them at the
-//! leader. The logs are left untouched, so the member loses neither acknowledged entries nor its
-//! votes (R16).
+//! Meanwhile the engine rejects the requests that need the value, and the API retries them at the
+//! leader. No other request is affected, so no alarm is raised.
 
-use cored_proto::etcdserverpb as pb;
-use pb::AlarmType;
-
-use super::{Coordinator, Leadership};
+use super::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::turn::{BackgroundWork, Effects, LogEvent};
 
-/// How often this member tries to transfer its leadership before it raises
-/// the alarm. If a majority is intact, one of the attempts reaches an intact member, which keeps it.
+/// How often this member tries to transfer its leadership. If a majority is intact, one of the
+/// attempts reaches an intact member, which keeps it.
 const TRANSFERS_MAX: usize = 5;
 
-/// How often a peer is asked for its checkpoint before moving on to the next peer. It may have to
+/// How often a peer is asked for the values before moving on to the next peer. It may have to
 /// create a newer one first.
 const REPAIR_ATTEMPTS_PER_MEMBER: usize = 5;
 
@@ -37,8 +30,6 @@ const FAST_RETRIES_MAX: usize = 30;
 
 #[derive(Default)]
 pub struct CorruptionHandler {
-    /// Whether a corrupt block was read since the alarm was last raised.
-    needs_alarm: bool,
     /// The number of attempts to transfer the leadership, and when the next one is due.
     transfers: usize,
     transfer_due_ms: u64,
@@ -50,16 +41,13 @@ pub struct CorruptionHandler {
 }
 
 impl Coordinator {
-    /// Applies the policy in the module documentation. Called on every tick. If the alarm is
-    /// cleared, another corrupt read raises it again.
+    /// Applies the policy in the module documentation. Called on every tick.
     pub fn check_corruption(&mut self, core: &mut Core, fx: &mut Effects) {
         let Some(fault) = self.checkpoint.fault() else {
             let before = std::mem::take(&mut self.corruption);
             return fx.log_events.extend(before.is_corrupt.then_some(LogEvent::Repaired));
         };
-        self.corruption.needs_alarm |= self.checkpoint.take_bad_reads();
         if !std::mem::replace(&mut self.corruption.is_corrupt, true) {
-            self.corruption.needs_alarm |= self.checkpoint.has_bad_block();
             fx.log_events.push(LogEvent::Corrupt { fault });
         }
         if core.is_leading() {
@@ -69,8 +57,7 @@ impl Coordinator {
     }
 
     fn give_way(&mut self, core: &mut Core) {
-        let CorruptionHandler { needs_alarm, transfers, transfer_due_ms, .. } =
-            &mut self.corruption;
+        let CorruptionHandler { transfers, transfer_due_ms, .. } = &mut self.corruption;
         if core.now_ms() < *transfer_due_ms {
             return;
         }
@@ -82,9 +69,6 @@ impl Coordinator {
             core.order.leader().hand_to(to.filter(|to| core.lanes[0].has_responded(*to)));
             (*transfers, *transfer_due_ms) =
                 (*transfers + 1, core.now_ms() + core.timeouts.transfer_retry_ms);
-        } else if std::mem::take(needs_alarm) {
-            let Leadership { proposed, records, .. } = &mut self.leading;
-            proposed.raise(core, records, self.member_id, AlarmType::Corrupt as i32);
         }
     }
 }

@@ -60,7 +60,6 @@ pub(super) struct Leadership {
 /// Core 0's extra state. `leading` is reset when an epoch ends; the other fields outlive it.
 pub(super) struct Coordinator {
     /// The member ID that clients see.
-    pub(super) member_id: u64,
     /// The releases of this member and of every peer that it has connected to.
     pub(super) releases: BTreeMap<u64, Release>,
     pub(super) leading: Leadership,
@@ -85,14 +84,12 @@ pub(super) struct Coordinator {
 impl Coordinator {
     pub(super) fn new(
         core: &Core,
-        member_id: u64,
         compaction: Compaction,
         leases: Leases,
         checkpoint: CheckpointDirector,
         follower: Follower,
     ) -> Coordinator {
         Coordinator {
-            member_id,
             releases: BTreeMap::new(),
             leading: Leadership::default(),
             members: MemberChanges::default(),

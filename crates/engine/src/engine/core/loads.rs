@@ -34,8 +34,6 @@ pub enum Attempt<T> {
     Done(T),
     /// The result is incomplete or meaningless. [`Loads::park`] gets the values.
     Missing(T, MissingValues),
-    /// It has read a corrupt block.
-    Corrupt,
 }
 
 /// What to run again.
@@ -164,19 +162,11 @@ impl Loads {
 }
 
 impl Core {
-    /// The number of reads on this member that have hit a corrupt checkpoint block.
-    fn bad_reads(&self, index: usize) -> u64 {
-        self.lanes[index].shard.store().bad_reads()
-    }
-
-    /// Calls `read`, which reads the shard at `index`. The count of corrupt reads is shared, so a
-    /// read on another core can also cause [`Attempt::Corrupt`].
+    /// Calls `read`, which reads the shard at `index`.
     #[inline]
     pub fn attempt<T>(&mut self, index: usize, read: impl FnOnce(&mut Core) -> T) -> Attempt<T> {
-        let before = self.bad_reads(index);
         let found = read(self);
         match self.lanes[index].shard.end_attempt() {
-            _ if self.bad_reads(index) != before => Attempt::Corrupt,
             Some(missing) => Attempt::Missing(found, missing),
             None => Attempt::Done(found),
         }

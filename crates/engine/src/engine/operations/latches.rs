@@ -69,7 +69,6 @@ impl Core {
                             return self.loads.park(lane, waiter, missing);
                         }
                         Attempt::Done(()) | Attempt::Missing(..) => ClaimResult::Reads(reads),
-                        Attempt::Corrupt => ClaimResult::Corrupt,
                     }
                 }
             }

@@ -140,7 +140,6 @@ impl ShardsQueries {
                     self.digests.insert(op, DigestProgress { walks, records });
                     return None;
                 }
-                Attempt::Corrupt => return Some(ShardsReply::Corrupt),
             }
         }
         let next = reached(&walks);

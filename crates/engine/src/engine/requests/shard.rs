@@ -166,7 +166,6 @@ impl ShardRequests {
             Attempt::Missing(_, missing) => {
                 return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
             }
-            Attempt::Corrupt => Err(Error::Corrupt),
         };
         core.respond(origin, reply, fx);
     }
@@ -226,8 +225,6 @@ impl ShardRequests {
                         let part = PartRead { op, part, lane, range, read };
                         return core.loads.park(lane, LoadWaiter::Part(from, part), missing);
                     }
-                    // If the read has registered a watcher, the watch hub unregisters it.
-                    Attempt::Corrupt => ShardReadReply::Corrupt,
                 }
             }
             KeyLocation::Arriving => {

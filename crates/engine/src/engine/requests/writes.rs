@@ -13,7 +13,7 @@ use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::{core::Core, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
-use crate::shard::{Outcome, Shard};
+use crate::shard::Outcome;
 
 /// Where some keys are, relative to a local shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,7 +93,6 @@ impl Core {
                 return Err(error);
             }
             auth.admit(origin.id.permit)?;
-            check_blocks(shard, &request)?;
             match &request {
                 Request::Put(put) => Ok(shard.put(put, context, &mut take, batch, outgoing)?),
                 Request::Txn(txn) => shard.txn(txn, context, &mut take, batch, outgoing),
@@ -127,16 +126,6 @@ impl Core {
             Some(Err(error)) => (current, Err(error)),
         };
         self.respond_at(gate, origin, response);
-    }
-}
-
-/// Checks that all checkpoint blocks that a write needs are intact, before it takes a revision.
-fn check_blocks(shard: &Shard, request: &Request) -> Result<(), Error> {
-    let store = shard.store();
-    let is_intact = |range: &KeyRange| store.touch(range).is_ok();
-    match !store.has_bad_block() || ranges_of(request).iter().all(is_intact) {
-        true => Ok(()),
-        false => Err(Error::Corrupt),
     }
 }
 

@@ -4,7 +4,6 @@ use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo;
 use raft::eraftpb::{Entry, MessageType};
 
-use super::corruption::build_corrupt_checkpoint;
 use super::*;
 use crate::engine::message::{Message, Origin, checkpoint, transfer};
 use crate::lane::{ELECTION_TICKS, RaftMessage};
@@ -266,7 +265,7 @@ fn requests_that_run_locally_on_a_follower_do_not_time_out() {
         node.tick(100);
     }
     assert!(!node.replies.contains_key(&id), "it is still being built");
-    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
+    node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
     node.settle();
     assert!(node.replies.remove(&id).expect("a reply").is_ok());
 }
@@ -280,7 +279,7 @@ fn each_downgrade_needs_a_checkpoint_before_the_older_release_can_start() {
     let has_newer_formats_after_checkpoint = |node: &mut Node| {
         node.tick(0);
         let build = node.build.take().expect("a checkpoint");
-        node.turn(0, vec![Input::Built(Some(build_checkpoint(&build, |_, _| ())))]);
+        node.turn(0, vec![Input::Built(Some(build_checkpoint(&build)))]);
         node.settle();
         node.engines[0].stats().has_newer_formats
     };
@@ -382,17 +381,22 @@ fn a_follower_retries_a_request_that_the_leader_rejected() {
 }
 
 #[test]
-fn a_follower_with_a_corrupt_block_requests_a_peers_checkpoint() {
+fn a_follower_that_has_lost_a_value_asks_its_peers() {
     let mut before = Node::new(1, 1);
-    before.put(0, "a", "value");
+    before.put(0, "a", &"v".repeat(200));
     before.send(0, Request::Checkpoint);
     before.settle();
-    let checkpoint = build_corrupt_checkpoint(&mut before);
+    let build = before.build.take().expect("a requested build");
+    let checkpoint = build_checkpoint_with(&build, |file| file[100] ^= 1);
+    let version = checkpoint.latest(b"a").expect("a key");
+    checkpoint.reader().read_loaded(version, |_| ()).expect_err("a flipped bit");
+    // The next checkpoint has saved what it could.
+    let checkpoint = Some(checkpoint);
+    let checkpoint =
+        build_checkpoint(&CheckpointBuild { checkpoint, layers: Vec::new(), ..*build });
     let mut node = following(Some(checkpoint));
     node.tick(100);
     assert_eq!(node.repairs, [LEADER]);
-    let read = pb::RangeRequest { serializable: true, ..everything() };
-    assert_eq!(node.range(0, read).err(), Some(Error::Corrupt));
     assert!(node.log_events.iter().any(|event| matches!(event, LogEvent::Corrupt { .. })));
     node.tick(100);
     assert_eq!(node.repairs.len(), 1, "not in every turn");

@@ -88,8 +88,7 @@ fn a_checkpoint_that_has_kept_versions_for_a_read_is_replaced_after_it() {
     node.call(0, Request::Compact { revision, physical: true }).expect("compacted");
     node.order.usage().set_quota(large.len() as i64 * 3 / 2);
     let complete_build = |node: &mut Node| {
-        let checkpoint =
-            build_checkpoint(&node.build.take().expect("a requested build"), |_, _| {});
+        let checkpoint = build_checkpoint(&node.build.take().expect("a requested build"));
         node.turn(0, vec![Input::Built(Some(checkpoint))]);
         (0..3).for_each(|_| node.tick(100));
     };

@@ -48,7 +48,7 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
     /// Adds all keys of a checkpoint that has the format [`Format::Inline`].
     pub fn add_all(&mut self, checkpoint: &Checkpoint) -> Result<(), S::Error> {
         let mut cursor = checkpoint.cursor(&KeyRange::all());
-        while let Some(key) = cursor.peek().map_err(super::ReadError::from)? {
+        while let Some(key) = cursor.peek() {
             let versions: Vec<_> = key.versions().collect();
             self.add(key.key(), &versions)?;
             cursor.advance();

@@ -5,9 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::Range;
 
-use super::super::checkpoint::{
-    BlockRef, Checkpoint, Contents, Format, ReadError, SegmentRef, ValueSettings,
-};
+use super::super::checkpoint::{BlockRef, Checkpoint, Contents, Format, SegmentRef, ValueSettings};
 use super::super::layer::Layer;
 use super::super::value::StoredValue;
 use super::super::version::VersionRef;
@@ -81,7 +79,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
     /// rewritten.
     ///
     /// # Errors
-    /// Sink errors, and [`ReadError`] if data that must be rewritten is corrupt. What was stored so
+    /// Sink errors, and those of reading the values that move. What was stored so
     /// far is then unusable.
     pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
         let mut writer = SegmentWriter::new(self.settings, self.previous);
@@ -89,8 +87,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         let new_bytes = self.write_values(sink, &mut writer, &mut places)?;
         let mut files = BTreeSet::new();
         let mut emptied = BTreeSet::new();
-        // With a corrupt block, blocks could not be moved, and their values not be found.
-        if let Some(checkpoint) = self.previous.filter(|it| it.bad_block().is_none()) {
+        if let Some(checkpoint) = self.previous {
             files = checkpoint.files_to_empty(new_bytes, self.cleans);
             emptied = files.iter().filter_map(|file| file.segment).collect();
             let is_emptied = |segment| emptied.contains(&segment);
@@ -109,10 +106,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         while let Some(key) = merge.layers.next(&mut versions) {
             merge.add(key, &mut versions)?;
         }
-        let is_used = |row: &SegmentRef| {
-            merge.moves.used.contains(&row.number)
-                || self.previous.is_some_and(|it| it.bad_block().is_some())
-        };
+        let is_used = |row: &SegmentRef| merge.moves.used.contains(&row.number);
         let old = self.previous.map_or(&[][..], |checkpoint| &checkpoint.contents().segments);
         let segments = old.iter().copied().chain(written).filter(is_used).collect();
         Ok(Contents { blocks: merge.builder.finish()?, segments, format: Format::Current })
@@ -215,7 +209,7 @@ impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
         let mut cursor = checkpoint.cursor(range);
         let mut versions: Vec<VersionRef<'a>> = Vec::new();
         loop {
-            let below = cursor.peek().map_err(ReadError::from)?.map(|below| (below.key(), below));
+            let below = cursor.peek().map(|below| (below.key(), below));
             let above =
                 self.layers.key().filter(|key| range.end.as_deref().is_none_or(|end| *key < end));
             let key = match (below, above) {

@@ -5,7 +5,7 @@ use cored_random::Random;
 use super::MemorySink;
 use super::*;
 use crate::mvcc::Store;
-use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ValueSettings};
+use crate::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use crate::mvcc::tests::Checkpoints;
 use crate::types::{KeyRange, LeaseId};
 
@@ -88,7 +88,7 @@ fn block_sizes_stay_uniform_across_checkpoints() {
     let checkpoint = checkpoints.checkpoint().expect("built").clone();
     let mut cursor = checkpoint.cursor(&range);
     let mut left = 3;
-    while let Some(key) = cursor.peek().expect("intact") {
+    while let Some(key) = cursor.peek() {
         if left == 0 {
             layer.delete((Revision(at), 0), key.key());
             at += 1;
@@ -138,7 +138,6 @@ fn large_values_get_oversized_blocks() {
     // Each large key is in a block with the small one before it. The last small key has its own
     // block.
     assert_eq!((checkpoint.blocks().len(), checkpoint.versions()), (21, 40));
-    assert_eq!(checkpoint.touch(&KeyRange::all()), Ok(()));
 }
 
 #[test]
@@ -202,27 +201,4 @@ fn a_sink_error_fails_the_build() {
     for room in 0..usize::MAX - sink.0 {
         assert_eq!(build.run(&mut FailingSink(room)), Err(NoSpace));
     }
-}
-
-#[test]
-fn a_corrupt_block_fails_only_builds_that_rewrite_it() {
-    let mut checkpoints =
-        Checkpoints::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, 0);
-    let intact = checkpoints.build(Revision(101), &[&store(0..100, 256, 2).active], Revision::ZERO);
-    let row = &intact.blocks()[1];
-    checkpoints.disk.flip_bit(row.file_id(), row.offset + 9);
-    let checkpoint = checkpoints.reopen();
-    let build = |key| {
-        let store = store([key], 256, 200);
-        let layers = [&store.active];
-        let build = Build::new(Some(&checkpoint), &layers, Revision::ZERO, &checkpoints.settings);
-        Build { sizes: checkpoints.sizes, ..build }.run(&mut MemorySink::new(2))
-    };
-
-    let made = build(0).expect("block 1 is not read");
-    assert_eq!(made.blocks[1], *row);
-    assert!(made.segments.starts_with(&intact.contents().segments), "its values are kept");
-    let failed = build(intact.blocks()[0].keys as usize);
-    let Err(ReadError::Corrupt(corrupt)) = failed else { panic!("{failed:?}") };
-    assert_eq!(corrupt, row.corruption(CorruptionKind::Checksum));
 }

@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
+use super::Checkpoint;
 use super::block::BlockView;
-use super::{Checkpoint, Corruption};
 use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
@@ -44,12 +44,10 @@ impl<'a> Cursor<'a> {
         Cursor { checkpoint, block, open: None, started: false, end, range: range.clone() }
     }
 
-    /// Returns the next key, or `None` at the end. If the key's block is corrupt, this fails and
-    /// [`Cursor::advance`] skips the block.
-    pub fn peek(&mut self) -> Result<Option<KeyRef<'a>>, Corruption> {
-        let found = self.settle()?.map(|open| (open.view, open.next));
-        let (checkpoint, block) = (self.checkpoint, self.block);
-        Ok(found.map(|(view, number)| KeyRef { checkpoint, block, view, number }))
+    /// Returns the next key, or `None` at the end.
+    pub fn peek(&mut self) -> Option<KeyRef<'a>> {
+        let &CurrentBlock { view, next: number, .. } = self.settle()?;
+        Some(KeyRef { checkpoint: self.checkpoint, block: self.block, view, number })
     }
 
     /// Compares the next key with `key`. Returns `None` at the end.
@@ -57,45 +55,37 @@ impl<'a> Cursor<'a> {
     /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
     /// set, by which the caller promises that `key` is among the checkpoint's remaining keys.
     #[inline]
-    pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Result<Option<Ordering>, Corruption> {
-        Ok(self.settle()?.map(|open| open.view.compare(open.next, key, is_ahead)))
+    pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
+        self.settle().map(|open| open.view.compare(open.next, key, is_ahead))
     }
 
-    /// Moves past the key that [`Cursor::peek`] returned, or past the block that it failed to read.
+    /// Moves past the key that [`Cursor::peek`] returned.
     #[inline]
     pub fn advance(&mut self) {
-        match &mut self.open {
-            Some(open) => open.next += 1,
-            None => {
-                while self.checkpoint.blocks().get(self.block).is_some_and(|row| row.keys == 0) {
-                    self.block += 1;
-                }
-                self.block += 1;
-            }
+        if let Some(open) = &mut self.open {
+            open.next += 1;
         }
     }
 
     /// Opens the block of the next key, if there is one.
     #[inline]
-    fn settle(&mut self) -> Result<Option<&CurrentBlock<'a>>, Corruption> {
+    fn settle(&mut self) -> Option<&CurrentBlock<'a>> {
         while self.open.as_ref().is_none_or(|open| open.next >= open.end) {
             self.block += usize::from(self.open.take().is_some());
             if self.block >= self.end {
-                return Ok(None);
+                return None;
             }
-            self.open_block()?;
+            self.open_block();
         }
-        Ok(self.open.as_ref())
+        self.open.as_ref()
     }
 
-    /// Opens the current block. If its key spans several blocks, checks that all are intact, and
-    /// moves to the last.
-    fn open_block(&mut self) -> Result<(), Corruption> {
+    /// Opens the current block. If its key spans several blocks, moves to the last.
+    fn open_block(&mut self) {
         while self.checkpoint.blocks()[self.block].keys == 0 {
-            self.checkpoint.view(self.block)?;
             self.block += 1;
         }
-        let view = self.checkpoint.view(self.block)?;
+        let view = self.checkpoint.view(self.block);
         // Only the first and the last block of the range can have keys outside it.
         let next = if self.started { 0 } else { view.lower_bound(&self.range.start) };
         let end = match &self.range.end {
@@ -104,7 +94,6 @@ impl<'a> Cursor<'a> {
         };
         self.started = true;
         self.open = Some(CurrentBlock { view, next, end });
-        Ok(())
     }
 }
 
@@ -127,7 +116,7 @@ impl<'a> KeyRef<'a> {
         for block in self.earlier() {
             let versions = self.checkpoint.blocks()[block].versions as usize;
             if index < versions {
-                return self.checkpoint.view(block).ok()?.version(0, index);
+                return self.checkpoint.view(block).version(0, index);
             }
             index -= versions;
         }
@@ -157,13 +146,11 @@ impl<'a> KeyRef<'a> {
 
     /// The latest version at or before `at`; it may be a tombstone.
     pub fn at(&self, at: Revision) -> Option<VersionRef<'a>> {
-        self.view.at(self.number, at).or_else(|| {
-            let views = self.earlier().rev().filter_map(|block| self.checkpoint.view(block).ok());
-            views.into_iter().find_map(|view| view.at(0, at))
-        })
+        let earlier = |block| self.checkpoint.view(block).at(0, at);
+        self.view.at(self.number, at).or_else(|| self.earlier().rev().find_map(earlier))
     }
 
-    /// The earlier blocks that hold older versions of the key. The cursor has found them intact.
+    /// The earlier blocks that hold older versions of the key.
     fn earlier(&self) -> std::ops::Range<usize> {
         let mut first = self.block;
         if self.number == 0 {

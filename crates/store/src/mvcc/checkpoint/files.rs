@@ -31,6 +31,19 @@ impl<T: AsRef<[u8]> + Send + Sync> Source for T {
     }
 }
 
+/// Stands for a segment whose file is missing. All its values are lost.
+pub(super) struct MissingFile;
+
+impl Source for MissingFile {
+    fn len_bytes(&self) -> u64 {
+        0
+    }
+
+    fn read(&self, _: Range<u64>) -> io::Result<Bytes> {
+        Err(io::ErrorKind::InvalidData.into())
+    }
+}
+
 /// Names a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileId {
@@ -129,6 +142,8 @@ pub enum CorruptionKind {
     /// The file is shorter than the descriptor requires.
     #[error("the data extends past the end of the file")]
     Truncated,
+    #[error("the file is missing")]
+    Missing,
     #[error("the block's keys are out of order")]
     OutOfOrder,
     #[error("wrong checksum")]

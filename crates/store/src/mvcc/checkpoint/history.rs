@@ -8,15 +8,15 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use super::super::version::{VersionId, VersionRef};
+use super::Checkpoint;
 use super::block::BlockView;
-use super::{Checkpoint, Corruption};
 use crate::types::{KeyRange, Revision};
 
 /// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, those versions
 /// are collected and sorted, instead of scanning the block's whole revision index.
 const PICKED_SHARE: usize = 8;
 
-/// Iterates over versions in version ID order. After an error it skips the corrupt block.
+/// Iterates over versions in version ID order.
 ///
 /// O(log blocks) per version. Opening a block also costs a search in its revision index, or a sort
 /// of its versions that are in the ranges.
@@ -128,21 +128,15 @@ impl<'a> History<'a> {
         self.merge
     }
 
-    /// Returns the next version without advancing. After an error the corrupt block is skipped.
-    pub fn peek(&mut self) -> Option<Result<VersionRef<'a>, Corruption>> {
+    /// Returns the next version without advancing.
+    pub fn peek(&mut self) -> Option<VersionRef<'a>> {
         loop {
             let Reverse((_, at)) = *self.merge.next.peek()?;
-            let view = match self.checkpoint.view(self.merge.sources[at].block) {
-                Ok(view) => view,
-                Err(corrupt) => {
-                    self.merge.next.pop();
-                    return Some(Err(corrupt));
-                }
-            };
+            let view = self.checkpoint.view(self.merge.sources[at].block);
             match &self.merge.sources[at].walk {
                 Some(walk) => {
                     match walk.current(view).and_then(|v| view.version(view.key_of(v), v)) {
-                        Some(found) => return Some(Ok(found)),
+                        Some(found) => return Some(found),
                         None => self.advance(),
                     }
                 }
@@ -158,22 +152,19 @@ impl<'a> History<'a> {
     pub fn advance(&mut self) {
         let Some(Reverse((_, at))) = self.merge.next.peek() else { return };
         let source = &mut self.merge.sources[*at];
-        let (Some(walk), Ok(view)) = (&mut source.walk, self.checkpoint.view(source.block)) else {
-            return;
-        };
+        let view = self.checkpoint.view(source.block);
+        let Some(walk) = &mut source.walk else { return };
         walk.advance();
         self.merge.settle(view);
     }
 }
 
 impl<'a> Iterator for History<'a> {
-    type Item = Result<VersionRef<'a>, Corruption>;
+    type Item = VersionRef<'a>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let peeked = self.peek()?;
-        if peeked.is_ok() {
-            self.advance();
-        }
+        self.advance();
         Some(peeked)
     }
 }

@@ -9,7 +9,9 @@ use bytes::Bytes;
 
 use super::super::cache::ValueCache;
 use super::block::{BlockView, SegmentUse};
-use super::files::{self, Corruption, CorruptionKind, FileId, ReadError, SegmentRef, Source};
+use super::files::{
+    self, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef, Source,
+};
 use super::values::{Faults, Segment};
 use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
@@ -90,7 +92,9 @@ pub struct CheckpointLoader<'a> {
     settings: &'a ValueSettings,
     previous: Option<&'a Checkpoint>,
     files: BTreeMap<FileId, Arc<dyn Source>>,
-    loaded: Vec<OnceLock<Result<LoadedBlock, CorruptionKind>>>,
+    /// The segments whose files are missing or too short.
+    lost: Vec<Corruption>,
+    loaded: Vec<OnceLock<LoadedBlock>>,
 }
 
 impl<'a> CheckpointLoader<'a> {
@@ -98,7 +102,8 @@ impl<'a> CheckpointLoader<'a> {
     /// their common files and blocks are not opened again.
     ///
     /// # Errors
-    /// If `open` fails, or a file is too short.
+    /// If `open` fails, or a file of blocks is missing or too short. If that is true of a segment,
+    /// its values are lost, which becomes the checkpoint's [fault](Checkpoint::fault).
     pub fn new(
         at: Revision,
         contents: Contents,
@@ -106,17 +111,31 @@ impl<'a> CheckpointLoader<'a> {
         open: &dyn Fn(FileId) -> io::Result<Arc<dyn Source>>,
     ) -> Result<CheckpointLoader<'a>, ReadError> {
         let mut files = BTreeMap::new();
+        let mut lost = Vec::new();
         let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
         let segments = contents.segments.iter().map(|row| (row.file_id(), row.part()));
         for (file, part) in blocks.chain(segments) {
+            if let Some(known) = previous.and_then(|checkpoint| checkpoint.files.get(&file)) {
+                files.insert(file, Arc::clone(known));
+                continue;
+            }
+            let mut why = CorruptionKind::Truncated;
             if let btree_map::Entry::Vacant(entry) = files.entry(file) {
-                let known = previous.and_then(|checkpoint| checkpoint.files.get(&file)).cloned();
-                let source = known.map_or_else(|| open(file), Ok);
-                entry.insert(source.map_err(|source| ReadError::Io { file, source })?);
+                entry.insert(match open(file) {
+                    Ok(source) => source,
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        why = CorruptionKind::Missing;
+                        Arc::new(MissingFile)
+                    }
+                    Err(source) => return Err(ReadError::Io { file, source }),
+                });
             }
             if part.end > files[&file].len_bytes() {
-                let why = CorruptionKind::Truncated;
-                return Err(Corruption { file, offset: part.start, why }.into());
+                let corruption = Corruption { file, offset: part.start, why };
+                if file.segment.is_none() {
+                    return Err(corruption.into());
+                }
+                lost.push(corruption);
             }
         }
         let known = previous
@@ -128,7 +147,7 @@ impl<'a> CheckpointLoader<'a> {
             None => OnceLock::new(),
         };
         let loaded = contents.blocks.iter().map(share).collect();
-        Ok(CheckpointLoader { at, contents, settings, previous, files, loaded })
+        Ok(CheckpointLoader { at, contents, settings, previous, files, lost, loaded })
     }
 
     /// The numbers of the blocks that are not loaded yet.
@@ -136,69 +155,43 @@ impl<'a> CheckpointLoader<'a> {
         (0..self.loaded.len()).filter(|number| self.loaded[*number].get().is_none()).collect()
     }
 
-    /// Reads and verifies a block. Blocks. If it is corrupt, this fails, but the checkpoint can
-    /// still be finished.
+    /// Reads and verifies a block. Blocks.
     pub fn load(&self, number: usize) -> Result<(), ReadError> {
         let row = &self.contents.blocks[number];
-        let loaded = match self.read(row) {
-            Ok(bytes) => self.verify(row, bytes),
-            Err(ReadError::Corrupt(corruption)) => Err(corruption.why),
-            Err(error) => return Err(error),
-        };
-        match self.loaded[number].get_or_init(|| loaded) {
-            Ok(_) => Ok(()),
-            Err(why) => Err(row.corruption(*why).into()),
-        }
+        let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
+        let stored = BlockView::check(&bytes, row, self.at).map_err(|why| row.corruption(why))?;
+        let stored = stored.into_iter().collect();
+        self.loaded[number].get_or_init(|| LoadedBlock { bytes, stored });
+        Ok(())
     }
 
-    fn read(&self, row: &BlockRef) -> Result<Bytes, ReadError> {
-        files::read(&*self.files[&row.file_id()], row.file_id(), row.part())
-    }
-
-    fn verify(&self, row: &BlockRef, bytes: Bytes) -> Result<LoadedBlock, CorruptionKind> {
-        let stored = BlockView::check(&bytes, row, self.at)?;
-        Ok(LoadedBlock { stored: stored.into_iter().collect(), bytes })
-    }
-
-    /// Loads the remaining blocks. Those that are corrupt become the checkpoint's
-    /// [fault](Checkpoint::fault).
+    /// Loads the remaining blocks.
     ///
     /// # Errors
-    /// If the blocks are not in order, or a long first key is corrupt. No key could be located.
+    /// If a block is corrupt or cannot be read, or the blocks do not fit together.
     pub fn finish(mut self) -> Result<Checkpoint, ReadError> {
         for number in self.unloaded() {
-            if let Err(error @ ReadError::Io { .. }) = self.load(number) {
-                return Err(error);
-            }
+            self.load(number)?;
         }
         let loaded = std::mem::take(&mut self.loaded).into_iter();
-        let mut loaded: Vec<_> =
-            loaded.map(|it| it.into_inner().expect("all are loaded")).collect();
-        for (number, block) in loaded.iter().enumerate() {
-            let row = &self.contents.blocks[number];
+        let loaded: Vec<_> = loaded.map(|it| it.into_inner().expect("all are loaded")).collect();
+        for (row, block) in self.contents.blocks.iter_mut().zip(&loaded) {
             if let Some(long_key) = row.long_key {
-                let key = match block {
-                    Ok(block) => Some(long_key.of_verified(&block.bytes)),
-                    Err(_) => long_key.read(&self.read(row)?),
-                };
-                let key = key.ok_or_else(|| row.corruption(CorruptionKind::Checksum))?;
-                self.contents.blocks[number].first_key = key;
+                row.first_key = long_key.of_verified(&block.bytes);
             }
         }
-        check_order(&self.contents.blocks)?;
+        let rows = &self.contents.blocks;
+        check_order(rows)?;
         let mut segments = self.segments();
-        for (number, result) in loaded.iter_mut().enumerate() {
-            let Ok(block) = result else { continue };
-            let (row, next) = (&self.contents.blocks[number], self.contents.blocks.get(number + 1));
+        for (at, (row, block)) in rows.iter().zip(&loaded).enumerate() {
+            let mismatch = row.corruption(CorruptionKind::Row);
             let last_key = BlockView::trusted(block, &row.first_key).last_key();
-            if next.is_some_and(|next| row.keys > 0 && last_key >= &next.first_key[..])
-                || block.stored.iter().any(|(id, _)| !segments.contains_key(id))
+            if row.keys > 0 && rows.get(at + 1).is_some_and(|next| last_key >= &next.first_key[..])
             {
-                *result = Err(CorruptionKind::Row);
-                continue;
+                return Err(mismatch.into());
             }
             for (number, used) in &*block.stored {
-                segments.entry(*number).and_modify(|segment| segment.add_live(*used));
+                segments.get_mut(number).ok_or(mismatch)?.add_live(*used);
             }
         }
         Ok(self.assemble(loaded, segments))
@@ -208,20 +201,18 @@ impl<'a> CheckpointLoader<'a> {
         self.contents.segments.iter().map(|row| (row.number, Segment::of(row))).collect()
     }
 
-    fn assemble(
-        self,
-        loaded: Vec<Result<LoadedBlock, CorruptionKind>>,
-        segments: BTreeMap<u32, Segment>,
-    ) -> Checkpoint {
-        let CheckpointLoader { at, contents, settings, previous, files, .. } = self;
+    fn assemble(self, loaded: Vec<LoadedBlock>, segments: BTreeMap<u32, Segment>) -> Checkpoint {
+        let CheckpointLoader { at, contents, settings, previous, files, lost, .. } = self;
         let rows = &contents.blocks;
         let sum = |field: fn(&BlockRef) -> u64| rows.iter().map(field).sum();
         let mut live_before = vec![0];
         for row in rows {
             live_before.push(live_before[live_before.len() - 1] + u64::from(row.live));
         }
-        let mut failures = rows.iter().zip(&loaded);
-        let bad_block = failures.find_map(|(row, it)| Some(row.corruption(*it.as_ref().err()?)));
+        let faults = Faults::inherit(previous, &files);
+        for corruption in lost {
+            faults.add_lost(corruption);
+        }
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
         Checkpoint {
             at,
@@ -231,11 +222,9 @@ impl<'a> CheckpointLoader<'a> {
             versions: sum(|row| row.versions.into()),
             bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
-            index_bytes: loaded.iter().flatten().map(|block| block.bytes.len() as u64).sum(),
+            index_bytes: loaded.iter().map(|block| block.bytes.len() as u64).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
-            bad_block,
-            bad_reads: 0.into(),
-            faults: Faults::inherit(previous, &files),
+            faults,
             settings: settings.clone(),
             contents,
             loaded,

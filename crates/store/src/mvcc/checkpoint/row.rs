@@ -55,7 +55,7 @@ pub struct BlockRef {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LongKey {
     pub len: u32,
-    /// CRC-32C of the key. Searches need the key even if the rest of its block is corrupt.
+    /// CRC-32C of the key.
     pub crc: u32,
 }
 
@@ -68,12 +68,6 @@ impl LongKey {
 
     pub(super) fn of_verified(self, block: &Bytes) -> Bytes {
         block.slice(FIRST_KEY_AT..FIRST_KEY_AT + self.len as usize)
-    }
-
-    /// Returns the key as a slice of `block`, or `None` if it is corrupt.
-    pub(super) fn read(self, block: &Bytes) -> Option<Bytes> {
-        let key = block.get(FIRST_KEY_AT..FIRST_KEY_AT + self.len as usize)?;
-        (crc32c::crc32c(key) == self.crc).then(|| block.slice_ref(key))
     }
 }
 

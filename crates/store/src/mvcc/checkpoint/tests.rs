@@ -180,8 +180,8 @@ fn long_first_keys_stay_in_their_blocks() {
     let (rows, mut bytes) = blocks(&model, BlockSizes { block: 4096, part: 1 << 20 });
     assert!(rows.len() > 5 && rows.iter().all(|row| row.first_key.is_empty()));
     let checkpoint = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
-    assert!(keys.iter().all(|key| checkpoint.latest(key).is_ok_and(|found| found.is_some())));
-    let block = &checkpoint.loaded[3].as_ref().expect("intact").bytes;
+    assert!(keys.iter().all(|key| checkpoint.latest(key).is_some()));
+    let block = &checkpoint.loaded[3].bytes;
     assert!(block.as_ptr_range().contains(&checkpoint.blocks()[3].first_key.as_ptr()));
 
     bytes[rows[3].offset as usize + 100] ^= 1;

@@ -108,6 +108,16 @@ impl Faults {
         faults
     }
 
+    /// Records that a value cannot be read.
+    pub(super) fn add_lost(&self, corruption: Corruption) {
+        let mut repairs = self.lock();
+        if repairs.faulty.insert(corruption.file) {
+            self.needs_repair.store(true, Relaxed);
+        }
+        repairs.bad_values.entry(corruption.file).or_insert(corruption);
+        self.bad_value.get_or_init(|| corruption);
+    }
+
     fn lock(&self) -> MutexGuard<'_, Repairs> {
         self.repairs.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -144,11 +154,7 @@ impl ValueReader<'_> {
         if let Some((_, supplied)) = faults.lock().supplied.get(&value.id()) {
             return Ok(supplied.clone());
         }
-        if faults.lock().faulty.insert(corruption.file) {
-            self.checkpoint.request_repair();
-        }
-        faults.lock().bad_values.entry(corruption.file).or_insert(corruption);
-        faults.bad_value.get_or_init(|| corruption);
+        faults.add_lost(corruption);
         Err(corruption.into())
     }
 
@@ -242,9 +248,7 @@ impl Checkpoint {
     /// The descriptor of a block with its hash, which that of release 0.4 lacks.
     pub fn row_with_hash(&self, block: usize) -> BlockRef {
         let mut row = self.contents.blocks[block].clone();
-        if let (None, Ok(loaded)) = (row.hash, &self.loaded[block]) {
-            row.hash = Some(BlockRef::hash_of(&loaded.bytes));
-        }
+        row.hash.get_or_insert_with(|| BlockRef::hash_of(&self.loaded[block].bytes));
         row
     }
 
@@ -253,8 +257,8 @@ impl Checkpoint {
         files::read(&*self.files[&file], file, part)
     }
 
-    /// Visits the stored values in the segments that `is_wanted` selects, in key order. Skips
-    /// corrupt blocks. `each` also gets the next version of the key, if its block has one.
+    /// Visits the stored values in the segments that `is_wanted` selects, in key order.
+    /// `each` also gets the next version of the key, if its block has one.
     pub(in crate::mvcc) fn visit_stored<'a>(
         &'a self,
         is_wanted: impl Fn(u32) -> bool,
@@ -264,7 +268,7 @@ impl Checkpoint {
             if !self.segments_of(number).any(&is_wanted) {
                 continue;
             }
-            let view = self.view(number).expect("a corrupt block has no segments");
+            let view = self.view(number);
             for k in 0..view.keys() {
                 let versions = view.versions_of(k).map_while(|v| view.version(k, v));
                 let mut versions = versions.peekable();
@@ -279,7 +283,7 @@ impl Checkpoint {
 
     /// The numbers of the segments in which a block has values.
     pub(in crate::mvcc) fn segments_of(&self, block: usize) -> impl Iterator<Item = u32> {
-        self.loaded[block].iter().flat_map(|block| block.stored.iter().map(|(id, _)| *id))
+        self.loaded[block].stored.iter().map(|(number, _)| *number)
     }
 
     /// Reads the latest values of all keys into the cache, if they fit. Calls `pause` with the
@@ -318,8 +322,7 @@ impl Checkpoint {
     }
 
     pub fn needs_repair(&self) -> bool {
-        // No file is replaced while a block is corrupt.
-        self.bad_block.is_none() && self.faults.needs_repair.load(Relaxed)
+        self.faults.needs_repair.load(Relaxed)
     }
 
     pub fn faulty_files(&self) -> BTreeSet<FileId> {

@@ -6,9 +6,8 @@ use super::super::layer::Layer;
 use super::super::{HashWalk, Store};
 use super::Checkpoints;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
-use crate::redo::Change;
 use crate::tenants::{Kind, Limit, MeterTable, Table, Tenants};
-use crate::types::{KeyRange, LeaseId, Revision};
+use crate::types::{KeyRange, Revision};
 
 /// A store frozen at revision 5. `a` is written on both sides of the freeze, `b` is deleted after
 /// it and `c` before it.
@@ -121,44 +120,6 @@ fn a_checkpoint_does_not_change_read_results() {
     collect_all(&mut after, 8);
     assert_eq!(scan(&after, &all, None), "a=3 2/7/3, b=2 9/9/1, c=2 10/10/1");
     assert_eq!(scan(&after, &all, Some(8)), "a=3 2/7/3");
-}
-
-/// A store with only the checkpoint of `checkpointed_at_5`, whose block is corrupt.
-fn with_corrupt_checkpoint() -> Store {
-    let (mut checkpoints, mut store) = (Checkpoints::default(), Store::default());
-    let frozen = frozen_at_5().frozen().expect("frozen").clone();
-    let checkpoint = checkpoints.build(Revision(5), &[&*frozen], Revision::ZERO);
-    checkpoints.disk.flip_bit(checkpoint.blocks()[0].file_id(), 0);
-    store.set_checkpoint(checkpoints.reopen());
-    store
-}
-
-#[test]
-fn replay_does_not_read_the_checkpoint() {
-    let mut unread = with_corrupt_checkpoint();
-    for (at, version) in [(6, 2), (7, 3)] {
-        let (value, create, lease) = (bytes::Bytes::new(), Revision(2), LeaseId::NONE);
-        let change = Change::Put { value, create, version, lease };
-        unread.apply((Revision(at), 0), b"a", change.borrowed());
-    }
-    assert_eq!(unread.touch(&KeyRange::single(b"a")), Ok(()), "its latest version is in memory");
-    assert_eq!(unread.bad_reads(), 0);
-}
-
-#[test]
-fn a_corrupt_block_reads_as_empty_and_records_a_fault() {
-    // The checkpoint's own tests cover the kinds of corruption. This one checks what the store
-    // returns.
-    let mut corrupt = with_corrupt_checkpoint();
-    assert!(corrupt.has_bad_block());
-    assert_eq!(corrupt.bad_reads(), 0, "nothing was read yet");
-    assert!(corrupt.touch(&range("a", "b")).is_err());
-    assert!(corrupt.bad_reads() > 0, "the failed read is counted");
-    assert_eq!(corrupt.latest(b"a"), None);
-    corrupt.scan(&KeyRange::all(), None, &mut |version| panic!("{version:?}"));
-    assert_eq!(corrupt.count(&KeyRange::all(), None), 2, "the count comes from the manifest");
-    assert_eq!(history(&corrupt, &KeyRange::all(), 1, 9), "");
-    assert_eq!(put(&mut corrupt, 6, "a", "1"), (6, 1), "wrong, so it must not be sent");
 }
 
 #[test]

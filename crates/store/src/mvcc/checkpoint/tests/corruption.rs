@@ -1,5 +1,6 @@
-//! On a corrupt checkpoint, every read must return the correct result or an error, and must not
-//! panic.
+//! A checkpoint with a corrupt block must fail to load, and nothing may panic.
+
+use std::hint::black_box;
 
 use super::*;
 use crate::mvcc::checkpoint::CorruptionKind;
@@ -26,48 +27,34 @@ fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
     (rows, bytes, at)
 }
 
-/// The results of all read methods for these keys; `None` for an error.
-fn read_results(checkpoint: &Checkpoint, keys: &[Vec<u8>], at: Revision) -> Vec<Option<Vec<Row>>> {
-    let row = |v: VersionRef<'_>| row(Some(checkpoint), v);
-    let one = |found: Result<Option<VersionRef<'_>>, Corruption>| {
-        found.ok().map(|found| found.map(row).into_iter().collect::<Vec<Row>>())
-    };
-    let number = |n: u64| vec![Row { at: (Revision(n as i64), 0), ..empty_row() }];
-    let mut all = Vec::new();
+/// Calls all read methods for these keys.
+fn read_everything(checkpoint: &Checkpoint, keys: &[Vec<u8>], at: Revision) {
     for key in keys {
-        all.push(one(checkpoint.latest(key)));
-        all.push(one(checkpoint.get_at(key, at)));
-        all.push(one(checkpoint.version_at(key, (at, 0))));
-        all.push(checkpoint.rank(key).ok().map(number));
+        black_box([
+            checkpoint.latest(key),
+            checkpoint.get_at(key, at),
+            checkpoint.version_at(key, (at, 0)),
+        ]);
+        black_box(checkpoint.rank(key));
     }
     let range = KeyRange { start: keys[keys.len() / 3].clone(), end: None };
     for range in [range, KeyRange::all()] {
-        let mut rows = Some(Vec::new());
         let mut cursor = checkpoint.cursor(&range);
-        loop {
-            match cursor.peek() {
-                Ok(None) => break,
-                Ok(Some(key)) => {
-                    let seen = [key.latest(), key.at(at)].into_iter().flatten();
-                    let seen: Vec<Row> = key.versions().chain(seen).map(row).collect();
-                    rows.iter_mut().for_each(|rows| rows.extend(seen.clone()));
-                }
-                Err(_) => rows = None,
-            }
+        while let Some(key) = cursor.peek() {
+            black_box((key.latest(), key.at(at), key.versions().count()));
             cursor.advance();
         }
-        all.push(rows);
         for from in [Revision::ZERO, at] {
-            let ranges = [range.clone()];
-            let history = checkpoint.history(&ranges, from, Revision::MAX);
-            all.push(history.map(|v| v.map(row)).collect::<Result<_, _>>().ok());
+            black_box(
+                checkpoint.history(std::slice::from_ref(&range), from, Revision::MAX).count(),
+            );
         }
     }
-    let mut leased = Vec::new();
-    let mut each = |key: &[u8], lease| leased.push(Row { key: key.to_vec(), lease, ..empty_row() });
-    let whole = checkpoint.leased(&mut each).is_ok();
-    all.push(whole.then_some(leased));
-    all
+    checkpoint.leased(&mut |_, _| ());
+}
+
+fn why(opened: Result<Checkpoint, Corruption>) -> CorruptionKind {
+    opened.expect_err("corrupt").why
 }
 
 /// Loads only block `number`, which is faster than opening the checkpoint.
@@ -86,23 +73,9 @@ fn set_checksums(row: &mut BlockRef, block: &[u8]) {
     row.hash = Some(BlockRef::hash_of(block));
 }
 
-fn empty_row() -> Row {
-    let (key, value, lease) = (Vec::new(), Vec::new(), LeaseId::NONE);
-    Row { key, value, create: Revision::ZERO, at: (Revision::ZERO, 0), version: 0, lease }
-}
-
 fn some_keys(model: &Model) -> Vec<Vec<u8>> {
     let known = model.keys.keys().cloned();
     known.clone().chain(known.step_by(7).map(|key| [&key[..], b"~"].concat())).collect()
-}
-
-/// Counts the errors, and asserts that all other results are correct.
-fn count_errors(expected: &[Option<Vec<Row>>], actual: &[Option<Vec<Row>>]) -> usize {
-    assert_eq!(expected.len(), actual.len());
-    for (expected, actual) in expected.iter().zip(actual) {
-        assert!(actual.is_none() || actual == expected, "{actual:?} is not {expected:?}");
-    }
-    actual.iter().filter(|result| result.is_none()).count()
 }
 
 #[test]
@@ -110,27 +83,22 @@ fn every_bit_flip_in_a_small_checkpoint_is_detected() {
     let (model, at) = sample(1, 90, 60);
     let (rows, bytes) = blocks(&model, SIZES);
     assert!(rows.len() > 3 && rows.iter().any(|row| row.keys == 0), "several kinds of blocks");
-    let keys = some_keys(&model);
-    let expected = read_results(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
-    assert_eq!(count_errors(&expected, &expected), 0);
     for (number, row) in rows.iter().enumerate() {
         let start = row.offset as usize;
         for bit in 0..row.len as usize * 8 {
             let mut bytes = bytes.clone();
             bytes[start + bit / 8] ^= 1 << (bit % 8);
             assert_eq!(load(at, &rows, &bytes, number), Err(CorruptionKind::Checksum));
-            // Calling every method is slow, so do it only for a sample of the bits.
+            // Opening the checkpoint is slow, so do it only for a sample of the bits.
             if bit % 61 == 0 {
-                let checkpoint = open(at, rows.clone(), bytes).expect("in order");
-                assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);
-                assert!(checkpoint.touch(&KeyRange::single(&row.first_key)).is_err());
-                assert_eq!(checkpoint.fault(), Some(row.corruption(CorruptionKind::Checksum)));
+                let error = open(at, rows.clone(), bytes).expect_err("a flipped bit");
+                assert_eq!(error, row.corruption(CorruptionKind::Checksum));
             }
         }
     }
 }
 
-/// Flips every `step`th bit of a checkpoint of 256 KiB, and reads a key of the block.
+/// Flips every `step`th bit of a checkpoint of 256 KiB.
 fn flip_large(step: usize) {
     let (mut model, mut random) = (Model::default(), Random::new(3));
     for n in 0..900 {
@@ -144,14 +112,10 @@ fn flip_large(step: usize) {
     let (rows, bytes) = blocks(&model, PRODUCTION_SIZES);
     assert_eq!(rows.len(), 1);
     assert!(rows[0].len > 256 << 10);
-    let mut random = Random::new(step as u64);
     let mut bytes = bytes;
     for bit in (0..bytes.len() * 8).step_by(step) {
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let checkpoint = open(at, rows.clone(), bytes.clone()).expect("in order");
-        let key = format!("/registry/pods/{:05}", random.index(900)).into_bytes();
-        let why = checkpoint.latest(&key).map_err(|corrupt| corrupt.why);
-        assert_eq!(why, Err(CorruptionKind::Checksum));
+        assert_eq!(why(open(at, rows.clone(), bytes.clone())), CorruptionKind::Checksum);
         bytes[bit / 8] ^= 1 << (bit % 8);
     }
 }
@@ -189,8 +153,10 @@ fn corrupt_blocks_with_valid_checksums_do_not_panic() {
                     }
                 }
                 // Results may differ. The only requirement is that nothing panics.
-                if bit % 11 == 0 {
-                    read_results(&open(at, rows, bytes).expect("in order"), &keys, at);
+                if bit % 11 == 0
+                    && let Ok(checkpoint) = open(at, rows, bytes)
+                {
+                    read_everything(&checkpoint, &keys, at);
                 }
             }
         }
@@ -215,8 +181,9 @@ fn random_corruption_does_not_panic() {
             bytes[byte] = [0, 1, 0x7f, 0x80, 0xff, random.index(256) as u8][random.index(6)];
         }
         set_checksums(&mut rows[number], &bytes[start..start + len]);
-        let checkpoint = open(at, rows, bytes).expect("in order");
-        read_results(&checkpoint, &some_keys(&model), at);
+        if let Ok(checkpoint) = open(at, rows, bytes) {
+            read_everything(&checkpoint, &some_keys(&model), at);
+        }
     }
 }
 
@@ -224,8 +191,6 @@ fn random_corruption_does_not_panic() {
 fn misplaced_and_missing_blocks_are_rejected() {
     let (model, at) = sample(2, 200, 100);
     let (rows, bytes) = blocks(&model, SIZES);
-    let keys = some_keys(&model);
-    let expected = read_results(&open(at, rows.clone(), bytes.clone()).expect("intact"), &keys, at);
 
     // A descriptor that points at another block, without and with its checksum.
     for a in 0..rows.len() {
@@ -235,9 +200,7 @@ fn misplaced_and_missing_blocks_are_rejected() {
             assert_eq!(load(at, &wrong, &bytes, a), Err(CorruptionKind::Checksum));
             wrong[a].crc = rows[b].crc;
             wrong[a].hash = rows[b].hash;
-            let checkpoint = open(at, wrong, bytes.clone()).expect("in order");
-            assert!(checkpoint.view(a).is_err());
-            assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);
+            assert!(open(at, wrong, bytes.clone()).is_err());
         }
     }
 
@@ -261,8 +224,7 @@ fn misplaced_and_missing_blocks_are_rejected() {
     for row in &rows {
         let mut zeros = bytes.clone();
         zeros[row.offset as usize..][..row.len as usize].fill(0);
-        let checkpoint = open(at, rows.clone(), zeros).expect("in order");
-        assert!(count_errors(&expected, &read_results(&checkpoint, &keys, at)) > 0);
+        assert_eq!(why(open(at, rows.clone(), zeros)), CorruptionKind::Checksum);
         let short = bytes[..row.offset as usize + row.len as usize - 1].to_vec();
         assert_eq!(
             open(at, rows.clone(), short).map_err(|c| c.why).err(),
@@ -278,7 +240,7 @@ fn misplaced_and_missing_blocks_are_rejected() {
     let mut other = rows.clone();
     other[1].file = 2;
     let error = loader(at, other, bytes).err().expect("no such file");
-    assert_eq!(error.to_string(), "000000000002.blocks: entity not found");
+    assert_eq!(error.to_string(), "at byte 4096 of 000000000002.blocks: the file is missing");
 }
 
 #[test]
@@ -301,33 +263,8 @@ fn a_wrong_descriptor_is_detected() {
     for mutate in mutations {
         let mut rows = rows.clone();
         mutate(&mut rows[1]);
-        match open(at, rows, bytes.clone()) {
-            Err(corrupt) => assert_eq!(corrupt.why, CorruptionKind::OutOfOrder),
-            Ok(checkpoint) => assert!(checkpoint.view(1).is_err()),
-        }
+        assert_eq!(why(open(at, rows, bytes.clone())), CorruptionKind::Row);
     }
     // Some versions are newer than the checkpoint's revision.
-    let checkpoint = open(Revision(30), rows, bytes).expect("in order");
-    assert!(checkpoint.bad_block().is_some());
-}
-
-#[test]
-fn the_first_corrupt_block_is_the_fault() {
-    let (rows, mut bytes, at) = without_parts();
-    for row in [&rows[0], &rows[2]] {
-        bytes[row.offset as usize + 5] ^= 1;
-    }
-    let checkpoint = open(at, rows.clone(), bytes).expect("in order");
-    assert_eq!(checkpoint.touch(&KeyRange::single(&rows[1].first_key)), Ok(()));
-    let [first, third] = [0, 2].map(|number| rows[number].corruption(CorruptionKind::Checksum));
-    assert_eq!(checkpoint.touch(&KeyRange::single(&rows[2].first_key)), Err(third));
-    assert_eq!(checkpoint.touch(&KeyRange::all()), Err(first));
-    assert_eq!((checkpoint.fault(), checkpoint.bad_reads()), (Some(first), 2));
-    // Reading the same block again gives the same error, and a cursor skips it.
-    assert_eq!(checkpoint.latest(&rows[0].first_key).err(), Some(first));
-    let mut cursor = checkpoint.cursor(&KeyRange::all());
-    assert_eq!(cursor.peek().err(), Some(first));
-    cursor.advance();
-    let next = cursor.peek().expect("intact").expect("a key");
-    assert_eq!(next.key(), rows[1].first_key);
+    assert_eq!(why(open(Revision(30), rows, bytes)), CorruptionKind::Row);
 }

@@ -3,7 +3,6 @@
 
 use super::*;
 use crate::mvcc::Layer;
-use crate::mvcc::checkpoint::KeyRef;
 use crate::mvcc::tests::Checkpoints;
 
 struct World {
@@ -58,10 +57,10 @@ impl World {
         let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
         assert_eq!(checkpoint.logical_bytes(), bytes as u64);
         for (rank, row) in live.enumerate() {
-            assert_eq!(checkpoint.rank(&row.key), Ok(rank as u64));
+            assert_eq!(checkpoint.rank(&row.key), rank as u64);
         }
         let mut leased = Vec::new();
-        checkpoint.leased(&mut |key, lease| leased.push((key.to_vec(), lease))).expect("intact");
+        checkpoint.leased(&mut |key, lease| leased.push((key.to_vec(), lease)));
         let bound = latest.filter(|row| row.lease.is_some());
         assert_eq!(leased, bound.map(|row| (row.key.clone(), row.lease)).collect::<Vec<_>>());
         let mut live_bytes: BTreeMap<u32, u64> = BTreeMap::new();
@@ -103,20 +102,20 @@ impl World {
         let none = Vec::new();
         let rows = self.model.keys.get(&key).unwrap_or(&none);
 
-        assert_eq!(checkpoint.latest(&key).map(|v| v.map(row)), Ok(rows.last().cloned()));
+        assert_eq!(checkpoint.latest(&key).map(row), rows.last().cloned());
         let at = rows.iter().rfind(|row| row.at.0 <= through).cloned();
-        assert_eq!(checkpoint.get_at(&key, through).map(|v| v.map(row)), Ok(at));
+        assert_eq!(checkpoint.get_at(&key, through).map(row), at);
         for id in rows.iter().map(|row| row.at).chain([(from, 0), (through, 1)]) {
             let there = rows.iter().find(|row| row.at == id).cloned();
-            assert_eq!(checkpoint.version_at(&key, id).map(|v| v.map(row)), Ok(there));
+            assert_eq!(checkpoint.version_at(&key, id).map(row), there);
         }
         let live = |(_, rows): &(&Vec<u8>, &Vec<Row>)| rows.last().is_some_and(Row::is_live);
         let before = self.model.keys.range(..key.clone()).filter(live).count();
-        assert_eq!(checkpoint.rank(&key), Ok(before as u64));
+        assert_eq!(checkpoint.rank(&key), before as u64);
 
         let mut cursor = checkpoint.cursor(&range);
         for (key, rows) in self.model.keys.iter().filter(|(key, _)| range.contains(key)) {
-            let found = cursor.peek().expect("intact").expect("as many as the model has");
+            let found = cursor.peek().expect("as many as the model has");
             assert_eq!(found.key(), key);
             assert_eq!(found.versions().map(row).collect::<Vec<_>>(), *rows);
             assert_eq!((found.len(), found.get(rows.len())), (rows.len(), None));
@@ -125,32 +124,31 @@ impl World {
             assert_eq!(found.at(through).map(row), at);
             cursor.advance();
         }
-        assert!(cursor.peek().expect("intact").is_none());
+        assert!(cursor.peek().is_none());
 
         let known = self.model.keys.contains_key(&key);
         let mut cursor = checkpoint.cursor(&range);
         for next in self.model.keys.keys().filter(|key| range.contains(key)) {
-            let order = Ok(Some(next.cmp(&key)));
+            let order = Some(next.cmp(&key));
             assert_eq!(cursor.compare(&key, false), order, "{next:?} {key:?}");
             if known && key >= *next {
                 assert_eq!(cursor.compare(&key, true), order, "{next:?} {key:?}");
             }
             cursor.advance();
         }
-        assert_eq!(cursor.compare(&key, false), Ok(None));
+        assert_eq!(cursor.compare(&key, false), None);
 
         let ranges = match other.overlaps(&range) {
             true => vec![range],
             false => vec![range, other],
         };
-        let history: Result<Vec<Row>, Corruption> =
-            checkpoint.history(&ranges, from, through).map(|v| v.map(row)).collect();
+        let history: Vec<Row> = checkpoint.history(&ranges, from, through).map(row).collect();
         let inside = |row: &&Row| ranges.iter().any(|range| range.contains(&row.key));
         let happened = |row: &&Row| from <= row.at.0 && row.at.0 <= through;
         let mut rows: Vec<Row> =
             self.model.rows().filter(inside).filter(happened).cloned().collect();
         rows.sort_by_key(|row| row.at);
-        assert_eq!(history, Ok(rows), "{ranges:?} {from:?} {through:?}");
+        assert_eq!(history, rows, "{ranges:?} {from:?} {through:?}");
     }
 }
 
@@ -206,15 +204,8 @@ fn an_empty_checkpoint_is_readable() {
     let checkpoint =
         open(Revision(7), Vec::new(), Vec::new()).expect("an empty checkpoint is valid");
     assert_eq!((checkpoint.keys(), checkpoint.live(), checkpoint.versions()), (0, 0, 0));
-    assert_eq!(checkpoint.latest(b"a"), Ok(None));
-    assert_eq!(checkpoint.rank(b"a"), Ok(0));
-    assert!(
-        checkpoint
-            .cursor(&KeyRange::all())
-            .peek()
-            .map(|k: Option<KeyRef<'_>>| k.is_none())
-            .expect("intact")
-    );
+    assert_eq!(checkpoint.latest(b"a"), None);
+    assert_eq!(checkpoint.rank(b"a"), 0);
+    assert!(checkpoint.cursor(&KeyRange::all()).peek().is_none());
     assert_eq!(checkpoint.history(&[KeyRange::all()], Revision::ZERO, Revision::MAX).count(), 0);
-    assert_eq!(checkpoint.touch(&KeyRange::all()), Ok(()));
 }
