@@ -12,6 +12,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
 use super::value::{StoredValue, ValueId};
+use super::version::block_bytes;
 
 /// The memory of an entry apart from its value, including its share of the evicted IDs that the
 /// policy remembers.
@@ -61,9 +62,7 @@ impl ValueCache {
     }
 
     pub(super) fn entry_bytes(value_bytes: u64) -> u64 {
-        // The allocator has four size classes for each power of two.
-        let allocated = value_bytes + 2 * size_of::<usize>() as u64;
-        ENTRY_BYTES + allocated.next_multiple_of(allocated.next_power_of_two() / 8)
+        ENTRY_BYTES + block_bytes(value_bytes as usize + 2 * size_of::<usize>()) as u64
     }
 
     /// The lookup of a core, which never waits for a thread that was preempted with a lock.

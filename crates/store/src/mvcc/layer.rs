@@ -79,7 +79,7 @@ impl Layer {
         self.revisions.len()
     }
 
-    /// The layer's memory usage, including glibc's allocation rounding.
+    /// The layer's memory usage, including the allocator's rounding.
     pub fn bytes(&self) -> usize {
         self.heap_bytes
             + self.slots.bytes()

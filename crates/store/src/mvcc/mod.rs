@@ -187,10 +187,9 @@ impl Store {
     ) {
         self.tally(key, Some(value.len()));
         let found = self.locate(key);
-        // A version number above 1 implies that the key was live, so the checkpoint need not be
-        // read.
+        // A version number above 1 implies that the key was live.
         let lower = match found {
-            Err(_) if version > 1 => self.estimate_lower_version(key),
+            Err(_) if version > 1 => LowerVersion::of(self.lower_version(key)),
             _ => LowerVersion::NOTHING,
         };
         self.put_bytes += (key.len() + value.len()) as u64;
@@ -354,7 +353,7 @@ impl Store {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
 
-    /// The store's memory, including glibc's allocation rounding, plus its share of the
+    /// The store's memory, including the allocator's rounding, plus its share of the
     /// checkpoint's blocks. O(1).
     pub fn bytes(&self) -> usize {
         self.active.bytes()
@@ -475,14 +474,5 @@ impl Store {
             return Some(version.view(entry.key()));
         }
         self.checkpoint.get_at(key, at)
-    }
-
-    /// The size of the version of `key` below the active layer, for a key known to be live there.
-    /// Uses the checkpoint's average size instead of reading it.
-    fn estimate_lower_version(&self, key: &[u8]) -> LowerVersion {
-        match self.frozen_entry(key) {
-            Some(entry) => LowerVersion::of(entry.live()),
-            None => self.checkpoint.average(),
-        }
     }
 }

@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::checkpoint::{self, BlockRef, Checkpoint, History, HistoryMerge, KeyRef};
-use super::layer::LowerVersion;
 use super::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 
@@ -22,8 +21,6 @@ struct OwnedSizes {
     block_bytes: u64,
     logical_bytes: u64,
     bytes_in_use: u64,
-    /// Average key and value bytes per version, over the whole checkpoint.
-    average_bytes: u64,
 }
 
 impl Default for OwnedCheckpoint {
@@ -83,12 +80,6 @@ impl OwnedCheckpoint {
     /// Key and value bytes, minus estimated garbage.
     pub(super) fn bytes_in_use(&self) -> usize {
         self.sizes.bytes_in_use as usize
-    }
-
-    /// An average-sized stand-in for a live version in the checkpoint.
-    pub(super) fn average(&self) -> LowerVersion {
-        let bytes = self.sizes.average_bytes as usize;
-        LowerVersion { live: self.checkpoint.is_some(), bytes }
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
@@ -189,10 +180,7 @@ impl OwnedCheckpoint {
     /// stays until the next checkpoint. O(blocks).
     pub(super) fn measure(&mut self, collected: Revision) {
         let Some(checkpoint) = &self.checkpoint else { return };
-        let mut sizes = OwnedSizes {
-            average_bytes: checkpoint.logical_bytes() / checkpoint.versions().max(1),
-            ..OwnedSizes::default()
-        };
+        let mut sizes = OwnedSizes::default();
         for range in &self.owned {
             let blocks = checkpoint.blocks();
             let first = blocks.partition_point(|row| row.first_key[..] < range.start[..]);

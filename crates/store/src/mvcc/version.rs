@@ -86,8 +86,7 @@ impl Header {
 ///      .   len  value             up to the end
 /// ```
 ///
-/// Most keys are written once and have no lease, so most headers are 13 bytes. With a 256-byte
-/// value and the length prefix, such a version fits in a 288-byte glibc allocation.
+/// Most keys are written once and have no lease, so most headers are 13 bytes.
 struct PackedVersion<'a>(&'a [u8]);
 
 impl Version {
@@ -181,10 +180,11 @@ impl<'a> PackedVersion<'a> {
     }
 }
 
-/// The size of a glibc allocation of `len` bytes: plus 8, rounded up to a multiple of 16, at least
-/// 32.
+/// The size of an allocation of `len` bytes. mimalloc has four size classes for each power of two,
+/// and none is finer than a word.
 pub(super) fn block_bytes(len: usize) -> usize {
-    (len + 8).next_multiple_of(16).max(32)
+    let step = (len.next_power_of_two() / 8).max(8);
+    (len + step - 1) & !(step - 1)
 }
 
 /// A version as readers see it, borrowed from the store.

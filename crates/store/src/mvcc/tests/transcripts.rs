@@ -331,7 +331,7 @@ fn a_single_version_key_has_little_overhead() {
         store.put((Revision(n as i64 + 2), 0), &key, &[7; 256], NONE);
     }
     let per_key = store.bytes() / 100_000;
-    assert!(per_key < 365, "{per_key} bytes for an 8-byte key and a 256-byte value");
+    assert!(per_key < 395, "{per_key} bytes for an 8-byte key and a 256-byte value");
     assert!(store.bytes_in_use() <= store.bytes() as i64);
 }
 
