@@ -95,7 +95,13 @@ impl Background {
                 let wait = scrub.due.saturating_duration_since(Instant::now());
                 let job = match received.recv_timeout(wait) {
                     Ok(job) => job,
-                    Err(RecvTimeoutError::Timeout) => continue,
+                    Err(RecvTimeoutError::Timeout) => {
+                        // A backup may have ended, and a full disk may see no further checkpoint.
+                        if checkpoints.has_retired_files() {
+                            checkpoints.tidy_up();
+                        }
+                        continue;
+                    }
                     Err(RecvTimeoutError::Disconnected) => return,
                 };
                 match job {
@@ -111,7 +117,7 @@ impl Background {
                         ring();
                     }
                     Job::Copy(purpose, member, urls) => {
-                        if try_copy(&mut checkpoints, &peers, purpose, (member, &urls)) {
+                        if try_copy(&mut checkpoints, &peers, purpose, (member, &urls), &reserve) {
                             replaced();
                         }
                         is_copying.store(false, Relaxed);
@@ -121,6 +127,9 @@ impl Background {
                         // All cores use the new checkpoint now, so files that only the old one
                         // needs can be removed.
                         checkpoints.tidy_up();
+                        reserve.set_index_bytes(
+                            checkpoints.checkpoint().map_or(0, |it| it.block_bytes()),
+                        );
                     }
                 }
             }
@@ -232,7 +241,11 @@ pub(crate) fn copy(
         let (mut peer, release) = peers.connect(member, urls)?;
         let request = request.for_peer(release);
         peer.write_all(&request.encode())?;
-        checkpoints.receive(&request, &mut peer).map_err(io::Error::other)
+        checkpoints.receive(&request, &mut peer).map_err(|error| {
+            let kind =
+                if error.is_full() { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+            io::Error::new(kind, error)
+        })
     };
     // Another peer has other segments, so a copy from it would start over.
     let mut attempts_left = 0;
@@ -256,6 +269,7 @@ fn try_copy(
     peers: &CheckpointClient,
     purpose: Purpose,
     (member, urls): (u64, &[String]),
+    reserve: &DiskReserve,
 ) -> bool {
     match copy(checkpoints, peers, purpose, (member, urls)) {
         Ok(Some(revision)) => {
@@ -267,6 +281,9 @@ fn try_copy(
         Err(error) => {
             let from = format!("{member:016x}");
             tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
+            if error.kind() == io::ErrorKind::StorageFull {
+                reserve.release();
+            }
             thread::sleep(FETCH_RETRY_DELAY);
         }
     }

@@ -184,7 +184,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
 }
 
 /// Converts, empties or seeds the data directory, if it needs that. Returns the settings for it.
-fn prepare_directory(config: Config) -> Result<Config, Failure> {
+fn prepare_directory(mut config: Config) -> Result<Config, Failure> {
+    cored_disk::disk_reserve::fit_to_disk(&mut config);
     // So that a wrong certificate changes nothing.
     listen::check_certificates(&config)?;
     certificates::watch(&config);

@@ -9,7 +9,7 @@ use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::{self, DataDirectory};
-use cored_disk::disk_reserve::DiskReserve;
+use cored_disk::disk_reserve::{self, DiskReserve};
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{Logs, WalDirectory};
 use cored_engine::replay::{CheckpointState, InitialState};
@@ -47,7 +47,9 @@ impl StoredState {
         let huge_pages = cored_os::allow_huge_pages(false);
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let corrupt = |failure: Failure| failure.in_cluster(has_others);
-        let settings = super::cache_size(config).initial();
+        let mut settings = super::cache_size(config).initial();
+        settings.segment_bytes =
+            settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
         let mut began = Instant::now();
         let open = |data_dir: &DataDirectory| {
             Checkpoints::open(

@@ -42,9 +42,13 @@ struct Disk {
 
 impl Disk {
     fn new() -> Disk {
+        Disk::of(DISK_BYTES)
+    }
+
+    fn of(bytes: u64) -> Disk {
         let directory = common::directory();
         let (image, at) = (directory.path().join("image"), directory.path().join("disk"));
-        fs::File::create(&image).expect("created").set_len(DISK_BYTES).expect("its size");
+        fs::File::create(&image).expect("created").set_len(bytes).expect("its size");
         fs::create_dir(&at).expect("created");
         run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image));
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&at));
@@ -185,8 +189,7 @@ fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
     kill_and_start(&mut server);
     assert_all_there(&server, &known);
 
-    // Recover by deleting most keys and compacting. Few keys are kept, because their new checkpoint
-    // must fit on the disk next to the old one.
+    // Recover by deleting most keys and compacting.
     let kept = |n: usize| n.is_multiple_of(8);
     let keys = known.lock().unwrap().keys().cloned().enumerate().collect::<Vec<_>>();
     let gone: Vec<String> = keys.into_iter().filter(|(n, _)| !kept(*n)).map(|(_, k)| k).collect();
@@ -316,4 +319,31 @@ fn a_member_exits_when_its_reserve_is_used_up_and_restarts_once_there_is_space()
         cluster.wait_ready(0);
     });
     cluster.wait_equal();
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
+    let disk = Disk::of(192 << 20);
+    let directory = tempfile::tempdir_in(&disk.at).expect("a directory");
+    let server = Server::start_in(ServerSetup::in_directory(directory), |_| ());
+    let known = AckedKeys::default();
+    put_until_full(&server, "a", &known);
+    let gone: Vec<String> = known.lock().unwrap().keys().step_by(2).cloned().collect();
+    let mut http = server.http();
+    let mut revision = 0;
+    for key in &gone {
+        known.lock().unwrap().remove(key);
+        revision = delete_key(&mut http, key);
+    }
+    call(&server, "/v3/kv/compaction", &json!({"revision": revision}));
+    wait_until("the alarm is cleared", || !is_raised(&server));
+    let key = "back";
+    known.lock().unwrap().insert(key.to_owned(), server.put(key, &value(key)));
+    call(&server, "/v3/maintenance/defragment", &json!({}));
+    let files = fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
+    let bytes: u64 = files.map(|it| it.and_then(|it| it.metadata()).expect("a file").len()).sum();
+    let live_bytes = (known.lock().unwrap().len() * VALUE_BYTES) as u64;
+    assert!(bytes < live_bytes * 105 / 100, "{bytes} bytes for {live_bytes}");
+    assert_all_there(&server, &known);
 }

@@ -233,3 +233,32 @@ fn a_small_store_needs_little_disk_however_much_is_written() {
         assert!(used < 100 << 20, "{used} bytes");
     }
 }
+
+#[test]
+fn db_size_includes_the_garbage_in_segments_until_it_is_defragmented() {
+    if common::is_other_server() {
+        return;
+    }
+    let server = Server::start();
+    let call = |path: &str, body: Value| assert_eq!(server.call(path, &body).0, 200, "{path}");
+    let files_bytes = || -> i64 {
+        let files = std::fs::read_dir(server.place.member().join("checkpoint")).expect("readable");
+        let files =
+            files.flatten().filter(|it| it.path().extension().is_some_and(|it| it == "values"));
+        files.map(|it| it.metadata().expect("a file").len() as i64).sum()
+    };
+    let value = "v".repeat(10_000);
+    for n in 0..100 {
+        server.put(&format!("key{n}"), &value);
+    }
+    call("/v3/maintenance/defragment", json!({}));
+    // Ordinary cleaning tolerates this much garbage.
+    let revision = (0..20).map(|n| server.put(&format!("key{n}"), "")).max();
+    call("/v3/kv/compaction", json!({ "revision": revision }));
+    let backup = server.place.directory.path().join("backup");
+    let mut save = common::ctl::command(&[server.place.client], &["snapshot", "save"]);
+    common::ctl::output(save.arg(backup)).expect("a backup, and so a checkpoint");
+    assert!(number(&status(&server), "dbSize") > 1_000_000);
+    call("/v3/maintenance/defragment", json!({}));
+    assert!(number(&status(&server), "dbSize") < 850_000 && files_bytes() < 850_000);
+}

@@ -269,7 +269,7 @@ fn digests_alarms_and_defragmentation() {
     let path = "etcdserverpb.Maintenance/Defragment";
     let done = world.call::<pb::DefragmentResponse>(path, &pb::DefragmentRequest {});
     assert_eq!(done, Ok(pb::DefragmentResponse { header: None }));
-    assert_eq!(world.model.requests.last(), Some(&Request::Checkpoint));
+    assert_eq!(world.model.requests.last(), Some(&Request::Defragment));
 }
 
 #[test]

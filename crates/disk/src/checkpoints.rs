@@ -58,6 +58,9 @@ const NEW: &str = "manifest.new";
 const BLOCKS_PER_LOADER: usize = 16;
 const LOADERS_MAX: usize = 8;
 
+/// Cleaning and copying leave a quarter of the free space to the logs, up to this much.
+const LOG_ROOM_BYTES: u64 = 32 << 20;
+
 /// A checkpoint of the data directory, with the manifest that describes it.
 #[derive(Clone, Debug)]
 pub struct StoredCheckpoint {
@@ -358,10 +361,18 @@ impl Checkpoints {
             return Err(BuildError::Replaced);
         }
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
-        self.copied = Default::default();
-        let found = match self.try_build(build, true) {
-            // Cleaning needs space before it frees any. Segments without a live value go anyway.
-            Err(error) if error.is_full() => self.try_build(build, false),
+        self.copied.discard_if_superseded(build.at);
+        // A reader may have closed an old checkpoint since the last cleanup.
+        if self.has_retired_files() {
+            self.tidy_up();
+        }
+        let found = match self.try_build(build, self.space_bytes()?) {
+            // Others use the disk too. Segments without a live value go even without cleaning.
+            Err(error) if error.is_full() => {
+                self.copied.discard();
+                self.tidy_up();
+                self.try_build(build, 0)
+            }
             built => built,
         }?;
         if let Some(before) = self.latest.replace(found.clone()) {
@@ -377,12 +388,23 @@ impl Checkpoints {
     fn try_build(
         &mut self,
         build: &CheckpointBuild,
-        cleans: bool,
+        space_bytes: u64,
     ) -> Result<StoredCheckpoint, BuildError> {
         // Never reuse a number: a failed attempt may have left its manifest behind.
         let number = self.next;
         self.next += 1;
-        self.make(number, build, cleans).inspect_err(|_| self.discard_or_warn(number))
+        self.make(number, build, space_bytes).inspect_err(|_| self.discard_or_warn(number))
+    }
+
+    /// The disk space that new checkpoint files may take.
+    fn space_bytes(&self) -> Result<u64, BuildError> {
+        let free_bytes = self.fs.free_bytes(&self.path).map_err(failed_in(&self.path))?;
+        Ok(free_bytes - (free_bytes / 4).min(LOG_ROOM_BYTES))
+    }
+
+    /// Whether files wait for a reader to close them. [`Checkpoints::tidy_up`] then removes them.
+    pub fn has_retired_files(&self) -> bool {
+        !self.retired.is_empty()
     }
 
     /// Fails if an operator has moved the `member` directory. Its path may now hold another
@@ -417,14 +439,14 @@ impl Checkpoints {
         &self,
         number: u64,
         build: &CheckpointBuild,
-        cleans: bool,
+        space_bytes: u64,
     ) -> Result<StoredCheckpoint, BuildError> {
         let new_bytes: usize = build.layers.iter().map(|layer| layer.logical_bytes()).sum();
         let previous = build.checkpoint.as_deref();
         let expected_bytes = previous.map_or(0, Checkpoint::block_bytes) + new_bytes as u64;
         let mut writer =
             CheckpointWriter::new(&*self.fs, (&self.path, number), self.pace(), expected_bytes);
-        let contents = build.contents(&mut writer, &self.settings, cleans)?;
+        let contents = build.contents(&mut writer, &self.settings, space_bytes)?;
         writer.finish()?;
         let Identity { cluster, member, .. } = self.identity;
         let manifest = build.manifest(number, cluster, member, contents);

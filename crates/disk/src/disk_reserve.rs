@@ -13,6 +13,9 @@
 //!       rounded up to a power of two, at least 16 MiB, at most an eighth of the file system
 //! ```
 //!
+//! A checkpoint that frees space may have to rewrite the whole index first, which can be larger than
+//! any reserve. The disk therefore also counts as full while it has no room for that.
+//!
 //! `segments` is the total size of each log's latest segment, which is also the size of its next
 //! one on a full disk. Logs still in their first segment are not counted. `store` is the checkpoint
 //! plus the newer in-memory versions. Log size is a poor predictor of the next checkpoint, because
@@ -35,14 +38,19 @@ use std::time::{Duration, Instant};
 use cored_wal::disk::is_full;
 use cored_wal::{Disk, Log, Options, segment};
 
+use super::file_system::{FileSystem as _, OsFileSystem};
 use super::files::{self, FILE_MODE};
+
+mod sizing;
+
+pub use sizing::{fit_to_disk, value_segment_bytes_max};
 
 pub const RESERVE: &str = "reserve";
 
 /// Cap on the checkpoint's share of the reserve.
 const CHECKPOINT_BYTES_MAX: u64 = 256 << 20;
 
-/// A reserve takes at most this fraction (1/n) of the file system, or one segment if that is more.
+/// A reserve takes at most this fraction (1/n) of the file system, or twice that for one segment.
 const SIZE_DIVISOR: u64 = 8;
 
 /// A file system too small for a reserve stops counting as full once this fraction (1/n) of it is
@@ -94,6 +102,8 @@ struct State {
     may_shrink: AtomicBool,
     /// The sum of the cores' latest [`LogReserve::set_store_bytes`] values.
     store_bytes: AtomicU64,
+    /// The size of the latest checkpoint's blocks.
+    index_bytes: AtomicU64,
     wal_dir: PathBuf,
 }
 
@@ -145,7 +155,7 @@ impl DiskReserve {
         };
         let (reserve, reserve_thread) = DiskReserve::of(reserves, wal_dir);
         let is_full = |reserve: &Reserve| {
-            space(existing(&reserve.directory)).is_ok_and(|space| space.free < segment_bytes())
+            space(existing(&reserve.directory)).is_ok_and(|space| space.free < space.headroom())
         };
         if reserve.state.reserves().iter().any(is_full) {
             reserve.state.release();
@@ -171,6 +181,14 @@ impl DiskReserve {
         // A full channel already holds a wake-up, and a closed one means that the process is
         // exiting.
         let _ = self.full.try_send(());
+    }
+
+    /// Reports the size of the latest checkpoint's blocks, once the files that it replaced are gone.
+    pub fn set_index_bytes(&self, bytes: u64) {
+        self.state.index_bytes.store(bytes, SeqCst);
+        if self.state.lacks_room_for_index(|_, _| 0) {
+            self.release();
+        }
     }
 
     /// Releases the reserves synchronously. Returns whether there were any.
@@ -223,6 +241,18 @@ impl State {
         self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the index would not fit on the disk again, once `missing_bytes` more are reserved.
+    fn lacks_room_for_index(&self, missing_bytes: impl Fn(&Reserve, &Space) -> u64) -> bool {
+        let reserves = self.reserves();
+        // The first one is in the data directory.
+        let Some(reserve) = reserves.first() else { return false };
+        let Ok(space) = space(&reserve.directory) else { return false };
+        let Ok(free_bytes) = OsFileSystem.free_bytes(&reserve.directory) else { return false };
+        let index_bytes = self.index_bytes.load(SeqCst);
+        // A smaller index fits in the reserve.
+        index_bytes > RESERVE_BYTES_MIN && free_bytes < index_bytes + missing_bytes(reserve, &space)
+    }
+
     /// Releases all reserves because the disk is full. Returns whether there were any.
     fn release(&self) -> bool {
         let mut released = false;
@@ -248,10 +278,16 @@ impl State {
     /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks
     /// whether the disk is still full.
     fn poll(&self) {
+        let used = self.used();
+        let missing_bytes =
+            |it: &Reserve, space: &Space| it.wanted(used, space.size).saturating_sub(it.bytes());
+        if self.is_full.load(SeqCst) && self.lacks_room_for_index(missing_bytes) {
+            self.space_generation.fetch_add(1, SeqCst);
+            return;
+        }
         // Allocation can fail although space is reported as free, for example because of user
         // quotas.
         let is_rejected = self.make();
-        let used = self.used();
         let spaces: Vec<_> = {
             let reserves = self.reserves();
             let missing = reserves.iter().filter_map(|reserve| {
@@ -263,7 +299,7 @@ impl State {
         // Hysteresis: the disk counts as full below one free segment, and stays so until
         // `1 / FREE_DIVISOR` of it is free. Otherwise writes would flap between rejected and
         // accepted.
-        if is_rejected || spaces.iter().any(|space| space.free < segment_bytes()) {
+        if is_rejected || spaces.iter().any(|space| space.free < space.headroom()) {
             self.is_full.store(true, SeqCst);
         } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR)
             && self.is_full.swap(false, SeqCst)
@@ -356,7 +392,7 @@ impl Reserve {
         let segments = (used.segments + 2 * used.store).min(self.logs_bytes);
         let wanted = segments + used.store.min(self.checkpoint_bytes);
         let most = (self.logs_bytes + self.checkpoint_bytes)
-            .min((size / SIZE_DIVISOR).max(segment_bytes()));
+            .min((size / SIZE_DIVISOR).max(segment_bytes().min(2 * size / SIZE_DIVISOR)));
         wanted.next_power_of_two().min(most).max(RESERVE_BYTES_MIN)
     }
 
@@ -376,7 +412,8 @@ impl Reserve {
         if has == 0 {
             self.release()?;
         }
-        if space.free.saturating_add(has) < bytes + self.logs_bytes.max(segment_bytes()) {
+        let next_segments = self.logs_bytes.min(space.size / SIZE_DIVISOR).max(space.headroom());
+        if space.free.saturating_add(has) < bytes + next_segments {
             return Ok(Allocation::NoRoom);
         }
         let mut options = OpenOptions::new();
@@ -522,6 +559,13 @@ struct Space {
     size: u64,
     /// Bytes available to non-root users.
     free: u64,
+}
+
+impl Space {
+    /// With less free space than this, the disk is full: the largest segment of a log.
+    fn headroom(&self) -> u64 {
+        segment_bytes().min(self.size / SIZE_DIVISOR)
+    }
 }
 
 fn space(path: &Path) -> io::Result<Space> {

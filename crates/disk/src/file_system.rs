@@ -31,6 +31,9 @@ pub trait FileSystem: Debug + Send + Sync {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
+    /// The space that this process can still use on the file system of `path`.
+    fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+
     /// A random number, to identify a new file.
     fn random(&self) -> u64;
 
@@ -137,6 +140,17 @@ impl FileSystem for OsFileSystem {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         step()?;
         files::sync_directory(path)
+    }
+
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        let found = rustix::fs::statvfs(path)?;
+        if found.f_blocks == 0 {
+            // This file system does not report its size.
+            return Ok(u64::MAX);
+        }
+        // Root also gets the reserved blocks, except those that the file system keeps for itself.
+        let of_root = if rustix::process::geteuid().is_root() { found.f_bfree / 2 } else { 0 };
+        Ok(found.f_bavail.max(of_root) * found.f_frsize)
     }
 
     fn random(&self) -> u64 {

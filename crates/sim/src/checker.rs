@@ -291,9 +291,9 @@ impl Checker {
                 let recorded = self.requests.get_mut(&id).expect("asked before");
                 let is_fresh = match &recorded.request {
                     Request::Range(range) => !range.serializable,
-                    // Each member serves these from its own state, at whatever revision it has
-                    // reached.
-                    Request::HashKv { .. } | Request::Status | Request::Checkpoint => self.is_alone,
+                    // Each member serves these from its own state, at its own revision.
+                    Request::HashKv { .. } | Request::Status => self.is_alone,
+                    Request::Checkpoint | Request::Defragment => self.is_alone,
                     // It reads at a revision that its caller has chosen, and needs no confirmation.
                     Request::Slice(_) => self.is_alone,
                     // The leader confirms, but the member does not wait for its entries.

@@ -256,6 +256,11 @@ impl Content {
 }
 
 impl FileSystem for MemoryFileSystem {
+    /// A planned fault stands for a full disk.
+    fn free_bytes(&self, _: &Path) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+
     fn random(&self) -> u64 {
         self.state().random.number()
     }

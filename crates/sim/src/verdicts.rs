@@ -181,9 +181,11 @@ impl Window<'_> {
 pub(super) fn needs_leader(request: &Request) -> bool {
     match request {
         Request::Range(range) => !range.serializable,
-        Request::Status | Request::HashKv { .. } | Request::Watermark | Request::Checkpoint => {
-            false
-        }
+        Request::Status
+        | Request::HashKv { .. }
+        | Request::Watermark
+        | Request::Checkpoint
+        | Request::Defragment => false,
         _ => true,
     }
 }

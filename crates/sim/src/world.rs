@@ -536,6 +536,7 @@ impl World {
                         | Request::HashKv { .. }
                         | Request::Status
                         | Request::Checkpoint
+                        | Request::Defragment
                 )
             };
             if self.plan.malformed

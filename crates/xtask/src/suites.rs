@@ -140,7 +140,9 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Foreground,
         needs: &[ROOT, EXT4, DEBUG],
         // The other tests of that file take minutes.
-        steps: &["tests --test integration -- --ignored its_reserve_is_used_up"],
+        steps: &[
+            "tests --test integration -- --ignored its_reserve_is_used_up writes_resume_on_a_small",
+        ],
     },
     Suite {
         name: "upgrade",

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
-use cored_engine::request::{self, HashReply, Reply, Request, StatusReply, TypedRequest};
+use cored_engine::request::{
+    self, DefragmentResult, HashReply, Reply, Request, StatusReply, TypedRequest,
+};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Store;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
@@ -58,10 +60,12 @@ impl Api {
         call: &Call,
         _: pb::DefragmentRequest,
     ) -> Result<pb::DefragmentResponse, Status> {
-        // The new checkpoint omits compacted versions.
-        self.maintain(call, Request::Checkpoint).await?;
-        // Like etcd, send no header.
-        Ok(pb::DefragmentResponse { header: None })
+        match self.maintain(call, request::Defragment).await?.body {
+            // Like etcd, send no header.
+            DefragmentResult::Done => Ok(pb::DefragmentResponse { header: None }),
+            DefragmentResult::NoRoom => Err(Status::DEFRAGMENT_NO_ROOM),
+            DefragmentResult::CheckpointFailed => Err(Status::DEFRAGMENT_FAILED),
+        }
     }
 
     /// Transfers leadership from this member to another voter and waits for completion.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::control_state::Alarms;
 use cored_engine::request::{
-    Error, HashReply, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, StatusReply,
-    TimeToLiveReply,
+    DefragmentResult, Error, HashReply, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody,
+    Request, StatusReply, TimeToLiveReply,
 };
 use cored_engine::shard::{Coverage, OutgoingEvents, RangeTooLarge, Shard};
 use cored_proto::etcdserverpb as pb;
@@ -153,6 +153,7 @@ impl Model {
             }
             Request::LeaseLeases => ReplyBody::Leases(self.leases.keys().copied().collect()),
             Request::Limits(_) => ReplyBody::Done,
+            Request::Defragment => ReplyBody::Defragmented(DefragmentResult::Done),
             Request::HashKv { revision } => {
                 txn::check_revision(&self.state, revision)?;
                 let hash_revision = if revision == 0 { self.state.current.0 } else { revision };

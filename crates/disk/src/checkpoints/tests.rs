@@ -187,6 +187,7 @@ fn changes(
         control,
         layers: store.frozen().cloned().into_iter().collect(),
         checkpoint: latest.map(|found| Arc::clone(&found.checkpoint)),
+        defragments_through: None,
     }
 }
 

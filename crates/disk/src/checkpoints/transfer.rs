@@ -17,6 +17,10 @@
 //! behind again during a long copy needs only what is new. Segments are recognized by their random
 //! ID, so one without an ID is always sent.
 //!
+//! The receiver keeps its own checkpoint until the copy is complete, because it may be part of the
+//! quorum for what is in it. If the disk has no room for both, both members defragment theirs, so
+//! twice the live data is enough. Only a checkpoint with a corrupt index is deleted to make room.
+//!
 //! A member that has lost only values asks for these, and keeps running. The response is 1, then for
 //! each value its length (4, little-endian; 0 if the peer lacks it) and its bytes.
 //!
@@ -30,7 +34,7 @@ use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::{Checkpoint, FileId, SegmentId};
 use cored_store::probe::{probe, probe_if};
-use cored_store::types::Revision;
+use cored_store::types::{Position, Revision};
 
 use super::reclaim::remove_in_steps;
 use super::{BuildError, Checkpoints, failed_in, file_id, list};
@@ -60,6 +64,8 @@ const CHECKPOINT_FOLLOWS: u8 = 1;
 #[derive(Debug, Default)]
 pub(super) struct CopiedSegments {
     files: BTreeMap<SegmentCopy, FileId>,
+    /// The position of the checkpoint that they were last copied for.
+    target: Position,
     /// How many were ever added.
     count: usize,
     /// Whether those of an earlier process were added.
@@ -67,6 +73,17 @@ pub(super) struct CopiedSegments {
 }
 
 impl CopiedSegments {
+    /// Gives up the segments if this member has reached their checkpoint without them.
+    pub(super) fn discard_if_superseded(&mut self, own: Position) {
+        if own >= self.target {
+            self.discard();
+        }
+    }
+
+    pub(super) fn discard(&mut self) {
+        self.files.clear();
+    }
+
     pub(super) fn has(&self, file: FileId) -> bool {
         self.files.values().any(|copied| *copied == file)
     }
@@ -112,6 +129,7 @@ impl Checkpoints {
         if self.is_replaced || is_late {
             return None;
         }
+        request.space_bytes = self.space_bytes().unwrap_or(u64::MAX);
         request.segments = self.reusable_segments().into_keys().collect();
         if let Some(checkpoint) = self.checkpoint()
             && purpose == Purpose::Repair
@@ -237,6 +255,7 @@ impl Checkpoints {
         // The next startup would fail on a control state that does not decode.
         CheckpointState::of(&manifest).map_err(|error| corrupt(error.to_string()))?;
         let mut manifest = Manifest { number, member: self.identity.member, ..manifest };
+        self.make_room(&manifest, request)?;
         let mut file = Download::create(self, &path)?;
         for row in &mut manifest.contents.blocks {
             (row.file, row.offset) = (number, file.receive(from, row.len, row.crc)?);
@@ -249,6 +268,43 @@ impl Checkpoints {
         Ok(manifest)
     }
 
+    /// Removes the files that are of no use once the copy of `manifest` begins. Fails if the disk has
+    /// no room for it, and then has this member defragment its own checkpoint.
+    fn make_room(&mut self, manifest: &Manifest, request: &Request) -> Result<(), BuildError> {
+        self.copied.target = manifest.position();
+        let wanted: BTreeSet<_> = manifest.contents.segments.iter().map(SegmentCopy::of).collect();
+        let outdated = self.copied.files.extract_if(.., |segment, _| !wanted.contains(segment));
+        let outdated: Vec<_> = outdated.map(|(_, file)| file).collect();
+        self.remove_files(outdated)?;
+        let needed_bytes = request.response_bytes(&manifest.contents);
+        if needed_bytes > self.space_bytes()? && self.corrupt.is_some() {
+            let names = list(&*self.fs, &self.path).map_err(failed_in(&self.path))?;
+            let files = names.iter().filter_map(|(number, kind)| file_id(*number, kind));
+            self.remove_files(files.filter(|file| !self.copied.has(*file)).collect())?;
+        }
+        let space_bytes = self.space_bytes()?;
+        if needed_bytes <= space_bytes {
+            return Ok(());
+        }
+        if let Some(own) = self.checkpoint() {
+            own.request_defragmentation();
+        }
+        let what = format!(
+            "the copy needs {} MiB, and {} MiB are free",
+            needed_bytes.div_ceil(1 << 20),
+            space_bytes >> 20
+        );
+        Err(failed_in(&self.path)(io::Error::new(io::ErrorKind::StorageFull, what)))
+    }
+
+    fn remove_files(&self, files: Vec<FileId>) -> Result<(), BuildError> {
+        for file in files {
+            let path = self.file(file);
+            remove_in_steps(&*self.fs, &path, &mut self.pace()).map_err(failed_in(&path))?;
+        }
+        Ok(())
+    }
+
     /// Receives the segments of `manifest` that the request has not offered, and points all to their
     /// local files.
     fn receive_segments(
@@ -259,13 +315,6 @@ impl Checkpoints {
     ) -> Result<(), BuildError> {
         let (number, mut reusable) = (manifest.number, self.reusable_segments());
         reusable.retain(|content, _| request.segments.contains(content));
-        let wanted: BTreeSet<_> = manifest.contents.segments.iter().map(SegmentCopy::of).collect();
-        let outdated: Vec<_> =
-            self.copied.files.extract_if(.., |content, _| !wanted.contains(content)).collect();
-        for (_, file) in outdated {
-            let path = self.file(file);
-            remove_in_steps(&*self.fs, &path, &mut self.pace()).map_err(failed_in(&path))?;
-        }
         for row in &mut manifest.contents.segments {
             let content = SegmentCopy::of(row);
             (row.file, row.offset) = (number, 0);

@@ -61,7 +61,7 @@ variants! { ReplyBody {
     11 Alarms(alarms),
     12 Status(status),
     13 Members(members),
-    never LargeRange Slice,
+    never LargeRange Slice Defragmented,
 } }
 
 // Tag 0 is reserved for successful responses.

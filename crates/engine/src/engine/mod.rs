@@ -547,8 +547,9 @@ impl Engine {
     pub fn stats(&self) -> CoreStats {
         let coordinator = self.coordinator.as_deref();
         let empty_bytes = coordinator.map_or(0, |_| EMPTY_BYTES);
+        let garbage_bytes = coordinator.map_or(0, |it| it.checkpoint.garbage_bytes());
         let mut stats = CoreStats {
-            bytes: empty_bytes,
+            bytes: empty_bytes + garbage_bytes as usize,
             bytes_in_use: empty_bytes as i64,
             compacted: self.core.control.compacted,
             collected: self.garbage.collected,

@@ -8,8 +8,8 @@ pub struct CoreStats {
     /// Memory for versions plus this core's share of the checkpoint's blocks, including indexes and other
     /// overhead.
     pub allocated_bytes: usize,
-    /// `dbSize`: bytes of keys and values, the unit of the quota. Overhead is excluded, because
-    /// operators read the difference from `bytes_in_use` as what defragmentation would free.
+    /// `dbSize`: bytes of keys and values, including the garbage in segments. Overhead is excluded,
+    /// because operators read the difference from `bytes_in_use` as what defragmentation would free.
     pub bytes: usize,
     /// `dbSizeInUse`: the part of `bytes` that is not garbage.
     pub bytes_in_use: i64,

@@ -359,7 +359,7 @@ fn build_checkpoint_with(
     let (settings, previous) = (ValueSettings::default(), build.checkpoint.as_deref());
     let last = previous.and_then(|checkpoint| checkpoint.files().keys().last());
     let mut file = MemorySink::new(last.map_or(1, |last| last.checkpoint + 1));
-    let contents = build.contents(&mut file, &settings, true).expect("memory has no errors");
+    let contents = build.contents(&mut file, &settings, u64::MAX).expect("memory has no errors");
     corrupt_file(&mut file.bytes);
     let file: Arc<dyn Source> = Arc::new(file.bytes);
     let loader = CheckpointLoader::new(build.at.revision, contents, (&settings, previous), &|_| {

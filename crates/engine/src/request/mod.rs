@@ -209,6 +209,7 @@ pub enum ReplyBody {
     Alarms(Vec<pb::AlarmMember>),
     Status(StatusReply),
     Members(Vec<pb::Member>),
+    Defragmented(DefragmentResult),
 }
 
 replies! {
@@ -227,6 +228,7 @@ replies! {
     Vec<pb::AlarmMember>: ReplyBody::Alarms(alarms) => alarms;
     StatusReply: ReplyBody::Status(status) => status;
     Vec<pb::Member>: ReplyBody::Members(members) => members;
+    DefragmentResult: ReplyBody::Defragmented(result) => result;
     ReplyBody: body => body;
 }
 
@@ -298,6 +300,15 @@ pub struct StatusReply {
     pub alarms: Vec<pb::AlarmMember>,
     /// All members, ordered by ID, with their [`Request::Publish`] data.
     pub members: Vec<pb::Member>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DefragmentResult {
+    Done,
+    /// Garbage is left, because the free space does not hold the live data of any file that has some.
+    NoRoom,
+    /// The member retries it, and then continues.
+    CheckpointFailed,
 }
 
 /// Why a request failed. It changed nothing, except that the outcome is unknown after

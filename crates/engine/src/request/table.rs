@@ -13,8 +13,8 @@ use cored_store::variants;
 
 use super::Responder::{Leader, LeaderWriting, This, ThisConfirmed, ThisSlowly};
 use super::{
-    HashReply, Import, MemberChange, RangeResult, ReplyBody, Responder, Route, Slice, SliceReply,
-    StatusReply, TimeToLiveReply, TypedReply, TypedRequest,
+    DefragmentResult, HashReply, Import, MemberChange, RangeResult, ReplyBody, Responder, Route,
+    Slice, SliceReply, StatusReply, TimeToLiveReply, TypedReply, TypedRequest,
 };
 
 requests! {
@@ -95,6 +95,8 @@ requests! {
         Limits(limits: Vec<Limit>) -> (), Leader, None;
         /// Reply once a durable checkpoint contains everything acknowledged so far.
         Checkpoint -> (), ThisSlowly, None;
+        /// Like [`Request::Checkpoint`], and remove the garbage from the files.
+        Defragment -> DefragmentResult, ThisSlowly, None;
         /// Publish a member's name and client URLs. The other fields have their defaults.
         Publish(member: pb::Member) -> (), Leader, None;
         /// Start a downgrade, or cancel it with `None`.
@@ -133,7 +135,7 @@ variants! { Request {
     25 Limits(limits),
     26 HashContent { revision },
     flat Members,
-    never Slice Watermark Import PeerHash ConfirmPermit,
+    never Slice Watermark Import PeerHash ConfirmPermit Defragment,
 } }
 
 impl Request {

@@ -53,7 +53,7 @@ impl StoredCheckpoint {
         let number = self.manifest.as_ref().map_or(1, |last| last.number + 1);
         let mut sink = MemorySink::new(number);
         let contents = build
-            .contents(&mut sink, &ValueSettings::default(), true)
+            .contents(&mut sink, &ValueSettings::default(), u64::MAX)
             .expect("no errors in memory");
         self.files.insert(number, Arc::new(sink.bytes));
         self.manifest = Some(build.manifest(number, 1, 1, contents));

@@ -76,6 +76,7 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             control,
             layers: store.frozen().cloned().into_iter().collect(),
             checkpoint: checkpoints.checkpoint().cloned(),
+            defragments_through: None,
         })
         .is_ok();
     checkpoints.tidy_up();

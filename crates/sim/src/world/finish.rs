@@ -231,10 +231,9 @@ impl World {
                 return Ok(());
             }
             // A failed build is retried after a while.
-            let builds = self
-                .pending
-                .keys()
-                .any(|id| self.checker.request(*id) == Some(&Request::Checkpoint));
+            let builds = self.pending.keys().any(|id| {
+                matches!(self.checker.request(*id), Some(Request::Checkpoint | Request::Defragment))
+            });
             if self.members.len() == 1 && !stops && !builds {
                 let what = if is_done { "it never serves" } else { "a request gets no response" };
                 return Err(self.stuck(what).into());

@@ -6,6 +6,7 @@
 //! files.
 
 mod bulk;
+mod cleaning;
 mod memory;
 mod merge;
 mod segments;
@@ -13,6 +14,7 @@ mod segments;
 mod tests;
 
 pub use bulk::BulkBuild;
+pub use cleaning::Cleaning;
 pub use memory::MemorySink;
 pub use merge::{Build, SortedVersions};
 

@@ -32,6 +32,7 @@ pub(super) use row::BlockStats;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 
@@ -67,6 +68,7 @@ pub struct Checkpoint {
     index_bytes: u64,
     last_deleted_bytes: u64,
     faults: Faults,
+    is_defragmentation_requested: AtomicBool,
 }
 
 /// A four-byte hint of each block's first key, so that a search rarely reads full keys.
@@ -163,6 +165,16 @@ impl Checkpoint {
     /// The first value that was found to be lost.
     pub fn fault(&self) -> Option<Corruption> {
         self.faults.bad_value.get().copied()
+    }
+
+    /// Asks the member to defragment its files, because a copy of a checkpoint does not fit on its
+    /// disk or on a peer's.
+    pub fn request_defragmentation(&self) {
+        self.is_defragmentation_requested.store(true, Relaxed);
+    }
+
+    pub fn is_defragmentation_requested(&self) -> bool {
+        self.is_defragmentation_requested.load(Relaxed)
     }
 
     /// The latest version of `key`; it may be a tombstone.

@@ -7,7 +7,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
 use cored_store::format_version::{MANIFESTS, Release};
 use cored_store::mvcc::VersionId;
-use cored_store::mvcc::checkpoint::{Format, SegmentId, SegmentRef};
+use cored_store::mvcc::checkpoint::{Contents, Format, SegmentId, SegmentRef};
 use cored_store::probe::probe_if;
 use cored_store::types::{LaneId, Position, Revision};
 
@@ -55,26 +55,36 @@ impl SegmentCopy {
 ///      3     8  index     likewise
 ///     11    16  own       position of the requester's checkpoint: revision, other records
 ///     27     4  crc32c    over all preceding bytes
-///     31     4  length    of the next two fields
-///     35     …  segments  count (4), then each number (4), ID (8), length (4), crc32c (4). The requester has these
+///     31     4  length    of the next three fields
+///     35     8  space     the bytes that the requester has room for
+///     43     …  segments  count (4), then each number (4), ID (8), length (4), crc32c (4). The requester has these
 ///      .     …  values    each revision (8), sub-revision (4), key length (4), key. It wants only these
 ///      .     4  crc32c    over all preceding bytes
 /// ```
 ///
-/// If one of the members runs release 0.4, the segments have no IDs.
+/// If one of the members runs release 0.4, `space` and the IDs of the segments are omitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub(super) purpose: Purpose,
     pub(super) own: Position,
     /// Whether both members know the IDs of segments.
     has_ids: bool,
+    /// `u64::MAX` if it is unknown.
+    pub(super) space_bytes: u64,
     pub(super) segments: BTreeSet<SegmentCopy>,
     pub(super) values: Vec<(VersionId, Bytes)>,
 }
 
 impl Request {
     pub(super) fn new(purpose: Purpose, own: Position) -> Request {
-        Request { purpose, own, has_ids: true, segments: BTreeSet::new(), values: Vec::new() }
+        Request {
+            purpose,
+            own,
+            has_ids: true,
+            space_bytes: u64::MAX,
+            segments: BTreeSet::new(),
+            values: Vec::new(),
+        }
     }
 
     /// The request that a peer with this release understands.
@@ -82,6 +92,7 @@ impl Request {
         self.has_ids = release.min(Release::own()).knows(MANIFESTS, Format::Current as u8);
         if !self.has_ids {
             self.segments.clear();
+            self.space_bytes = u64::MAX;
         }
         self
     }
@@ -91,6 +102,13 @@ impl Request {
     pub(super) fn omits(&self, row: &SegmentRef) -> bool {
         let id = row.id.filter(|_| self.has_ids);
         self.segments.contains(&SegmentCopy { id, ..SegmentCopy::of(row) })
+    }
+
+    /// The size of the blocks and segments in a response with `contents`.
+    pub(super) fn response_bytes(&self, contents: &Contents) -> u64 {
+        let segments = contents.segments.iter().filter(|row| !self.omits(row));
+        let lengths = contents.blocks.iter().map(|row| row.len).chain(segments.map(|row| row.len));
+        lengths.map(|len| u64::from(len).next_multiple_of(ALIGN_BYTES)).sum()
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -105,7 +123,11 @@ impl Request {
             .iter()
             .for_each(|it| out.put_u64_le(*it));
         out.put_u32_le(crc32c::crc32c(&out));
-        let mut lists = (self.segments.len() as u32).to_le_bytes().to_vec();
+        let mut lists = Vec::new();
+        if self.has_ids {
+            lists.put_u64_le(self.space_bytes);
+        }
+        lists.put_u32_le(self.segments.len() as u32);
         for segment in &self.segments {
             lists.put_u32_le(segment.number);
             if self.has_ids {
@@ -151,6 +173,9 @@ impl Request {
     }
 
     fn read_lists(&mut self, mut bytes: &[u8]) -> Result<(), TryGetError> {
+        if self.has_ids {
+            self.space_bytes = bytes.try_get_u64_le()?;
+        }
         for _ in 0..bytes.try_get_u32_le()? {
             let number = bytes.try_get_u32_le()?;
             let id = if self.has_ids { SegmentId::decode(bytes.try_get_u64_le()?) } else { None };

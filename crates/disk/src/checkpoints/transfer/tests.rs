@@ -148,6 +148,34 @@ fn an_interrupted_copy_resumes_after_the_completed_segments() {
 }
 
 #[test]
+fn a_local_checkpoint_does_not_make_a_copy_start_over() {
+    let (_from, checkpoints) = TestDirectory::with_segments(256);
+    let (_to, mut own) = TestDirectory::with_segments(10);
+    let catch_up = Purpose::CatchUp { lane: LaneId(0), index: 257 };
+    let request = own.request(catch_up).expect("needed");
+    let bytes = response(&source_of(&checkpoints), &request);
+    let torn = bytes.len() - SEGMENT_FILE_BYTES - 100;
+    own.receive(&request, &mut &bytes[..torn]).expect_err("cut short in the third segment");
+    write(&mut own, [1], 2).expect("a checkpoint");
+    assert_eq!(copy(&checkpoints, &mut own, catch_up), 2 * SEGMENT_FILE_BYTES);
+}
+
+#[test]
+fn a_sender_defragments_if_its_checkpoint_would_then_fit() {
+    let (_from, mut checkpoints) = TestDirectory::with_segments(256);
+    write(&mut checkpoints, (0..256).step_by(4), 2).expect("a checkpoint");
+    let to = TestDirectory::new();
+    let mut request = to.open().request(JOIN).expect("needed");
+    let needed_bytes = request.response_bytes(&latest(&checkpoints).manifest.contents);
+    for (space_bytes, defragments) in [(needed_bytes, false), (0, false), (needed_bytes - 1, true)]
+    {
+        request.space_bytes = space_bytes;
+        response(&source_of(&checkpoints), &request);
+        assert_eq!(latest(&checkpoints).checkpoint.is_defragmentation_requested(), defragments);
+    }
+}
+
+#[test]
 fn a_second_copy_omits_the_segments_that_the_receiver_has() {
     // The last segment has padding.
     let (_from, mut checkpoints) = TestDirectory::with_segments(191);

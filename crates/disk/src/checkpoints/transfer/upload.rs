@@ -150,6 +150,12 @@ impl Upload {
                 (Stage::SendingValues(found.checkpoint, 0), vec![CHECKPOINT_FOLLOWS])
             }
             Some(found) => {
+                // The peer will reject a checkpoint that does not fit, and ask again.
+                let needed_bytes = self.request.response_bytes(&found.manifest.contents);
+                let excess_bytes = needed_bytes.saturating_sub(self.request.space_bytes);
+                if (1..=found.checkpoint.garbage_bytes()).contains(&excess_bytes) {
+                    found.checkpoint.request_defragmentation();
+                }
                 let revision = found.manifest.at.0;
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];

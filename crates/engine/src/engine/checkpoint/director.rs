@@ -11,6 +11,7 @@ use cored_store::probe::probe;
 use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
+use super::defragmentation::Defragmentation;
 use super::write_limit;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
@@ -18,7 +19,7 @@ use crate::engine::message::checkpoint::{Growth, Message};
 use crate::engine::turn::{BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent};
 use crate::lane::Cut;
 use crate::order::Pin;
-use crate::request::{Reply, ReplyBody};
+use crate::request::{DefragmentResult, Reply, ReplyBody};
 
 const RETRY_MS: u64 = 5_000;
 
@@ -79,8 +80,9 @@ pub struct CheckpointDirector {
     latest: Option<Arc<Checkpoint>>,
     /// The earliest time for a checkpoint whose only purpose is to shrink the segments or the index.
     shrink_at_ms: u64,
-    /// Whether the waiting clients have had one checkpoint, and wait for a second that cleans.
-    is_cleaning: bool,
+    defragmentation: Option<Defragmentation>,
+    /// Its result, while the cores swap in its last checkpoint.
+    defragmented: Option<(Defragmentation, DefragmentResult)>,
     /// The latest checkpoint has no history below this revision.
     compacted: Revision,
     /// Whether the latest or in-progress checkpoint keeps compacted versions for pinned reads.
@@ -173,7 +175,8 @@ impl CheckpointDirector {
     /// The progress, in percent, up to which the build runs unthrottled. 100 if clients are waiting
     /// for this checkpoint or the next, or if their writes are throttled.
     fn build_percent(&self) -> u8 {
-        if !self.waiting.is_empty() || !self.next.is_empty() || self.write_limit.is_some() {
+        let is_awaited = !self.waiting.is_empty() || !self.next.is_empty();
+        if is_awaited || self.defragmentation.is_some() || self.write_limit.is_some() {
             return 100;
         }
         write_limit::build_percent(self.due(), self.grown)
@@ -196,6 +199,11 @@ impl CheckpointDirector {
         self.latest.as_ref()?.fault()
     }
 
+    /// The garbage in the latest checkpoint's segments.
+    pub fn garbage_bytes(&self) -> u64 {
+        self.latest.as_ref().map_or(0, |it| it.garbage_bytes())
+    }
+
     fn needs_cleaning(&self) -> bool {
         self.latest.as_ref().is_some_and(|it| it.needs_cleaning())
     }
@@ -211,10 +219,15 @@ impl CheckpointDirector {
         now + (self.frozen.index_bytes + self.grown.index_bytes).saturating_sub(limit / 2) > limit
     }
 
-    /// Starts a checkpoint to free log space on a full disk. `is_new` is set if the disk has just
-    /// become full.
+    /// Frees the logs and the garbage on a full disk. `is_new` is set if the disk has just become
+    /// full.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
-        let helps = is_new || self.grown.log_bytes >= FULL_LOG_BYTES;
+        let compacted = core.order.pins().limit_collection(core.control.compacted);
+        let helps = is_new || self.grown.log_bytes >= FULL_LOG_BYTES || compacted > self.compacted;
+        if (is_new || helps && matches!(self.stage, Stage::Idle)) && self.defragmentation.is_none()
+        {
+            self.defragmentation = Some(Defragmentation::default());
+        }
         if helps && matches!(self.stage, Stage::Idle) {
             self.decide("the disk is full", core, fx);
         }
@@ -251,6 +264,15 @@ impl CheckpointDirector {
         }
     }
 
+    /// Responds to `origin` once the files have almost no garbage, or cannot be made smaller.
+    pub fn defragment(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
+        self.defragmentation.get_or_insert_default().add_client(origin);
+        match self.stage {
+            Stage::Idle => self.begin_for_clients(core, fx),
+            _ => fx.start(BackgroundWork::Hurry(100)),
+        }
+    }
+
     fn begin_for_clients(&mut self, core: &mut Core, fx: &mut Effects) {
         self.decide("a client requested it", core, fx);
     }
@@ -274,6 +296,7 @@ impl CheckpointDirector {
             (core.now_ms() >= self.shrink_at_ms, self.is_index_full(core));
         match &mut self.stage {
             Stage::Idle => {
+                let makes_room = may_shrink && self.begin_requested_defragmentation();
                 // At least half of the checkpoint is garbage, and a new compaction lets us remove
                 // some of it.
                 let kept = self.latest.as_ref().map_or(0, |it| it.logical_bytes());
@@ -290,6 +313,7 @@ impl CheckpointDirector {
                     (is_memory_due, "new versions use a lot of memory"),
                     (due, "the logs are large"),
                     (self.latest.as_ref().is_some_and(|it| it.needs_repair()), "a file is corrupt"),
+                    (makes_room, "a copy of a checkpoint needs room"),
                     (garbage, "half of the last one is garbage"),
                     (may_shrink && self.needs_cleaning(), "the segments have much garbage"),
                     (
@@ -320,6 +344,16 @@ impl CheckpointDirector {
             _ => {}
         }
         self.limit_writes(core, fx);
+    }
+
+    /// Returns whether a copy of a checkpoint has asked for one, and it would free anything.
+    fn begin_requested_defragmentation(&mut self) -> bool {
+        let Some(latest) = &self.latest else { return false };
+        let is_due = latest.is_defragmentation_requested() && latest.is_fragmented(u64::MAX);
+        if is_due {
+            self.defragmentation.get_or_insert_default();
+        }
+        is_due
     }
 
     /// Starts a checkpoint if another member needs one. Called every turn, because that member is
@@ -378,6 +412,7 @@ impl CheckpointDirector {
             control,
             layers: Vec::new(),
             checkpoint: self.latest.clone(),
+            defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_step),
         };
         self.is_older = core.control.version.downgrade == Downgrade::Written;
         self.stage = Stage::Freezing { missing: core.core_count, build, release, _pin: pin };
@@ -434,6 +469,9 @@ impl CheckpointDirector {
         let Some(checkpoint) = checkpoint else {
             *retry_at_ms = Some(core.now_ms() + RETRY_MS);
             self.stop_ms = None;
+            if let Some(defragmentation) = &mut self.defragmentation {
+                respond(defragmentation, DefragmentResult::CheckpointFailed, core, fx);
+            }
             return self.limit_writes(core, fx);
         };
         // The versions count toward the index until it is swapped in.
@@ -447,7 +485,13 @@ impl CheckpointDirector {
     pub fn swap(&mut self, core: &mut Core, fx: &mut Effects) {
         let Stage::Built { checkpoint, cuts } = &self.stage else { return };
         let (checkpoint, cuts) = (Arc::clone(checkpoint), Arc::clone(cuts));
-        self.latest = Some(Arc::clone(&checkpoint));
+        let previous = self.latest.replace(Arc::clone(&checkpoint));
+        if let Some(mut defragmentation) = self.defragmentation.take() {
+            match defragmentation.end_step(previous.as_deref(), &checkpoint) {
+                Some(result) => self.defragmented = Some((defragmentation, result)),
+                None => self.defragmentation = Some(defragmentation),
+            }
+        }
         self.frozen.index_bytes = 0;
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
         let is_early = self.is_early;
@@ -479,19 +523,20 @@ impl CheckpointDirector {
         self.stage = Stage::Idle;
         self.shrink_at_ms = core.now_ms() + SHRINK_INTERVAL_MS;
         core.want_turn();
-        // A build cleans by what was live before it, and `Defragment` should free the space.
-        self.is_cleaning = !self.is_cleaning && !self.waiting.is_empty() && self.needs_cleaning();
-        if self.is_cleaning {
-            self.waiting.append(&mut self.next);
-            return self.begin_for_clients(core, fx);
+        if let Some((mut defragmentation, result)) = self.defragmented.take() {
+            respond(&mut defragmentation, result, core, fx);
         }
         let done = std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next));
         let revision = core.revision();
         for origin in done {
             core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
         }
+        // Only clients are worth delaying a shutdown for.
+        self.defragmentation.take_if(|it| core.is_stopping() && it.clients.is_empty());
         if !self.waiting.is_empty() {
             self.begin_for_clients(core, fx);
+        } else if self.defragmentation.is_some() {
+            self.decide("the files are being defragmented", core, fx);
         }
     }
 
@@ -535,5 +580,17 @@ impl CheckpointDirector {
             }
             core.send_to_all(|| Message::Backpressure(limit), fx);
         }
+    }
+}
+
+fn respond(
+    defragmentation: &mut Defragmentation,
+    result: DefragmentResult,
+    core: &mut Core,
+    fx: &mut Effects,
+) {
+    for origin in defragmentation.clients.drain(..) {
+        let reply = Reply { revision: core.revision(), body: ReplyBody::Defragmented(result) };
+        core.respond(origin, Ok(reply), fx);
     }
 }

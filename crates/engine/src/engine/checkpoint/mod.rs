@@ -27,6 +27,7 @@
 //!
 //! During a build, `write_limit` throttles clients to keep the log and memory within their limits.
 
+mod defragmentation;
 pub mod director;
 pub mod growth;
 pub mod steps;

@@ -151,6 +151,7 @@ impl Coordinator {
             return core.reply_state(origin, Err(error.into()));
         }
         let records = &mut self.leading.records;
+        let hash = ShardsOperations::hash;
         let operation = match command {
             Command::Compact { revision, physical } => {
                 let at = Revision(revision);
@@ -189,6 +190,7 @@ impl Coordinator {
                 let then = OnEffect::Reply(origin, Ok(ReplyBody::Done));
                 return records.log(core, Control::Limits(limits), then);
             }
+            Command::Defragment => return self.checkpoint.defragment(core, origin, fx),
             Command::Checkpoint => return self.checkpoint.request(core, origin, fx),
             Command::LeaseTimeToLive { id, keys } => {
                 self.leases.time_to_live(core, origin, id, keys)
@@ -197,14 +199,10 @@ impl Coordinator {
                 let search = Arc::new(LeasedSearch { leases, forbidden });
                 Some(ShardsOperation::Search { search, origin })
             }
-            Command::HashKv { revision } => {
-                ShardsOperations::hash(core, origin, revision, Digest::hash_kv())
-            }
-            Command::HashContent { revision } => {
-                ShardsOperations::hash(core, origin, revision, Digest::content())
-            }
+            Command::HashKv { revision } => hash(core, origin, revision, Digest::hash_kv()),
+            Command::HashContent { revision } => hash(core, origin, revision, Digest::content()),
             Command::Import(import) => Some(ShardsOperation::Import { import, origin }),
-            Command::Hash => ShardsOperations::hash(core, origin, 0, Digest::hash_kv()),
+            Command::Hash => hash(core, origin, 0, Digest::hash_kv()),
         };
         if let Some(operation) = operation {
             self.begin_operation(core, operation, fx);

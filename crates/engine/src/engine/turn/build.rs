@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cored_store::format_version::{MANIFESTS, Release};
 use cored_store::mvcc::Layer;
-use cored_store::mvcc::build::{Build, Sink};
+use cored_store::mvcc::build::{Build, Cleaning, Sink};
 use cored_store::mvcc::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
@@ -28,6 +28,8 @@ pub struct CheckpointBuild {
     pub layers: Vec<Arc<Layer>>,
     /// The previous checkpoint.
     pub checkpoint: Option<Arc<Checkpoint>>,
+    /// See [`Cleaning::defragments_through`].
+    pub defragments_through: Option<u64>,
 }
 
 impl CheckpointBuild {
@@ -42,16 +44,18 @@ impl CheckpointBuild {
         }
     }
 
-    /// Writes the segments and blocks to `sink`. See [`Build`].
+    /// Writes the segments and blocks to `sink`, and cleans as much as fits in `space_bytes`. See
+    /// [`Build`].
     pub fn contents<S: Sink>(
         &self,
         sink: &mut S,
         settings: &ValueSettings,
-        cleans: bool,
+        space_bytes: u64,
     ) -> Result<Contents, S::Error> {
         let layers: Vec<&Layer> = self.layers.iter().map(Arc::as_ref).collect();
         let build = Build::new(self.checkpoint.as_deref(), &layers, self.compacted, settings);
-        Build { cleans, ..build }.run(sink)
+        let cleaning = Cleaning { space_bytes, defragments_through: self.defragments_through };
+        Build { cleaning, ..build }.run(sink)
     }
 
     /// The manifest for `contents`, in a format that the cluster version allows.

@@ -10,7 +10,7 @@ use super::super::layer::Layer;
 use super::super::value::StoredValue;
 use super::super::version::VersionRef;
 use super::segments::{NewPlaces, SegmentWriter};
-use super::{BlockSizes, Builder, Sink, kept};
+use super::{BlockSizes, Builder, Cleaning, Sink, kept};
 use crate::types::{KeyRange, Revision};
 
 const BATCH_KEYS: usize = 256;
@@ -45,8 +45,7 @@ pub struct Build<'a, L: ?Sized = Layer> {
     /// The garbage of a compaction at this revision is dropped.
     pub compacted: Revision,
     pub settings: &'a ValueSettings,
-    /// Whether the disk has space to copy data that has not changed, in order to free files.
-    pub cleans: bool,
+    pub cleaning: Cleaning,
     pub sizes: BlockSizes,
 }
 
@@ -68,7 +67,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         settings: &'a ValueSettings,
     ) -> Build<'a, L> {
         let sizes = BlockSizes::default();
-        Build { previous, layers, compacted, settings, cleans: true, sizes }
+        Build { previous, layers, compacted, settings, cleaning: Cleaning::ORDINARY, sizes }
     }
 
     /// Writes the new segments and blocks, and returns the new checkpoint's contents.
@@ -88,7 +87,7 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         let mut files = BTreeSet::new();
         let mut emptied = BTreeSet::new();
         if let Some(checkpoint) = self.previous {
-            files = checkpoint.files_to_empty(new_bytes, self.cleans);
+            files = checkpoint.files_to_empty(new_bytes, self.cleaning);
             emptied = files.iter().filter_map(|file| file.segment).collect();
             let is_emptied = |segment| emptied.contains(&segment);
             writer.move_values(sink, checkpoint, is_emptied, self.compacted, &mut places)?;

@@ -1,95 +1,13 @@
-//! Writes a checkpoint's new segments, and chooses the files that it empties.
+//! Writes a checkpoint's new segments.
 //!
 //! A value is written once, in revision order, so that history is read sequentially and the values
-//! of a segment tend to become garbage together. *Cleaning* copies the live values out of the
-//! emptiest segments.
+//! of a segment tend to become garbage together.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use super::super::checkpoint::{
-    Checkpoint, FileId, Format, ReadError, SegmentId, SegmentRef, ValueSettings,
-};
+use super::super::checkpoint::{Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings};
 use super::super::value::{PLACE_BYTES, Place, Value};
 use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
 use crate::types::Revision;
-
-/// Cleaning keeps the segments at this percentage of their live values. Under uniform updates it
-/// then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
-const SPACE_PERCENT: u64 = 150;
-
-/// Above this percentage, plus `SPACE_SLACK_BYTES`, cleaning does not wait for the next regular
-/// checkpoint.
-const SPACE_PERCENT_MAX: u64 = 175;
-const SPACE_SLACK_BYTES: u64 = 1 << 20;
-
-/// One build may always clean this many full segments, and otherwise twice as much as it adds.
-/// Writes would be throttled during a much longer one.
-const CLEANED_SEGMENTS_MIN: u64 = 4;
-
-/// Above this many block files, or this many segments below a quarter of the full size, the
-/// smallest are merged.
-const SMALL_FILES_MAX: usize = 32;
-
-impl Checkpoint {
-    /// The size of the segments, and of the live values in them.
-    pub fn segment_bytes(&self) -> (u64, u64) {
-        let segments = self.segments().values();
-        segments.fold((0, 0), |(all, live), it| (all + it.len_bytes(), live + it.live_bytes))
-    }
-
-    /// Whether a checkpoint is worthwhile just to clean the segments.
-    pub fn needs_cleaning(&self) -> bool {
-        let (all, live) = self.segment_bytes();
-        self.fault().is_none() && all > live * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES
-    }
-
-    /// The files that the next checkpoint should empty. It adds `new_bytes` of values, and cleans
-    /// only if it `has_space`.
-    pub(super) fn files_to_empty(&self, new_bytes: u64, has_space: bool) -> BTreeSet<FileId> {
-        let mut chosen = self.faulty_files();
-        let mut blocks: BTreeMap<FileId, u64> = BTreeMap::new();
-        for row in self.blocks() {
-            *blocks.entry(row.file_id()).or_default() += u64::from(row.len).next_multiple_of(4096);
-        }
-        let is_sparse = |(file, live): &(&FileId, &u64)| 2 * **live < self.file_bytes(**file);
-        chosen.extend(blocks.iter().filter(is_sparse).map(|(file, _)| *file).filter(|_| has_space));
-        chosen.extend(smallest(blocks.into_iter()));
-
-        let full_bytes = u64::from(self.settings().segment_bytes);
-        let mut segments: Vec<_> = self.segments().values().collect();
-        let small = segments.iter().filter(|segment| segment.len_bytes() < full_bytes / 4);
-        chosen.extend(smallest(small.map(|segment| (segment.file, segment.live_bytes))));
-        segments
-            .sort_by_key(|it| (u128::from(it.live_bytes) << 32) / u128::from(it.len_bytes() | 1));
-        let (mut all, live) = self.segment_bytes();
-        let mut budget = (2 * new_bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
-        for segment in segments {
-            if !has_space || all <= live * SPACE_PERCENT / 100 || budget == 0 {
-                break;
-            }
-            chosen.insert(segment.file);
-            all -= segment.len_bytes().saturating_sub(segment.live_bytes);
-            budget = budget.saturating_sub(segment.live_bytes);
-        }
-        // After an upgrade, the rest of the budget gives the old values their tags.
-        for segment in self.segments().values() {
-            let lacks_id = segment.id.is_none() && self.contents().format == Format::Current;
-            if lacks_id && has_space && budget > 0 && chosen.insert(segment.file) {
-                budget = budget.saturating_sub(segment.live_bytes);
-            }
-        }
-        chosen
-    }
-}
-
-/// The files that exceed [`SMALL_FILES_MAX`], given the live bytes of each.
-fn smallest(files: impl Iterator<Item = (FileId, u64)>) -> impl Iterator<Item = FileId> {
-    let mut files: Vec<_> = files.collect();
-    files.sort_unstable_by_key(|(file, live_bytes)| (*live_bytes, *file));
-    files.truncate(files.len().saturating_sub(SMALL_FILES_MAX));
-    files.into_iter().map(|(file, _)| file)
-}
 
 /// Appends values to new segments.
 pub(super) struct SegmentWriter {

@@ -49,7 +49,8 @@ fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store
 /// Checkpoints whose blocks hold all values, and move only if they change.
 fn inline_checkpoints(sizes: BlockSizes) -> Checkpoints {
     let mut checkpoints = Checkpoints::of(sizes);
-    (checkpoints.settings.inline_bytes, checkpoints.cleans) = (usize::MAX, false);
+    checkpoints.settings.inline_bytes = usize::MAX;
+    checkpoints.cleaning = Cleaning::NONE;
     checkpoints
 }
 

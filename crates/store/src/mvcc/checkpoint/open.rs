@@ -225,6 +225,7 @@ impl<'a> CheckpointLoader<'a> {
             index_bytes: loaded.iter().map(|block| block.bytes.len() as u64).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
             faults,
+            is_defragmentation_requested: false.into(),
             settings: settings.clone(),
             contents,
             loaded,

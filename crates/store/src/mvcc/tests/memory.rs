@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use cored_random::Random;
 
-use crate::mvcc::build::{BlockSizes, Build, Sink, SortedVersions};
+use crate::mvcc::build::{BlockSizes, Build, Cleaning, Sink, SortedVersions};
 use crate::mvcc::checkpoint::{
     Checkpoint, CheckpointLoader, Contents, FileId, ReadError, SegmentId, Source, ValueSettings,
 };
@@ -21,7 +21,7 @@ pub(in crate::mvcc) struct Checkpoints {
     pub settings: ValueSettings,
     /// Whether the manifest is for release 0.4.
     pub omits_ids: bool,
-    pub cleans: bool,
+    pub cleaning: Cleaning,
     pub disk: Disk,
     checkpoint: Option<Arc<Checkpoint>>,
 }
@@ -35,7 +35,14 @@ impl Default for Checkpoints {
 impl Checkpoints {
     pub fn of(sizes: BlockSizes) -> Checkpoints {
         let (settings, disk) = (ValueSettings::default(), Disk::default());
-        Checkpoints { sizes, settings, omits_ids: false, cleans: true, disk, checkpoint: None }
+        Checkpoints {
+            sizes,
+            settings,
+            omits_ids: false,
+            cleaning: Cleaning::ORDINARY,
+            disk,
+            checkpoint: None,
+        }
     }
 
     /// Checkpoints that store values above 20 bytes in segments of 1,000 bytes.
@@ -45,10 +52,13 @@ impl Checkpoints {
         Checkpoints { settings, ..Checkpoints::of(sizes) }
     }
 
-    /// Sometimes changes the format, disables cleaning, or reopens the checkpoint.
+    /// Sometimes changes the format, changes the cleaning, or reopens the checkpoint.
     pub fn vary(&mut self, random: &mut Random) {
         self.omits_ids ^= random.percent(if self.omits_ids { 30 } else { 10 });
-        self.cleans = random.percent(80);
+        self.cleaning = Cleaning {
+            space_bytes: if random.percent(70) { u64::MAX } else { random.scaled(1 << 16) },
+            defragments_through: random.percent(20).then(|| random.below(self.disk.checkpoint + 1)),
+        };
         if self.checkpoint.is_some() && random.percent(20) {
             self.reopen();
         }
@@ -66,10 +76,10 @@ impl Checkpoints {
         layers: &[&L],
         compacted: Revision,
     ) -> Arc<Checkpoint> {
-        let Checkpoints { sizes, cleans, .. } = *self;
+        let Checkpoints { sizes, cleaning, .. } = *self;
         let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
-        let contents = Build { sizes, cleans, ..build }.run(&mut self.disk);
+        let contents = Build { sizes, cleaning, ..build }.run(&mut self.disk);
         let mut contents = contents.expect("the data to rewrite is intact");
         if self.omits_ids {
             contents.omit_ids();

@@ -6,7 +6,7 @@ use cored_random::Random;
 
 use super::transcripts::NONE;
 use super::{Checkpoints, Row, read_missing, row};
-use crate::mvcc::build::BlockSizes;
+use crate::mvcc::build::{BlockSizes, Cleaning};
 use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ReadError};
 use crate::mvcc::{Digest, HashWalk, Store, StoredValue, VersionRef};
 use crate::types::{KeyRange, Revision};
@@ -132,7 +132,7 @@ fn cleaning_bounds_the_size_of_the_segments() {
 #[test]
 fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
     let mut member = Member::new(0, 0..50);
-    member.checkpoints.cleans = false;
+    member.checkpoints.cleaning = Cleaning::NONE;
     member.checkpoint();
     // The first segment keeps no value, and each of the others keeps one.
     member.put((0..50).filter(|key| *key == 0 || key % 10 != 0));
@@ -141,9 +141,30 @@ fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
     assert_eq!(member.checkpoint(), []);
     assert_eq!(member.built().segment_bytes(), (8_672, 5_072));
 
-    member.checkpoints.cleans = true;
+    member.checkpoints.cleaning = Cleaning::ORDINARY;
     assert_eq!(member.checkpoint(), [value(11), value(21)].concat(), "no more than necessary");
     assert_eq!(member.built().segment_bytes(), (6_864, 5_064));
+}
+
+#[test]
+fn defragmenting_needs_room_for_one_segment_and_every_step_frees_some() {
+    let mut member = Member::new(0, 0..200);
+    member.checkpoint();
+    member.put((0..200).step_by(2));
+    member.compact();
+    member.checkpoints.cleaning = Cleaning::NONE;
+    member.checkpoint();
+    let blocks_bytes = member.built().blocks().len() as u64 * 4096;
+    let mut space_bytes = blocks_bytes + 600;
+    while member.built().is_fragmented(2) {
+        let before = member.built().garbage_bytes();
+        member.checkpoints.cleaning = Cleaning { space_bytes, defragments_through: Some(2) };
+        let written = member.checkpoint().len() as u64;
+        assert!(written > 0 && written + blocks_bytes <= space_bytes);
+        space_bytes += before - member.built().garbage_bytes();
+    }
+    assert_eq!(member.built().garbage_bytes(), 0);
+    assert!(member.history().iter().all(|row| row.value == value(row.at.0.0)));
 }
 
 #[test]

@@ -166,7 +166,7 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
     for _ in 0..checkpoints {
         // Cleaning and changes of format rewrite most blocks, so half of the seeds have neither.
         match seed % 4 {
-            0 | 1 => world.checkpoints.cleans = false,
+            0 | 1 => world.checkpoints.cleaning = crate::mvcc::build::Cleaning::NONE,
             _ => world.checkpoints.vary(&mut world.random),
         }
         let writes = world.random.index(writes);

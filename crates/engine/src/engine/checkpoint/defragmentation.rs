@@ -1,0 +1,79 @@
+//! A defragmentation: checkpoints one after the other, until the files have almost no garbage.
+//!
+//! ```text
+//! checkpoint 7   applies the compactions so far, and so reveals the garbage
+//! checkpoint 8   empties as many files up to 7 as the free space allows
+//! …
+//! checkpoint 11  removes no file up to 7: all is done, or there is no room for another step
+//! ```
+//!
+//! The files that one checkpoint replaces are deleted before the next is built, so the space is free
+//! when the clients get their replies.
+
+use cored_store::mvcc::checkpoint::Checkpoint;
+
+use crate::engine::message::Origin;
+use crate::request::DefragmentResult;
+
+#[derive(Default)]
+pub struct Defragmentation {
+    pub clients: Vec<Origin>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Stage {
+    /// Any checkpoint in progress was frozen before the request.
+    #[default]
+    Requested,
+    First,
+    /// Concerns the files of the checkpoints up to this number.
+    Through(u64),
+}
+
+impl Defragmentation {
+    /// Starts over, because the client may have compacted since this began.
+    pub fn add_client(&mut self, origin: Origin) {
+        self.clients.push(origin);
+        self.stage = Stage::Requested;
+    }
+
+    /// Called when a checkpoint is frozen. Returns the number up to which it defragments the files.
+    pub fn begin_step(&mut self) -> u64 {
+        match self.stage {
+            Stage::Through(number) => number,
+            Stage::Requested | Stage::First => {
+                self.stage = Stage::First;
+                u64::MAX
+            }
+        }
+    }
+
+    /// Called when `built` replaces `previous`. Returns the result, unless another step is needed.
+    pub fn end_step(
+        &mut self,
+        previous: Option<&Checkpoint>,
+        built: &Checkpoint,
+    ) -> Option<DefragmentResult> {
+        let is_first = self.stage == Stage::First;
+        let through = match self.stage {
+            Stage::Requested => return None,
+            Stage::First => built.files().keys().next_back().map_or(0, |file| file.checkpoint),
+            Stage::Through(number) => number,
+        };
+        self.stage = Stage::Through(through);
+        let mut old = previous.into_iter().flat_map(|it| it.files().keys());
+        let has_removed = old.any(|file| {
+            (is_first || file.checkpoint <= through) && !built.files().contains_key(file)
+        });
+        if has_removed || is_first && built.is_fragmented(through) {
+            return None;
+        }
+        // Garbage that only `built` has revealed comes from writes after the request.
+        if previous.is_some_and(|it| !is_first && it.is_fragmented(through)) {
+            Some(DefragmentResult::NoRoom)
+        } else {
+            Some(DefragmentResult::Done)
+        }
+    }
+}

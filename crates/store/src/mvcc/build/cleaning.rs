@@ -1,0 +1,186 @@
+//! Chooses the files that a checkpoint empties.
+//!
+//! Compactions leave garbage in the segments. *Cleaning* copies the live values out of the emptiest
+//! ones. It needs space before it frees any, so a build cleans only as much as fits on the disk, and
+//! the next one has that much more room. *Defragmenting* is cleaning until almost no garbage is left.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::checkpoint::{Checkpoint, FileId, Format};
+
+/// Cleaning keeps the segments at this percentage of their live values. Under uniform updates it
+/// then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
+const SPACE_PERCENT: u64 = 150;
+
+/// Above this percentage, plus `SPACE_SLACK_BYTES`, cleaning does not wait for the next regular
+/// checkpoint.
+const SPACE_PERCENT_MAX: u64 = 175;
+const SPACE_SLACK_BYTES: u64 = 1 << 20;
+
+/// Defragmenting leaves a file alone if at most this fraction (1/n) of it is garbage.
+const GARBAGE_DIVISOR: u64 = 32;
+
+/// One build may always clean this many full segments, and otherwise twice as much as it adds.
+/// Writes would be throttled during a much longer one.
+const CLEANED_SEGMENTS_MIN: u64 = 4;
+
+/// Above this many block files, or this many segments below a quarter of the full size, the
+/// smallest are merged.
+const SMALL_FILES_MAX: usize = 32;
+
+/// How much a build copies in order to free files.
+#[derive(Clone, Copy, Debug)]
+pub struct Cleaning {
+    /// The disk space that the build may use, including that for its new versions.
+    pub space_bytes: u64,
+    /// Defragment the files of the checkpoints up to this number. Without such a bound, a
+    /// defragmentation would never end while clients write.
+    pub defragments_through: Option<u64>,
+}
+
+impl Cleaning {
+    pub const NONE: Cleaning = Cleaning { space_bytes: 0, defragments_through: None };
+    pub const ORDINARY: Cleaning = Cleaning { space_bytes: u64::MAX, defragments_through: None };
+
+    fn defragments(self, file: &FileUse) -> bool {
+        file.is_fragmented() && self.defragments_through >= Some(file.id.checkpoint)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct FileUse {
+    id: FileId,
+    bytes: u64,
+    live_bytes: u64,
+    /// A segment without an ID in a checkpoint that could record one.
+    is_outdated: bool,
+}
+
+impl FileUse {
+    fn garbage_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.live_bytes)
+    }
+
+    fn is_fragmented(&self) -> bool {
+        self.garbage_bytes() > self.bytes / GARBAGE_DIVISOR || self.is_outdated
+    }
+}
+
+/// The files chosen so far, and the disk space that is left for further ones.
+struct Selection {
+    files: BTreeSet<FileId>,
+    space_bytes: u64,
+}
+
+impl Selection {
+    /// Returns false if the file was chosen before, or its live data does not fit.
+    fn add(&mut self, file: &FileUse) -> bool {
+        let is_added = file.live_bytes <= self.space_bytes && self.files.insert(file.id);
+        if is_added {
+            self.space_bytes -= file.live_bytes;
+        }
+        is_added
+    }
+
+    /// Adds the smallest of `files` that exceed [`SMALL_FILES_MAX`].
+    fn add_smallest(&mut self, mut files: Vec<FileUse>) {
+        files.sort_unstable_by_key(|file| (file.live_bytes, file.id));
+        files.truncate(files.len().saturating_sub(SMALL_FILES_MAX));
+        for file in &files {
+            self.add(file);
+        }
+    }
+}
+
+impl Checkpoint {
+    /// The size of the segments, and of the live values in them.
+    pub fn segment_bytes(&self) -> (u64, u64) {
+        let segments = self.segments().values();
+        segments.fold((0, 0), |(all, live), it| (all + it.len_bytes(), live + it.live_bytes))
+    }
+
+    /// The garbage in the segments.
+    pub fn garbage_bytes(&self) -> u64 {
+        let (all, live) = self.segment_bytes();
+        all.saturating_sub(live)
+    }
+
+    /// Whether a checkpoint is worthwhile just to clean the segments.
+    pub fn needs_cleaning(&self) -> bool {
+        let (all, live) = self.segment_bytes();
+        self.fault().is_none() && all > live * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES
+    }
+
+    /// Whether a build that [defragments through](Cleaning::defragments_through) this number has
+    /// anything to do. A file with lost values cannot be emptied, so it does not count.
+    pub fn is_fragmented(&self, through: u64) -> bool {
+        let cleaning = Cleaning { defragments_through: Some(through), ..Cleaning::ORDINARY };
+        let faulty = self.faulty_files();
+        let mut files = self.block_files().into_iter().chain(self.segment_files());
+        files.any(|file| cleaning.defragments(&file) && !faulty.contains(&file.id))
+    }
+
+    /// The files that the next checkpoint should empty. It adds `new_bytes` of values.
+    pub(super) fn files_to_empty(&self, new_bytes: u64, cleaning: Cleaning) -> BTreeSet<FileId> {
+        let space_bytes = cleaning.space_bytes.saturating_sub(new_bytes);
+        let mut chosen = Selection { files: self.faulty_files(), space_bytes };
+        let blocks = self.block_files();
+        for file in &blocks {
+            if 2 * file.live_bytes < file.bytes || cleaning.defragments(file) {
+                chosen.add(file);
+            }
+        }
+        chosen.add_smallest(blocks.clone());
+        // A value that moves changes its block, and that could be any of the others.
+        let staying = blocks.iter().filter(|file| !chosen.files.contains(&file.id));
+        let staying_bytes: u64 = staying.map(|file| file.live_bytes).sum();
+        chosen.space_bytes = chosen.space_bytes.saturating_sub(staying_bytes);
+
+        let full_bytes = u64::from(self.settings().segment_bytes);
+        let mut segments = self.segment_files();
+        chosen.add_smallest(
+            segments.iter().copied().filter(|it| it.bytes < full_bytes / 4).collect(),
+        );
+        segments.sort_by_key(|it| (u128::from(it.live_bytes) << 32) / u128::from(it.bytes | 1));
+        let (mut all, live) = self.segment_bytes();
+        let mut budget = (2 * new_bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
+        if cleaning.defragments_through.is_some() {
+            // Otherwise a large store would rewrite its index for every few segments.
+            budget = budget.max(self.block_bytes());
+        }
+        for segment in &segments {
+            let is_needed = all > live * SPACE_PERCENT / 100 && segment.garbage_bytes() > 0;
+            let is_wanted = is_needed || segment.is_outdated || cleaning.defragments(segment);
+            if is_wanted && budget > 0 && chosen.add(segment) {
+                all -= segment.garbage_bytes();
+                budget = budget.saturating_sub(segment.live_bytes);
+            }
+        }
+        chosen.files
+    }
+
+    fn block_files(&self) -> Vec<FileUse> {
+        let mut live: BTreeMap<FileId, u64> = BTreeMap::new();
+        for row in self.blocks() {
+            *live.entry(row.file_id()).or_default() += u64::from(row.len).next_multiple_of(4096);
+        }
+        let file = |(id, live_bytes)| FileUse {
+            id,
+            bytes: self.file_bytes(id),
+            live_bytes,
+            is_outdated: false,
+        };
+        live.into_iter().map(file).collect()
+    }
+
+    fn segment_files(&self) -> Vec<FileUse> {
+        let has_ids = self.contents().format == Format::Current;
+        let files = self.segments().values().map(|segment| FileUse {
+            id: segment.file,
+            bytes: segment.len_bytes(),
+            live_bytes: segment.live_bytes,
+            is_outdated: has_ids && segment.id.is_none(),
+        });
+        files.collect()
+    }
+}
