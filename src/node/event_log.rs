@@ -10,7 +10,7 @@ use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::{ClusterVersion, Downgrade};
-use cored_store::redo::{FOLLOWS, FULL_DISK};
+use cored_store::redo::FULL_DISK;
 use cored_store::standby::is_fence;
 
 pub(super) fn log(event: LogEvent) {
@@ -23,7 +23,6 @@ pub(super) fn log(event: LogEvent) {
                 }
                 Ok(known) => known.as_str_name().to_owned(),
                 Err(_) if alarm.alarm == FULL_DISK => "NOSPACE (full disk)".to_owned(),
-                Err(_) if alarm.alarm == FOLLOWS => "follows another cluster".to_owned(),
                 Err(_) => alarm.alarm.to_string(),
             };
             if on {

@@ -12,8 +12,8 @@
 //!
 //! All of this runs on one dedicated thread, using [`cored_client`]. The thread has no access
 //! to the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
-//! revision gets the expected number. Standby mode is stored as an internal alarm
-//! ([`FOLLOWS`](cored_store::redo::FOLLOWS)), so it is replicated and survives restarts. Operators
+//! revision gets the expected number. Standby mode is part of the control state
+//! ([`Standby`](cored_store::standby::Standby)), so it is replicated and survives restarts. Operators
 //! control the thread through [`Source::command`].
 
 mod connections;

@@ -18,7 +18,7 @@ use cored_engine::checkpoint_format;
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::checkpoint::Contents;
-use cored_store::redo::{Control, FOLLOWS};
+use cored_store::standby::StandbyChange;
 use cored_store::types::Revision;
 use memmap2::Mmap;
 use tokio::runtime::LocalRuntime;
@@ -101,7 +101,7 @@ fn create_data_dir(
     }
     // The source's alarms refer to its own members.
     control.alarms = Default::default();
-    control.change(&Control::Alarm { member: 0, alarm: FOLLOWS, on: true });
+    control.standby.apply(&StandbyChange::Start);
     restore(config, InitialState::of(&backup, None), |blocks| {
         let contents = fill(blocks)?;
         if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }

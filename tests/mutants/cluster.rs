@@ -432,10 +432,10 @@ pub const FOLLOWING: &[Mutant] = &[
     Mutant {
         name: "a standby accepts client writes before the takeover",
         rule: "follow",
-        file: "crates/engine/src/control_state/alarms.rs",
-        replace: "if self.is_standby()
+        file: "crates/engine/src/control_state/mod.rs",
+        replace: "if self.standby.is_active
             && matches!",
-        with: "if self.0.is_empty()\n            && matches!",
+        with: "if false\n            && matches!",
     },
     Mutant {
         name: "a standby keeps the TTL of a lease that was granted again",

@@ -90,8 +90,9 @@ fn number(at: Position) -> usize {
     (at.revision.0 - Position::START.revision.0) as usize + at.others as usize
 }
 
-impl Default for History {
-    fn default() -> History {
+impl History {
+    /// An empty history, which starts with the control state `first`.
+    pub(super) fn new(first: Arc<ControlModel>) -> History {
         History {
             takeover: Takeover::default(),
             entries: BTreeMap::new(),
@@ -99,13 +100,11 @@ impl Default for History {
             resumed: Position::START,
             memberships: Vec::new(),
             membership_versions: BTreeMap::new(),
-            points: vec![Point { at: Position::START, control: Arc::default(), no_ops: 0 }],
+            points: vec![Point { at: Position::START, control: first, no_ops: 0 }],
             states: States::default(),
         }
     }
-}
 
-impl History {
     pub(super) fn states(&self) -> &States {
         &self.states
     }
@@ -259,7 +258,8 @@ impl History {
         last: u64,
         at: Position,
     ) -> Result<History, Violation> {
-        let mut branch = History { proposals: self.proposals.clone(), ..History::default() };
+        let mut branch = History::new(Arc::clone(&self.points[0].control));
+        branch.proposals = self.proposals.clone();
         branch.proposals.retain(|(_, epoch), _| *epoch <= last);
         branch.extend_to(at)?;
         branch.proposals.clear();

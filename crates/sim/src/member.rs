@@ -373,8 +373,11 @@ impl Member {
                 opened = self.directory.checkpoints(self.sizes);
             }
             self.checkpoints = opened.expect("the checkpoint is valid");
-            let state = &self.checkpoints.state().expect("the checkpoint is valid");
             let checkpoint = self.checkpoints.checkpoint();
+            let state = &match checkpoint {
+                Some(_) => self.checkpoints.state().expect("the checkpoint is valid"),
+                None => plan.first_state(),
+            };
             let input = StartupInput { state, checkpoint, cores, sizes, is_forced };
             if !plan.crashes || !random.one_in(3) {
                 return self.directory.start(input);

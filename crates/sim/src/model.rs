@@ -11,7 +11,8 @@ use cored_engine::route::RangeMap;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease::LoggedLease;
-use cored_store::redo::{Change, Control, Epoch, FOLLOWS, Write};
+use cored_store::redo::{Change, Control, Epoch, Write};
+use cored_store::standby::{Standby, StandbyChange};
 use cored_store::types::{LeaseId, Position, Revision};
 
 use crate::checker::{Rows, keys_of_lease};
@@ -25,6 +26,7 @@ pub(super) struct ControlModel {
     pub(super) alarms: BTreeSet<(i32, u64)>,
     pub(super) compacted: Revision,
     pub(super) epoch: Epoch,
+    standby: Standby,
     version: ClusterVersion,
     map: RangeMap,
 }
@@ -36,12 +38,6 @@ pub(super) struct Takeover {
     pub(super) leases: BTreeMap<LeaseId, i64>,
 }
 
-impl Default for ControlModel {
-    fn default() -> ControlModel {
-        ControlModel::of(&ControlState::default())
-    }
-}
-
 impl ControlModel {
     /// Copies the state of a core or checkpoint, for comparison.
     pub(super) fn of(state: &ControlState) -> ControlModel {
@@ -51,6 +47,7 @@ impl ControlModel {
             alarms: state.alarms.logged().collect(),
             compacted: state.compacted,
             epoch: state.epoch.clone(),
+            standby: state.standby.clone(),
             version: state.version,
             map: state.map.clone(),
         }
@@ -60,12 +57,8 @@ impl ControlModel {
     pub(super) fn takeover(&self, control: &Control, revision: Revision) -> Option<Takeover> {
         let ttls =
             self.leases.iter().map(|(id, it)| (*id, it.ttl_s)).filter(|(_, ttl_s)| *ttl_s > 0);
-        matches!(control, Control::Alarm { alarm: FOLLOWS, on: false, .. })
+        matches!(control, Control::Standby(StandbyChange::Promote))
             .then(|| Takeover { revision, leases: ttls.collect() })
-    }
-
-    fn is_standby(&self) -> bool {
-        self.alarms.contains(&(FOLLOWS, 0))
     }
 
     /// Applies the control record that follows position `before`, whose keys are `rows`.
@@ -80,7 +73,7 @@ impl ControlModel {
                 // A TTL of 0 starts the revocation of an existing lease.
                 let before = self.leases.insert(*lease, LoggedLease { ttl_s: *ttl_s, left_s: 0 });
                 // A standby takes each TTL from its source, where the ID may have been granted again.
-                if before.is_some() != (*ttl_s == 0) && !self.is_standby() {
+                if before.is_some() != (*ttl_s == 0) && !self.standby.is_active {
                     return Err(format!("{lease:?} is granted {ttl_s} s after {before:?}"));
                 }
             }
@@ -108,6 +101,10 @@ impl ControlModel {
                 self.alarms.remove(&(*alarm, *member));
             }
             Control::Auth(change) => Arc::make_mut(&mut self.auth).apply(change),
+            Control::Standby(change) if !self.standby.is_active => {
+                return Err(format!("{change:?} is logged, but the cluster is not a standby"));
+            }
+            Control::Standby(change) => self.standby.apply(change),
             Control::Version(version) => self.version = *version,
             Control::Move { range, to } if self.map.source(range, *to).is_some() => {
                 self.map = self.map.moved(range, *to);
@@ -121,7 +118,6 @@ impl ControlModel {
             Control::Map { .. } => return Err("only checkpoints contain a whole range map".into()),
             Control::Move { .. }
             | Control::Member(_)
-            | Control::Source(_)
             | Control::Limits(_)
             | Control::LeaseOwner { .. }
             | Control::NoOp => {}
@@ -147,12 +143,12 @@ impl ControlModel {
 
 impl fmt::Debug for ControlModel {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ControlModel { leases, auth, alarms, compacted, epoch, version, map } = self;
+        let ControlModel { leases, auth, alarms, compacted, epoch, standby, version, map } = self;
         let lease = |(id, it): (&LeaseId, &LoggedLease)| (id.0, (it.ttl_s, it.left_s));
         let leases: BTreeMap<_, _> = leases.iter().map(lease).collect();
         let (users, permit) = (auth.users().count(), auth.permit());
         write!(out, "(leases {leases:?}, {users} users with {permit:?}, alarms {alarms:?}, ")?;
         write!(out, "compacted at {compacted}, epoch {}, {version:?}, ", epoch.number)?;
-        write!(out, "range map {})", map.version())
+        write!(out, "{standby:?}, range map {})", map.version())
     }
 }

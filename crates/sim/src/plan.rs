@@ -1,5 +1,7 @@
 //! The parameters of a run.
 
+use cored_engine::replay::CheckpointState;
+
 /// The length of a run, what can happen in it, and what it reports.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
@@ -45,6 +47,13 @@ impl Plan {
     /// Clients write at full speed.
     pub fn load(members: usize) -> Plan {
         Plan { members, load: true, ..Plan::default() }
+    }
+
+    /// The state before the first log entry. A real standby has it in its first checkpoint.
+    pub(super) fn first_state(&self) -> CheckpointState {
+        let mut state = CheckpointState::default();
+        state.control.standby.is_active = self.follows;
+        state
     }
 }
 

@@ -18,8 +18,10 @@ use prost::Message as _;
 
 use super::checker::{Checker, Violation};
 use super::client::Workload;
+use super::history::History;
 use super::limits::WriteVolume;
 use super::member::{Core, Member, Phase};
+use super::model::ControlModel;
 use super::network::Network;
 use super::restarts::Restarts;
 use super::settings::Settings;
@@ -138,6 +140,7 @@ impl World {
         });
         let members = members.collect();
         let workload = Workload::any(&mut random);
+        let first_control = ControlModel::of(&plan.first_state().control);
         World {
             random,
             plan,
@@ -155,7 +158,7 @@ impl World {
             workload,
             clients: vec![None; plan.clients],
             checker: Checker::new(!plan.changes),
-            invariants: Invariants::default(),
+            invariants: Invariants::new(History::new(first_control.into())),
             users: Users::new(seed),
             written: WriteVolume::default(),
             restarts: Restarts::default(),

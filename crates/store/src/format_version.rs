@@ -25,7 +25,7 @@ const V0_5: Release = Release::new(0, 5);
 pub type Formats = &'static [(Release, u8)];
 
 /// Redo record tags (`redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 22)];
 
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13)];

@@ -1,5 +1,7 @@
-//! What a standby knows about its source, as replicated state, and the one [`State`] that follows
-//! from it. `cored_follow` keeps it up to date.
+//! The replicated state of a standby: whether the cluster is one, what it knows about its source, and
+//! the one [`State`] that follows from both. `cored_follow` keeps it up to date.
+
+use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 
@@ -8,6 +10,48 @@ const STALLED_MS: u64 = 10_000;
 
 /// The lower 16 bits of every fence's member ID.
 const FENCE_MARK: u64 = 0xfe2c;
+
+/// The standby's part of the control state. The default is that of a cluster that never was one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Standby {
+    /// Whether the cluster is a standby now, so that only its source changes its keys.
+    pub is_active: bool,
+    /// It stays after the takeover.
+    pub source: Arc<SourceRecord>,
+}
+
+/// The control record that changes a [`Standby`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StandbyChange {
+    /// Makes the cluster a standby. Only checkpoints contain it, since a standby starts from one.
+    Start,
+    /// Replaces the source record.
+    Source(Arc<SourceRecord>),
+    /// Completes the takeover.
+    Promote,
+}
+
+impl Standby {
+    pub fn apply(&mut self, change: &StandbyChange) {
+        match change {
+            StandbyChange::Start => self.is_active = true,
+            StandbyChange::Source(source) => self.source = Arc::clone(source),
+            StandbyChange::Promote => self.is_active = false,
+        }
+    }
+
+    /// The changes that rebuild this state from the default.
+    pub fn changes(&self) -> Vec<StandbyChange> {
+        let mut changes = Vec::new();
+        if self.is_active {
+            changes.push(StandbyChange::Start);
+        }
+        if *self.source != SourceRecord::default() {
+            changes.push(StandbyChange::Source(Arc::clone(&self.source)));
+        }
+        changes
+    }
+}
 
 /// The source record. With the standby's own revision and `HashKV`, it is its position in the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,52 +135,6 @@ impl SourceRecord {
     pub fn has_diverged(&self) -> bool {
         matches!(self.progress, Progress::Diverged(_))
     }
-
-    /// Its form in the log: the record of member 0, which never exists. Release 0.3 keeps that in its
-    /// checkpoints without reading it, so it needs no new cluster version, and survives a downgrade.
-    pub(crate) fn to_member(&self) -> pb::Member {
-        let SourceRecord { cluster_id, caught_up_ms, progress, members } = self;
-        let progress = match progress {
-            Progress::Replicating => "replicating",
-            Progress::TakingOver => "taking-over",
-            Progress::Failing(_) => "failing",
-            Progress::Diverged(_) => "diverged",
-        };
-        let reason = self.reason().unwrap_or_default();
-        pb::Member {
-            name: format!("{cluster_id:x} {caught_up_ms} {progress} {reason}"),
-            peer_ur_ls: members.iter().map(|it| it.peer_ur_ls.join(" ")).collect(),
-            client_ur_ls: members.iter().map(|it| it.client_ur_ls.join(" ")).collect(),
-            ..pb::Member::default()
-        }
-    }
-
-    /// The inverse of [`SourceRecord::to_member`]. `None` for the record of a real member.
-    pub(crate) fn from_member(member: &pb::Member) -> Option<SourceRecord> {
-        let words: Vec<&str> = member.name.splitn(4, ' ').collect();
-        let (0, &[cluster_id, caught_up_ms, progress, reason]) = (member.id, &words[..]) else {
-            return None;
-        };
-        let progress = match progress {
-            "replicating" => Progress::Replicating,
-            "taking-over" => Progress::TakingOver,
-            "failing" => Progress::Failing(reason.to_owned()),
-            "diverged" => Progress::Diverged(reason.to_owned()),
-            _ => return None,
-        };
-        let urls = |urls: &str| urls.split_whitespace().map(str::to_owned).collect();
-        let of_source = |(peer, client): (&String, &String)| pb::Member {
-            peer_ur_ls: urls(peer),
-            client_ur_ls: urls(client),
-            ..pb::Member::default()
-        };
-        Some(SourceRecord {
-            cluster_id: u64::from_str_radix(cluster_id, 16).ok()?,
-            caught_up_ms: caught_up_ms.parse().ok()?,
-            progress,
-            members: member.peer_ur_ls.iter().zip(&member.client_ur_ls).map(of_source).collect(),
-        })
-    }
 }
 
 /// The member ID of a *fence*: a `CORRUPT` alarm with which the cluster `successor` stops this one's
@@ -153,21 +151,6 @@ pub fn is_fence(alarm: &pb::AlarmMember) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_record_survives_as_that_of_member_0() {
-        let urls = vec!["http://a:1".to_owned(), "http://b:1".to_owned()];
-        let members = vec![pb::Member { peer_ur_ls: urls, ..<_>::default() }, <_>::default()];
-        let progress = Progress::Diverged("it was restored".to_owned());
-        let record = SourceRecord { cluster_id: u64::MAX, caught_up_ms: 7, progress, members };
-        for record in [record, SourceRecord::default()] {
-            assert_eq!(SourceRecord::from_member(&record.to_member()).as_ref(), Some(&record));
-            assert_eq!(
-                SourceRecord::from_member(&pb::Member { id: 1, ..record.to_member() }),
-                None
-            );
-        }
-    }
 
     #[test]
     fn silence_of_the_leader_stalls_a_standby() {

@@ -50,7 +50,7 @@ impl EngineView {
             (own, current) => *own = current.cloned(),
         }
         share(&mut self.tenants, engine.tenants());
-        share(&mut self.source_record, &engine.control().source);
+        share(&mut self.source_record, &engine.control().standby.source);
         self.version = engine.version();
         self.term = engine.term();
         self.follows = engine.follows();

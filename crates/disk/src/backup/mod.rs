@@ -43,7 +43,7 @@ impl Backup {
                 Control::Map { .. }
                 | Control::Epoch(_)
                 | Control::Member(_)
-                | Control::Source(_)
+                | Control::Standby(_)
                 | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
                 // Before release 0.3, it could contain a compaction above the checkpoint's revision.

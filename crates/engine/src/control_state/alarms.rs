@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::redo::{FOLLOWS, FULL_DISK};
+use cored_store::redo::FULL_DISK;
 use cored_store::standby::is_fence;
 use pb::AlarmType;
 
@@ -13,7 +13,7 @@ use crate::request::{Error, Request};
 /// The active alarms, as (kind, member ID). Any integer is a valid kind, as in etcd.
 ///
 /// Clients see [`FULL_DISK`] as `NOSPACE`, but the cluster clears it automatically, whereas an
-/// operator must clear `NOSPACE`. [`FOLLOWS`] is hidden from clients.
+/// operator must clear `NOSPACE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms(BTreeSet<(i32, u64)>);
 
@@ -43,19 +43,9 @@ impl Alarms {
         self.of(alarm as i32).next().is_some()
     }
 
-    pub fn is_standby(&self) -> bool {
-        self.0.contains(&(FOLLOWS, 0))
-    }
-
     /// Whether another cluster has stopped this one's writes, in order to take over.
     pub fn is_fenced(&self) -> bool {
         self.logged().any(|(alarm, member_id)| is_fence(&pb::AlarmMember { member_id, alarm }))
-    }
-
-    /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a
-    /// standby's leases expire at the source.
-    pub fn suspends_lease_expiry(&self) -> bool {
-        self.is_raised(AlarmType::Corrupt) || self.is_standby()
     }
 
     /// The alarms of one kind as clients see them. Kind 0 (`NONE`) selects all.
@@ -64,29 +54,21 @@ impl Alarms {
         let shown = move |(kind, member_id)| match kind {
             FULL_DISK if self.0.contains(&(no_space, member_id)) => None,
             FULL_DISK => Some(pb::AlarmMember { member_id, alarm: no_space }),
-            FOLLOWS => None,
             alarm => Some(pb::AlarmMember { member_id, alarm }),
         };
         self.logged().filter_map(shown).filter(move |shown| any || shown.alarm == alarm)
     }
 
     /// Returns the error for `request` if an alarm forbids it. As in etcd, `CORRUPT` forbids all
-    /// writes, `NOSPACE` forbids those that grow the store, and reads are always allowed. A standby
-    /// accepts key changes only from its source.
+    /// writes, `NOSPACE` forbids those that grow the store, and reads are always allowed.
     pub fn rejection(&self, request: &Request) -> Option<Error> {
         if self.0.is_empty() {
             return None;
         }
-        let cost_bytes = request.cost_bytes()?;
-        if self.is_standby()
-            && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
-        {
-            return Some(Error::NoLeader);
-        }
-        self.rejection_of_write(cost_bytes)
+        self.rejection_of_write(request.cost_bytes()?)
     }
 
-    /// Likewise, for a write that can add `cost_bytes` to the store and that a standby accepts.
+    /// Likewise, for a write that can add `cost_bytes` to the store.
     pub fn rejection_of_write(&self, cost_bytes: u64) -> Option<Error> {
         if self.is_raised(AlarmType::Corrupt) {
             Some(Error::Corrupt)

@@ -17,10 +17,11 @@ use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease;
 use cored_store::redo::{Configuration, Control, Epoch};
-use cored_store::standby::SourceRecord;
+use cored_store::standby::Standby;
 use cored_store::tenants;
 use cored_store::types::Revision;
 
+use crate::request::{Error, Request};
 use crate::route::RangeMap;
 
 /// The replicated state other than keys. The default is that of an empty store.
@@ -33,8 +34,7 @@ pub struct ControlState {
     pub limits: tenants::Table,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
-    /// Only a standby changes it, and it keeps it after the takeover.
-    pub source: Arc<SourceRecord>,
+    pub standby: Standby,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
     /// Determines which formats the members may write and send.
@@ -46,7 +46,7 @@ impl Default for ControlState {
     fn default() -> ControlState {
         ControlState {
             published: BTreeMap::new(),
-            source: Arc::default(),
+            standby: Standby::default(),
             map: RangeMap::default(),
             leases: lease::Table::default(),
             alarms: Alarms::default(),
@@ -74,6 +74,24 @@ impl ControlState {
         Configuration { members, ..configuration.clone() }
     }
 
+    /// Returns the error for `request` if an alarm forbids it, or if it changes the keys of a
+    /// standby, which takes those only from its source. Reads are always allowed.
+    pub fn rejection(&self, request: &Request) -> Option<Error> {
+        if self.standby.is_active
+            && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
+            && request.cost_bytes().is_some()
+        {
+            return Some(Error::NoLeader);
+        }
+        self.alarms.rejection(request)
+    }
+
+    /// Whether lease expiry is suspended. A corrupt store must not change on its own, and a
+    /// standby's leases expire at the source.
+    pub fn suspends_lease_expiry(&self) -> bool {
+        self.alarms.is_raised(pb::AlarmType::Corrupt) || self.standby.is_active
+    }
+
     /// Applies a control record.
     pub fn change(&mut self, control: &Control) {
         match control {
@@ -96,7 +114,7 @@ impl ControlState {
             Control::Map { version, ranges } => {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
-            Control::Source(source) => self.source = Arc::clone(source),
+            Control::Standby(change) => self.standby.apply(change),
             Control::Version(version) => self.version = *version,
             Control::Move { range, to } => {
                 if self.map.source(range, *to).is_some() {
@@ -124,9 +142,7 @@ impl ControlState {
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
         controls.extend(self.alarms.logged().map(raised));
         controls.extend(self.published.values().cloned().map(Control::Member));
-        if *self.source != SourceRecord::default() {
-            controls.push(Control::Source(Arc::clone(&self.source)));
-        }
+        controls.extend(self.standby.changes().into_iter().map(Control::Standby));
         if !self.auth.is_empty() {
             controls.push(Control::Auth(self.auth.record()));
         }
@@ -145,6 +161,7 @@ mod tests {
     use cored_proto::authpb;
     use cored_store::format_version::Downgrade;
     use cored_store::redo::{Auth, FULL_DISK};
+    use cored_store::standby::{SourceRecord, StandbyChange};
     use cored_store::types::{KeyRange, LaneId, LeaseId};
 
     use super::*;
@@ -154,6 +171,7 @@ mod tests {
         let user = authpb::User { name: "root".into(), ..Default::default() };
         let auth = Auth { users: vec![("root".into(), Some(user))], ..Auth::default() };
         let ranges = vec![(Bytes::new(), LaneId(0)), ("m".into(), LaneId(1))];
+        let source = SourceRecord { cluster_id: 7, ..Default::default() };
         let mut state = ControlState::default();
         for control in [
             Control::Map { version: 7, ranges },
@@ -172,7 +190,8 @@ mod tests {
             Control::Move { range: KeyRange::single(b"a"), to: LaneId(1) },
             Control::Epoch(Epoch { number: 3, ..Epoch::default() }),
             Control::Auth(auth),
-            Control::Source(SourceRecord { cluster_id: 7, ..Default::default() }.into()),
+            Control::Standby(StandbyChange::Start),
+            Control::Standby(StandbyChange::Source(source.into())),
             Control::Limits(vec![tenants::Limit { subject: "ann".into(), ..Default::default() }]),
             Control::LeaseOwner { lease: LeaseId(2), user: "ann".into() },
             Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),

@@ -582,7 +582,7 @@ impl Engine {
 
     /// Whether this cluster is a standby, according to this core's control state.
     pub fn follows(&self) -> bool {
-        self.core.control.alarms.is_standby()
+        self.core.control.standby.is_active
     }
 }
 

@@ -3,6 +3,7 @@
 
 use cored_store::probe::probe_if;
 use cored_store::redo::{Configuration, Control, DecodeError, Reader, Record, RecordRef};
+use cored_store::standby::StandbyChange;
 use cored_store::types::{LaneId, Position};
 
 use super::{Merge, OutOfOrder};
@@ -236,6 +237,9 @@ fn changes_auth(record: &RecordRef<'_>) -> bool {
 fn is_visible(record: &RecordRef<'_>) -> bool {
     match record {
         RecordRef::Write { writes, .. } => writes.is_last_part(),
+        RecordRef::Other(Record::Control { control: Control::Standby(change), .. }) => {
+            *change == StandbyChange::Promote
+        }
         RecordRef::Other(Record::Control { control, .. }) => {
             matches!(control, Control::Auth(_) | Control::Compact(_) | Control::Alarm { .. })
         }

@@ -36,13 +36,15 @@ impl Cluster {
         self.members.get_mut(&id).expect("a member")
     }
 
-    pub fn found(&mut self, cores: &[u16], lanes: u16) {
+    pub fn found(&mut self, cores: &[u16], lanes: u16, is_standby: bool) {
         let ids = 1..=cores.len() as u64;
         self.lanes = lanes;
         self.membership.members =
             ids.clone().map(|id| pb::Member { id, ..Default::default() }).collect();
         for (id, cores) in ids.zip(cores) {
-            self.members.insert(id, Member::new(id, *cores, lanes, self.membership.clone()));
+            let mut member = Member::new(id, *cores, lanes, self.membership.clone());
+            member.first_state.control.standby.is_active = is_standby;
+            self.members.insert(id, member);
             self.start(id);
         }
     }

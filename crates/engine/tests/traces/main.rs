@@ -14,7 +14,7 @@ use cored_engine::Input;
 use cored_engine::request::{Import, MemberChange, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
-use cored_store::redo::{Change, Chunks, FOLLOWS, Write};
+use cored_store::redo::{Change, Chunks, Write};
 use cored_store::types::{KeyRange, LaneId, LeaseId, Revision};
 use pb::compare::{CompareTarget, TargetUnion};
 
@@ -24,7 +24,7 @@ use cluster::Cluster;
 #[derive(goldenscript::Command)]
 pub enum Command {
     /// `cluster 2 1 1 lanes=2` starts three members, the first with two cores.
-    Cluster(Vec<u16>, #[arg(key = "lanes")] u16),
+    Cluster(Vec<u16>, #[arg(key = "lanes")] u16, #[arg(key = "standby", optional)] bool),
     /// Lets 100 ms pass, or a multiple.
     Tick(Option<u64>),
     /// Ticks until this member leads.
@@ -49,8 +49,6 @@ pub enum Command {
     Checkpoint(#[arg(key = "at")] Option<u64>),
     Add(u64),
     Remove(u64),
-    /// Makes the cluster a standby.
-    Follow,
     /// `import 2 a b` imports revisions 2 and 3, which create the keys a and b.
     Import(i64, #[arg(optional)] Vec<String>, #[arg(key = "last", optional)] bool),
 }
@@ -64,7 +62,7 @@ impl goldenscript::Runner for Cluster {
         _: &goldenscript::Context,
     ) -> Result<String, Box<dyn Error>> {
         match *command {
-            Command::Cluster(ref cores, lanes) => self.found(cores, lanes),
+            Command::Cluster(ref cores, lanes, is_standby) => self.found(cores, lanes, is_standby),
             Command::Tick(ticks) => (0..ticks.unwrap_or(1)).for_each(|_| self.tick()),
             Command::AwaitLeader(member) => self.await_leader(member),
             Command::Kill(member) => self.kill(member),
@@ -119,10 +117,6 @@ fn request(command: &Command, epoch: u64) -> Request {
             Request::Members(MemberChange::Add(pb::Member { id: *id, ..Default::default() }))
         }
         Command::Remove(id) => Request::Members(MemberChange::Remove(*id)),
-        Command::Follow => {
-            let action = pb::alarm_request::AlarmAction::Activate as i32;
-            Request::Alarm(pb::AlarmRequest { action, member_id: 0, alarm: FOLLOWS })
-        }
         Command::Import(first, keys, is_last) => {
             let revisions = (*first..).map(Revision).zip(keys).map(|(create, key)| {
                 let change =

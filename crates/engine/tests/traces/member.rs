@@ -65,6 +65,8 @@ pub struct Member {
     pub id: u64,
     core_count: u16,
     first_membership: Configuration,
+    /// The state before the first log entry.
+    pub first_state: CheckpointState,
     /// Each lane's log records.
     log: Vec<Vec<LogRecord>>,
     pub checkpoint: StoredCheckpoint,
@@ -80,6 +82,7 @@ impl Member {
             id,
             core_count,
             first_membership,
+            first_state: CheckpointState::default(),
             log: vec![Vec::new(); usize::from(lanes)],
             checkpoint: StoredCheckpoint::default(),
             order: Arc::new(Order::new(lanes, core_count, Position::START)),
@@ -89,9 +92,10 @@ impl Member {
     }
 
     pub fn start(&mut self) {
-        let state = self.checkpoint.manifest.as_ref().map(CheckpointState::of);
-        let state: CheckpointState =
-            state.transpose().expect("a valid manifest").unwrap_or_default();
+        let state = match &self.checkpoint.manifest {
+            Some(manifest) => CheckpointState::of(manifest).expect("a valid manifest"),
+            None => self.first_state.clone(),
+        };
         // Like the server, rewrite the log, in case the checkpoint is a copy.
         self.log = self.recover(&state).lanes.iter().map(|lane| lane.records().collect()).collect();
         let recovery = self.recover(&state);

@@ -35,7 +35,7 @@ impl World {
             return self.load();
         }
         if self.plan.follows {
-            self.become_standby()?;
+            self.start_source()?;
         }
         self.run_random_phase()?;
         if self.plan.malformed {

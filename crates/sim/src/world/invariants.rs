@@ -29,7 +29,6 @@ use crate::verdicts::{Window, needs_leader};
 /// The end of a run waits for the expiry of leases with at most this TTL.
 const AWAITED_TTL_MAX_S: i64 = 10;
 
-#[derive(Default)]
 pub(super) struct Invariants {
     pub(super) history: History,
     /// Set after a forced start, until it is known which branch of the history the member has.
@@ -50,10 +49,23 @@ pub(super) struct Invariants {
 }
 
 impl Invariants {
+    pub(super) fn new(history: History) -> Invariants {
+        Invariants {
+            history,
+            unplaced: None,
+            early_compactions: BTreeSet::new(),
+            published: None,
+            led: Position::default(),
+            served_epoch: 0,
+            compared: BTreeMap::new(),
+            requests: BTreeMap::new(),
+        }
+    }
+
     pub(super) fn reset(&mut self, history: History) {
         // The member that continues still has its checkpoint.
         let early_compactions = std::mem::take(&mut self.early_compactions);
-        *self = Invariants { history, early_compactions, ..Invariants::default() };
+        *self = Invariants { early_compactions, ..Invariants::new(history) };
     }
 }
 
@@ -328,7 +340,7 @@ impl World {
             let control = leader.cores[0].engine.control();
             let short = control.leases.iter().filter(|(_, it)| it.ttl_s <= AWAITED_TTL_MAX_S);
             let Some((id, lease)) = short.min_by_key(|(_, it)| it.ttl_s) else { return Ok(()) };
-            if control.alarms.suspends_lease_expiry() {
+            if control.suspends_lease_expiry() {
                 return Ok(());
             }
             let due_ms = match lease.ttl_s {

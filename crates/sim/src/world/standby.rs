@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use cored_engine::request::{Error, Import, Reply, Request};
 use cored_follow::{Command, EngineReply};
-use cored_proto::etcdserverpb as pb;
-use cored_store::redo::FOLLOWS;
 use cored_store::txn::cost;
 use futures_channel::oneshot;
 use serde_json::Value;
@@ -79,14 +77,8 @@ impl Standby {
 }
 
 impl World {
-    pub(super) fn become_standby(&mut self) -> Result<(), EarlyStop> {
-        let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-        while !self.members.iter().flat_map(|it| &it.cores).all(|core| core.engine.follows()) {
-            self.run_until_idle()?;
-            self.send_request(0, Request::Alarm(follows));
-            self.run_until_idle()?;
-            self.tick_all(100);
-        }
+    pub(super) fn start_source(&mut self) -> Result<(), EarlyStop> {
+        self.run_until_idle()?;
         self.following = Some(Standby { may_break: self.random.one_in(3), ..Standby::default() });
         Ok(())
     }
@@ -141,7 +133,7 @@ impl World {
         if let Some(reply) = running.reply.take() {
             let (follows, epoch, users) =
                 (core.engine.follows(), core.engine.term(), core.engine.auth().cloned());
-            let source = Arc::clone(&core.engine.control().source);
+            let source = Arc::clone(&core.engine.control().standby.source);
             if source.has_diverged() && !following.source.borrow().is_lost {
                 following.has_false_divergence |= !following.source.borrow().is_broken();
                 // The operator gives the source up, and takes over without it.

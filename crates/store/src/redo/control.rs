@@ -2,15 +2,14 @@
 //! is the engine's concern.
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 
 use super::text::list;
-use super::{Auth, Epoch, FOLLOWS, FULL_DISK};
+use super::{Auth, Epoch, FULL_DISK};
 use crate::format_version::{ClusterVersion, Downgrade};
-use crate::standby::SourceRecord;
+use crate::standby::{SourceRecord, StandbyChange};
 use crate::tenants::Limit;
 use crate::types::{DisplayKey, KeyRange, LaneId, LeaseId, Position, Revision};
 
@@ -28,7 +27,7 @@ pub enum Control {
     Alarm {
         /// The member ID, as given by the caller.
         member: u64,
-        /// etcd's alarm type, [`FULL_DISK`] or `FOLLOWS`.
+        /// etcd's alarm type, or [`FULL_DISK`].
         alarm: i32,
         on: bool,
     },
@@ -57,8 +56,7 @@ pub enum Control {
     },
     /// A member's name and client URLs.
     Member(pb::Member),
-    /// Replaces what a standby knows about its source. It is encoded as a [`Control::Member`].
-    Source(Arc<SourceRecord>),
+    Standby(StandbyChange),
     Version(ClusterVersion),
     /// Starts an epoch. It is the only record in its entry.
     Epoch(Epoch),
@@ -83,7 +81,7 @@ crate::variants! { Control {
     19 Move { range, to },
     20 Limits(limits),
     21 LeaseOwner { lease, user },
-    never Source,
+    22 Standby(change),
 } }
 
 pub(super) fn show_control(
@@ -110,7 +108,6 @@ pub(super) fn show_control(
             let kind = match pb::AlarmType::try_from(*alarm) {
                 Ok(known) => known.as_str_name(),
                 Err(_) if *alarm == FULL_DISK => "full disk",
-                Err(_) if *alarm == FOLLOWS => "follows another cluster",
                 Err(_) => "unknown",
             };
             let what = if *on { "raised" } else { "cleared" };
@@ -144,7 +141,13 @@ pub(super) fn show_control(
         Control::LeaseOwner { lease, user } => {
             write!(out, "lease owner at {at}: {:x} of {}", lease.0, DisplayKey(user))
         }
-        Control::Source(source) => write!(out, "source at {at}: {}", source.to_member().name),
+        Control::Standby(StandbyChange::Start) => write!(out, "standby at {at}: started"),
+        Control::Standby(StandbyChange::Source(source)) => {
+            let SourceRecord { cluster_id, caught_up_ms, progress, .. } = &**source;
+            write!(out, "standby at {at}: source {cluster_id:x}, ")?;
+            write!(out, "caught up at {caught_up_ms} ms, {progress:?}")
+        }
+        Control::Standby(StandbyChange::Promote) => write!(out, "standby at {at}: promoted"),
         Control::Auth(auth) => show_auth(out, at, auth),
         Control::Version(ClusterVersion { release, downgrade }) => {
             write!(out, "cluster version at {at}: {release}")?;

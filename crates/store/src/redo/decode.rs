@@ -5,10 +5,9 @@ use bytes::Bytes;
 use super::fields::{Field, Reader, Tagged};
 use super::{
     Change, Configuration, Control, DELETE, MEMBERS, MEMBERS_WITH_IDS, OLD_EPOCH, OTHERS, PART,
-    PUT, Part, REVOKE, Record, WRITE, Write,
+    PUT, Part, REVOKE, Record, WRITE, Write, standby,
 };
 use crate::format_version::{RECORDS, Release};
-use crate::standby::SourceRecord;
 use crate::types::{LeaseId, Position, Revision};
 
 /// The bytes are not a record or message that this release knows. They have passed a checksum, so
@@ -210,15 +209,15 @@ impl<'a> Reader<'a> {
             return <(Revision, Vec<(u64, u64)>)>::get(self).map(|_| Control::NoOp);
         }
         let control = Control::get_fields(tag, self)?;
+        if let Some(change) = standby::from_old_record(&control) {
+            return Ok(Control::Standby(change));
+        }
         match &control {
             Control::Map { ranges, .. } => {
                 let has_all_keys = ranges.first().is_some_and(|(start, _)| start.is_empty());
                 if !has_all_keys || !ranges.is_sorted_by(|a, b| a.0 < b.0) {
                     return Err(self.malformed());
                 }
-            }
-            Control::Member(member) if let Some(source) = SourceRecord::from_member(member) => {
-                return Ok(Control::Source(source.into()));
             }
             // After a newer cluster version, records may use formats unknown to this release.
             Control::Version(version) if version.release > Release::own() => {

@@ -9,6 +9,7 @@ mod chunks;
 mod control;
 mod decode;
 pub mod fields;
+mod standby;
 mod text;
 
 pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
@@ -126,13 +127,10 @@ impl Configuration {
 /// Alarm type for a member's full disk, which has no etcd equivalent.
 pub const FULL_DISK: i32 = i32::MIN;
 
-/// Alarm type that is raised, with member ID 0, while this cluster is a standby.
-pub const FOLLOWS: i32 = i32::MIN + 1;
-
-/// Whether alarms of this type may be raised and cleared only by the cluster itself, not by clients
-/// or backups.
+/// Whether neither clients nor backups may raise or clear alarms of this type, because the log gives
+/// it another meaning.
 pub fn is_internal_alarm(kind: i32) -> bool {
-    matches!(kind, FULL_DISK | FOLLOWS)
+    matches!(kind, FULL_DISK | standby::ALARM)
 }
 
 /// Users or roles by name, each with its new record, or `None` if it was deleted.
@@ -252,8 +250,10 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
 
 /// Like [`encode`], for a [`Record::Control`].
 pub fn encode_control(out: &mut Vec<u8>, at: Position, control: &Control, release: Release) {
-    if let Control::Source(source) = control {
-        return encode_control(out, at, &Control::Member(source.to_member()), release);
+    if let Control::Standby(change) = control
+        && !release.knows(RECORDS, control.tag())
+    {
+        return encode_control(out, at, &standby::to_old_record(change), release);
     }
     release.check(RECORDS, control.tag());
     begin(out, control.tag(), at);

@@ -3,6 +3,7 @@ use cored_proto::authpb::{Role, User};
 use super::*;
 use crate::format_version::ClusterVersion;
 use crate::format_version::Downgrade;
+use crate::standby::{Progress, SourceRecord, StandbyChange};
 use crate::types::{KeyRange, LaneId};
 
 fn samples() -> Vec<Record> {
@@ -37,6 +38,9 @@ fn samples() -> Vec<Record> {
         Control::Version(ClusterVersion { downgrade: Downgrade::Begun, ..Default::default() }),
         Control::NoOp,
         Control::Epoch(Epoch { number: 4, resume: at.before_control(), barriers: vec![5, 900] }),
+        Control::Standby(StandbyChange::Start),
+        Control::Standby(source(Progress::Failing("no quorum".into()))),
+        Control::Standby(StandbyChange::Promote),
     ];
     let writes = [
         Record::Write {
@@ -47,6 +51,13 @@ fn samples() -> Vec<Record> {
         Record::Write { at, ends: Some(LeaseId(77)), writes: vec![delete] },
     ];
     writes.into_iter().chain(controls.map(|control| Record::Control { at, control })).collect()
+}
+
+fn source(progress: Progress) -> StandbyChange {
+    let peer_ur_ls = vec!["http://a:1".to_owned(), "http://b:1".to_owned()];
+    let members = vec![pb::Member { peer_ur_ls, ..Default::default() }, pb::Member::default()];
+    let source = SourceRecord { cluster_id: 0xab, caught_up_ms: 7, progress, members };
+    StandbyChange::Source(source.into())
 }
 
 fn owned(seen: RecordRef<'_>) -> Record {
@@ -66,6 +77,42 @@ fn control_records_of_earlier_releases_can_be_read() {
         other => panic!("{other}"),
     });
     assert_eq!(records.collect::<Vec<_>>(), [Control::NoOp, Control::Compact(Revision(7))]);
+}
+
+#[test]
+fn a_standbys_state_is_logged_as_in_0_4_until_the_cluster_version_is_0_5() {
+    let alarm = |on| Control::Alarm { member: 0, alarm: -2_147_483_647, on };
+    let member = |name: &str| {
+        Control::Member(pb::Member {
+            name: name.to_owned(),
+            peer_ur_ls: vec!["http://a:1 http://b:1".to_owned(), String::new()],
+            client_ur_ls: vec![String::new(); 2],
+            ..Default::default()
+        })
+    };
+    let encoded = |control: &Control, release| {
+        let mut bytes = Vec::new();
+        encode_control(&mut bytes, Position::START, control, release);
+        bytes
+    };
+    for (change, old_record) in [
+        (StandbyChange::Start, alarm(true)),
+        (source(Progress::Replicating), member("ab 7 replicating ")),
+        (source(Progress::TakingOver), member("ab 7 taking-over ")),
+        (source(Progress::Failing("no quorum".into())), member("ab 7 failing no quorum")),
+        (source(Progress::Diverged("a restore".into())), member("ab 7 diverged a restore")),
+        (StandbyChange::Promote, alarm(false)),
+    ] {
+        let control = Control::Standby(change);
+        let old = encoded(&control, Release::OLDEST);
+        let new = encoded(&control, Release::OWN);
+        assert_eq!(old, encoded(&old_record, Release::OLDEST));
+        assert_eq!(new[0], 22);
+        let expected = [Record::Control { at: Position::START, control }];
+        for bytes in [old, new] {
+            assert_eq!(records_in(&bytes).map(owned).collect::<Vec<_>>(), expected);
+        }
+    }
 }
 
 #[test]
@@ -117,6 +164,9 @@ fn records_display_as_one_line_without_values_or_passwords() {
             "cluster version at 4+300: 0.3, downgrade begun",
             "no-op at 4+300",
             "epoch at 4+300: 4",
+            "standby at 4+300: started",
+            r#"standby at 4+300: source ab, caught up at 7 ms, Failing("no quorum")"#,
+            "standby at 4+300: promoted",
         ]
     );
 }

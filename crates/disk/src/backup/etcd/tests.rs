@@ -36,7 +36,7 @@ fn hash(versions: &[VersionRef<'_>], compacted: Revision) -> u32 {
 fn etcd_alarms_never_become_internal_alarms() {
     let mut snapshot = Snapshot::open(of_etcd()).expect("valid");
     // The writer omits internal alarms, so patch the alarm type in the file.
-    let (other, internal) = (cored_store::redo::FOLLOWS + 1, cored_store::redo::FOLLOWS);
+    let (other, internal) = (i32::MIN + 2, i32::MIN + 1);
     snapshot.backup.control.alarms.set(other, 0, true);
     let mut file = copied(&snapshot);
     let alarms = |file: &[u8]| Snapshot::open(file).expect("valid").backup.control.alarms;

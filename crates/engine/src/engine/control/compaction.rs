@@ -92,14 +92,14 @@ impl Compaction {
     /// Starts an automatic compaction if one is due.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords, fx: &mut Effects) {
         let (now_ms, current) = (core.now_ms(), core.revision());
-        if core.control.alarms.is_standby() {
+        if core.control.standby.is_active {
             return self.watch(core);
         }
         let Some(schedule) = &mut self.schedule else { return };
         let Some(at) = schedule.due(now_ms, current) else { return };
         self.log_step(at, Step::Starting, fx);
         let request = Request::Compact { revision: at.0, physical: false };
-        let logged = match core.control.alarms.rejection(&request) {
+        let logged = match core.control.rejection(&request) {
             Some(error) => Err(error),
             None => self.log(core, records, at, OnEffect::AutoCompacted(at, now_ms)),
         };

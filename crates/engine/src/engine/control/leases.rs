@@ -165,7 +165,7 @@ impl Leases {
     /// Logs the remaining TTL of all leases, so that they resume from it after a restart.
     pub fn log_all_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
-        if !remaining.is_empty() && !core.control.alarms.suspends_lease_expiry() {
+        if !remaining.is_empty() && !core.control.suspends_lease_expiry() {
             core.log_control(Control::Remaining(remaining));
         }
     }

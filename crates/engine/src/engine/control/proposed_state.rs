@@ -1,11 +1,12 @@
-//! Changes to alarms, users and roles, and published member names and client URLs. The coordinator
-//! checks alarm and user changes against the *proposed* state, which includes pending records.
+//! Changes to alarms, users and roles, the standby's state, and published member names and client
+//! URLs. The coordinator checks changes against the *proposed* state, which includes pending records.
 
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, Permit, Principal};
-use cored_store::redo::{Control, FOLLOWS};
+use cored_store::redo::Control;
+use cored_store::standby::{SourceRecord, Standby, StandbyChange};
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
@@ -19,8 +20,7 @@ use crate::request::ReplyBody;
 pub struct ProposedState {
     alarms: Alarms,
     auth: Arc<auth::Store>,
-    /// Whether this standby has diverged from its source.
-    pub has_diverged: bool,
+    standby: Standby,
 }
 
 impl ProposedState {
@@ -28,7 +28,7 @@ impl ProposedState {
     pub fn begin(&mut self, core: &Core) {
         self.alarms.clone_from(&core.control.alarms);
         self.auth.clone_from(&core.control.auth);
-        self.has_diverged = core.control.source.has_diverged();
+        self.standby.clone_from(&core.control.standby);
     }
 
     /// Raises an alarm for `member`. Returns false if it is already raised.
@@ -55,15 +55,21 @@ impl ProposedState {
         }
     }
 
-    /// Whether this cluster is a standby and no promotion has been logged.
-    pub fn follows(&self) -> bool {
-        self.alarms.is_standby()
+    pub fn standby(&self) -> &Standby {
+        &self.standby
+    }
+
+    /// Replaces the standby's source record. It restricts no client, so nothing waits for it.
+    pub fn replace_source(&mut self, core: &mut Core, source: Arc<SourceRecord>) {
+        let change = StandbyChange::Source(source);
+        self.standby.apply(&change);
+        core.log_control(Control::Standby(change));
     }
 
     /// Promotes the standby, and responds once that is in effect on all cores.
     pub fn end_following(&mut self, core: &mut Core, records: &mut ControlRecords, origin: Origin) {
-        self.alarms.set(FOLLOWS, 0, false);
-        let record = Control::Alarm { member: 0, alarm: FOLLOWS, on: false };
+        self.standby.apply(&StandbyChange::Promote);
+        let record = Control::Standby(StandbyChange::Promote);
         records.log(core, record, OnEffect::Reply(origin, Ok(ReplyBody::Done)));
     }
 

@@ -179,7 +179,7 @@ impl LeaseRevocations {
         if !core.is_leading() || core.is_stopping() || self.is_under_way {
             return false;
         }
-        if !core.control.alarms.suspends_lease_expiry() {
+        if !core.control.suspends_lease_expiry() {
             let room = LEASES_MAX.saturating_sub(self.waiting.len());
             for lease in self.clock.expired(core.now_ms(), room) {
                 if !self.is_ending(lease) {

@@ -1,10 +1,10 @@
 //! Imports the source cluster's revisions into a standby, on the coordinator.
 //!
 //! Each revision keeps its number, and all are logged in lane 0. No latches are needed, because
-//! [`Alarms::rejection`] rejects every other request that would take a revision. The last import
+//! [`ControlState::rejection`] rejects every other request that would take a revision. The last import
 //! promotes the standby.
 //!
-//! [`Alarms::rejection`]: crate::control_state::Alarms::rejection
+//! [`ControlState::rejection`]: crate::control_state::ControlState::rejection
 
 use cored_store::redo::Control;
 use cored_store::txn::TxnError;
@@ -51,12 +51,12 @@ impl Coordinator {
     ) -> OperationProgress {
         let Import { epoch, first, revisions, users, leases, limits, source, is_last } = import;
         // Not `core.control`: the last import may be logged but not yet in effect.
-        let follows = self.leading.proposed.follows();
-        let is_next = follows && first == core.order.counter().revision.next();
+        let standby = self.leading.proposed.standby();
+        let is_next = standby.is_active && first == core.order.counter().revision.next();
         let changes = !revisions.is_empty() || users.is_some() || source.is_some();
         let rejected = if epoch != core.epoch() {
             Some(Error::NoLeader)
-        } else if !is_next || self.leading.proposed.has_diverged && changes {
+        } else if !is_next || standby.source.has_diverged() && changes {
             Some(TxnError::FutureRevision.into())
         } else if self.imports.0.is_some()
             // Wait for lease revocations: the import could attach keys to such a lease.
@@ -81,8 +81,7 @@ impl Coordinator {
             core.log_control(Control::Limits(changes));
         }
         if let Some(source) = source {
-            self.leading.proposed.has_diverged = source.has_diverged();
-            core.log_control(Control::Source(source));
+            self.leading.proposed.replace_source(core, source);
         }
         let take = |writes| (core.order.take_write(core.id), writes);
         let revisions: Vec<_> = revisions.into_iter().map(take).collect();

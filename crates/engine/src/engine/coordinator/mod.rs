@@ -407,7 +407,7 @@ impl Coordinator {
             self.compaction.watch(core);
             return self.checkpoint.tick(core, &self.releases, fx);
         }
-        if !core.control.alarms.suspends_lease_expiry() {
+        if !core.control.suspends_lease_expiry() {
             self.leases.log_remaining(core);
         }
         self.leading.version.tick(core, &self.releases, &mut self.leading.records);

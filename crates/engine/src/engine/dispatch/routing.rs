@@ -26,7 +26,7 @@ impl Engine {
         if !core.is_leading() || core.replies.holds_back(id) {
             // Writes to a standby come only from the task that replicates the source cluster. Fail
             // them instead of forwarding, so that the task stops when leadership is lost.
-            let changes = core.control.alarms.is_standby() && request.cost_bytes().is_some();
+            let changes = core.control.standby.is_active && request.cost_bytes().is_some();
             if changes || matches!(request, Request::Import(_)) {
                 return core.replies.deliver(id, Err(Error::NoLeader), fx);
             }
@@ -38,7 +38,7 @@ impl Engine {
         if !core.members.is_alone {
             core.replies.confirming.add(id, &request);
         }
-        if core.control.alarms.rejection(&request).is_none()
+        if core.control.rejection(&request).is_none()
             && self.backpressure.holds_back(&request, core.now_ms())
         {
             return self.backpressure.wait(id, request);

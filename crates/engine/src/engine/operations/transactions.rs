@@ -67,8 +67,8 @@ impl CrossShardTransactions {
     pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
         // On a standby, reject writes before reading anything. Imports ignore latches, so the last
         // import could change the keys and promote the standby before this is evaluated.
-        if core.control.alarms.is_standby()
-            && let Some(error) = core.control.alarms.rejection(&request)
+        if core.control.standby.is_active
+            && let Some(error) = core.control.rejection(&request)
         {
             return core.respond(origin, Err(error), fx);
         }
@@ -193,7 +193,7 @@ impl CrossShardTransactions {
             return self.reject(core, op, Error::TooManyRequests, fx);
         }
         let admitted = core.control.auth.admit(origin.id.permit);
-        let rejected = core.control.alarms.rejection(request).or(admitted.err().map(Error::from));
+        let rejected = core.control.rejection(request).or(admitted.err().map(Error::from));
         let checked = match rejected {
             Some(error) => Err(error),
             None => txn::check(&state, &txn, &plan, &meter)

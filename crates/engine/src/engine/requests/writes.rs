@@ -87,9 +87,9 @@ impl Core {
         let (order, core) = (&self.order, self.id);
         let mut take = || order.take_write(core);
         let outgoing = &mut self.outgoing;
-        let (alarms, auth) = (&self.control.alarms, &self.control.auth);
+        let auth = &self.control.auth;
         let mut evaluate = || {
-            if let Some(error) = alarms.rejection(&request) {
+            if let Some(error) = self.control.rejection(&request) {
                 return Err(error);
             }
             auth.admit(origin.id.permit)?;

@@ -3,7 +3,8 @@
 use cored_proto::authpb;
 use cored_store::auth::Store;
 use cored_store::redo::Chunks;
-use cored_store::redo::{self, Change, FOLLOWS, Write};
+use cored_store::redo::{self, Change, Control, Write};
+use cored_store::standby::StandbyChange;
 use cored_store::txn::TxnError;
 use pb::compare::{CompareTarget, TargetUnion};
 
@@ -31,11 +32,17 @@ fn import(node: &Node, first: i64, revisions: &[&[&str]], is_last: bool) -> Requ
     Request::Import(Box::new(Import { epoch, first, revisions, is_last, ..Import::default() }))
 }
 
+/// Restarts `node` as a standby. The server's standby starts with this record in its checkpoint.
+fn as_standby(mut node: Node) -> Node {
+    node.engines[0].core.log_control(Control::Standby(StandbyChange::Start));
+    node.turn(0, Vec::new());
+    node.settle();
+    Node::start(2, 2, node.log, None)
+}
+
 #[test]
 fn a_standby_replaces_its_users_and_roles() {
-    let mut node = two();
-    let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-    node.call(1, Request::Alarm(follows)).expect("raised");
+    let mut node = as_standby(two());
     let mut replace = |names: [&str; 2], enabled| {
         let mut source = Store::default();
         let users = names.map(|name| {
@@ -65,8 +72,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
         not_next,
         "it is not a standby"
     );
-    let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-    node.call(1, Request::Alarm(follows)).expect("raised");
+    let mut node = as_standby(node);
     node.call(1, Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None }).expect("a grant");
     let first: &[&[&str]] = &[&["a=1", "x=1"], &["a"], &["b=2", "y=leased"]];
     assert_eq!(
@@ -106,9 +112,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
 
 #[test]
 fn a_transaction_from_before_the_last_import_does_not_use_stale_reads() {
-    let mut node = two();
-    let follows = pb::AlarmRequest { action: 1, member_id: 0, alarm: FOLLOWS };
-    node.call(1, Request::Alarm(follows)).expect("raised");
+    let mut node = as_standby(two());
     let absent = pb::Compare {
         key: "a".into(),
         target: CompareTarget::Create.into(),

@@ -1,0 +1,92 @@
+//! How a change of the standby's state is encoded. Release 0.4 has no record for it, and logs one of
+//! two others instead. Only this module knows them; all other code sees a [`Control::Standby`].
+//!
+//! ```text
+//! Start, Promote   the alarm `ALARM` of member 0, raised or cleared
+//! Source           the record of member 0, with the fields as text in its name and its URLs
+//! ```
+
+use cored_proto::etcdserverpb as pb;
+
+use super::Control;
+use crate::standby::{Progress, SourceRecord, StandbyChange};
+
+/// The alarm type with which release 0.4 marks a standby.
+pub(super) const ALARM: i32 = i32::MIN + 1;
+
+crate::variants! { StandbyChange {
+    0 Start,
+    1 Source(source),
+    2 Promote,
+} }
+
+crate::variants! { Progress {
+    0 Replicating,
+    1 TakingOver,
+    2 Failing(reason),
+    3 Diverged(reason),
+} }
+
+crate::fields! { SourceRecord { cluster_id, caught_up_ms, progress, members } }
+
+/// The record that release 0.4 logs for `change`.
+pub(super) fn to_old_record(change: &StandbyChange) -> Control {
+    match change {
+        StandbyChange::Start => Control::Alarm { member: 0, alarm: ALARM, on: true },
+        StandbyChange::Source(source) => Control::Member(to_member(source)),
+        StandbyChange::Promote => Control::Alarm { member: 0, alarm: ALARM, on: false },
+    }
+}
+
+/// The inverse of [`to_old_record`]. `None` for a real alarm, a real member and all other records.
+pub(super) fn from_old_record(control: &Control) -> Option<StandbyChange> {
+    match control {
+        Control::Alarm { member: 0, alarm: ALARM, on: true } => Some(StandbyChange::Start),
+        Control::Member(member) if member.id == 0 => {
+            Some(StandbyChange::Source(from_member(member)?.into()))
+        }
+        Control::Alarm { member: 0, alarm: ALARM, on: false } => Some(StandbyChange::Promote),
+        _ => None,
+    }
+}
+
+fn to_member(source: &SourceRecord) -> pb::Member {
+    let SourceRecord { cluster_id, caught_up_ms, progress, members } = source;
+    let progress = match progress {
+        Progress::Replicating => "replicating",
+        Progress::TakingOver => "taking-over",
+        Progress::Failing(_) => "failing",
+        Progress::Diverged(_) => "diverged",
+    };
+    let reason = source.reason().unwrap_or_default();
+    pb::Member {
+        name: format!("{cluster_id:x} {caught_up_ms} {progress} {reason}"),
+        peer_ur_ls: members.iter().map(|it| it.peer_ur_ls.join(" ")).collect(),
+        client_ur_ls: members.iter().map(|it| it.client_ur_ls.join(" ")).collect(),
+        ..pb::Member::default()
+    }
+}
+
+fn from_member(member: &pb::Member) -> Option<SourceRecord> {
+    let words: Vec<&str> = member.name.splitn(4, ' ').collect();
+    let [cluster_id, caught_up_ms, progress, reason] = words[..] else { return None };
+    let progress = match progress {
+        "replicating" => Progress::Replicating,
+        "taking-over" => Progress::TakingOver,
+        "failing" => Progress::Failing(reason.to_owned()),
+        "diverged" => Progress::Diverged(reason.to_owned()),
+        _ => return None,
+    };
+    let urls = |urls: &str| urls.split_whitespace().map(str::to_owned).collect();
+    let of_source = |(peer, client): (&String, &String)| pb::Member {
+        peer_ur_ls: urls(peer),
+        client_ur_ls: urls(client),
+        ..pb::Member::default()
+    };
+    Some(SourceRecord {
+        cluster_id: u64::from_str_radix(cluster_id, 16).ok()?,
+        caught_up_ms: caught_up_ms.parse().ok()?,
+        progress,
+        members: member.peer_ur_ls.iter().zip(&member.client_ur_ls).map(of_source).collect(),
+    })
+}
