@@ -97,7 +97,7 @@ fn strings(list: &Value) -> Vec<String> {
     texts(list).into_iter().map(str::to_owned).collect()
 }
 
-/// `None` for a member of release 0.3.
+/// `None` if the cluster was not started as a standby, or if only its leader can respond.
 fn state(report: &Value) -> Option<State> {
     State::ALL.into_iter().find(|state| report["state"] == state.name())
 }
@@ -254,11 +254,7 @@ async fn request(context: &Context, verb: &str, path: &str) -> Result<Value, Fai
             Err(error) => Err(error),
         };
         match report {
-            Ok(report)
-                if report["follows"] == false
-                    || report["leads"] == true
-                    || state(&report).is_some() =>
-            {
+            Ok(report) if report["follows"] == false || state(&report).is_some() => {
                 return Ok(report);
             }
             Ok(_) => {

@@ -19,7 +19,6 @@ use bytes::Bytes;
 use cored_engine::request::{Error, ReadLimits};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
-use cored_store::standby::SourceRecord;
 use cored_store::txn::cost;
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
@@ -87,8 +86,7 @@ impl Api {
         }
         let record = self.queue.view().source_record.clone();
         let state = record.state(self.queue.view().follows, cored_os::unix_ms());
-        // A leader of release 0.3 writes no record, and a rolling upgrade waits for each member.
-        if state.is_healthy() || *record == SourceRecord::default() {
+        if state.is_healthy() {
             return Ok(());
         }
         Err(Status { code: Code::Unavailable, message: state.name().into() })
