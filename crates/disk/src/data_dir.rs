@@ -114,7 +114,7 @@ pub struct DataDirectory {
     /// The `member` directory.
     path: PathBuf,
     identity: Identity,
-    _lock: FileLock,
+    _locks: Vec<FileLock>,
 }
 
 impl DataDirectory {
@@ -125,7 +125,7 @@ impl DataDirectory {
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
     ) -> Result<DataDirectory, E> {
         check_release(config)?;
-        let (path, lock) = make(config)?;
+        let (path, locks) = make(config)?;
         if let Some(identity) = read_identity(&OsFileSystem, &path)? {
             if let Some(requested) = config.lanes.filter(|requested| *requested != identity.lanes) {
                 return Err(Error::Lanes { path, requested, found: identity.lanes }.into());
@@ -138,10 +138,10 @@ impl DataDirectory {
                 let path = path.display();
                 tracing::warn!(%path, "discovery is ignored since the member is initialized already");
             }
-            return Ok(DataDirectory { path, identity, _lock: lock });
+            return Ok(DataDirectory { path, identity, _locks: locks });
         }
         let found = bootstrap()?;
-        let data_dir = DataDirectory { path, identity: identity(config, found)?, _lock: lock };
+        let data_dir = DataDirectory { path, identity: identity(config, found)?, _locks: locks };
         data_dir.write()?;
         Ok(data_dir)
     }
@@ -152,16 +152,16 @@ impl DataDirectory {
         let Some(identity) = read_identity(&OsFileSystem, &path)? else {
             return Err(Error::NotOurs { path, why: "it has no identity".into() });
         };
-        let lock = lock(&path)?;
-        Ok(DataDirectory { path, identity, _lock: lock })
+        let locks = vec![lock(&path)?];
+        Ok(DataDirectory { path, identity, _locks: locks })
     }
 
     /// Creates and locks a data directory. It has no identity file until [`DataDirectory::write`]
     /// is called.
     pub fn create(config: &Config, members: Members) -> Result<DataDirectory, Error> {
         let identity = identity(config, (members, None))?;
-        let (path, lock) = make(config)?;
-        Ok(DataDirectory { path, identity, _lock: lock })
+        let (path, locks) = make(config)?;
+        Ok(DataDirectory { path, identity, _locks: locks })
     }
 
     /// Removes, best effort, the files from [`DataDirectory::create`] and [`DataDirectory::write`].
@@ -347,8 +347,8 @@ pub(super) fn write_placeholder(member: &Path) -> io::Result<()> {
     OsFileSystem.replace(&member.join(DB), &member.join(DB_NEW), DB_PLACEHOLDER.as_bytes())
 }
 
-/// Creates the `member` directory and its [`DB`] file if they are missing, and locks it.
-fn make(config: &Config) -> Result<(PathBuf, FileLock), Error> {
+/// Creates the `member` directory and its [`DB`] file if they are missing, and locks both.
+fn make(config: &Config) -> Result<(PathBuf, Vec<FileLock>), Error> {
     let (data_dir, path) = (&config.data_dir, member_dir(&config.data_dir)?);
     if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
         return Err(Error::NotOurs { path, why: "it has a checkpoint and no identity".into() });
@@ -364,7 +364,23 @@ fn make(config: &Config) -> Result<(PathBuf, FileLock), Error> {
     if !path.join(DB).exists() {
         write_placeholder(&path).map_err(failed)?;
     }
-    Ok((path, lock))
+    let db_lock = lock_db(&path)?;
+    Ok((path, vec![lock, db_lock]))
+}
+
+/// Takes the lock that a running etcd holds on its [`DB`] file: bbolt's exclusive `flock`. A tool
+/// that gets this lock concludes that no member is running. It then finds that the placeholder is
+/// not a valid database, and may delete the directory.
+pub(super) fn lock_db(member: &Path) -> Result<FileLock, Error> {
+    let path = member.join(DB);
+    // NFS grants an exclusive lock only to writers.
+    let db = OpenOptions::new().read(true).write(true).open(&path);
+    match db.and_then(FileLock::try_new) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(Error::Locked { path: member.to_owned(), pid: None })
+        }
+        lock => lock.map_err(Error::directory(&path)),
+    }
 }
 
 pub fn lock(path: &Path) -> Result<FileLock, Error> {

@@ -8,9 +8,6 @@
 //!
 //! This module never modifies the directory.
 
-use std::fs::OpenOptions;
-use std::io;
-
 use cored_config::Config;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -23,7 +20,7 @@ use super::{ORIGINAL, names, rejected, wal};
 use crate::Error;
 use crate::backup::etcd::{self, Snapshot};
 use crate::checkpoints;
-use crate::data_dir::{DB, IDENTITY, SNAP};
+use crate::data_dir::{self, DB, IDENTITY, SNAP};
 
 /// A locked etcd data directory. etcd cannot start on it while this value lives.
 pub(super) struct Source {
@@ -38,19 +35,13 @@ impl Source {
     pub(super) fn lock(config: &Config) -> Result<Source, Error> {
         let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
         let path = member.join(DB);
-        let locked = || Error::Locked { path: member.clone(), pid: None };
-        // bbolt takes the same lock. NFS grants it only to writers.
-        let db = OpenOptions::new().read(true).write(true).open(&path);
-        let lock = match db.and_then(FileLock::try_new) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(locked()),
-            lock => lock.map_err(Error::directory(&path))?,
-        };
+        let lock = data_dir::lock_db(&member)?;
         // A running etcd briefly releases that lock when it replaces its database, but never its
         // WAL locks.
         let segments = wal::segments(wal_dir).map_err(Error::directory(wal_dir))?;
         for segment in &segments {
             if segment.is_locked().map_err(Error::directory(wal_dir))? {
-                return Err(locked());
+                return Err(Error::Locked { path: member, pid: None });
             }
         }
         let logs = names(wal_dir).map_err(Error::directory(wal_dir))?;

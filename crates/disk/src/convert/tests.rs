@@ -105,6 +105,8 @@ fn a_stopped_single_member_keeps_its_data_and_its_ids() {
             (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32)
         );
         assert!(opened.was_created_single());
+        let placeholder = fs::File::open(fixture.db()).expect("a file");
+        assert!(placeholder.try_lock_shared().is_err(), "the lock is on the new file");
     }
 }
 

@@ -94,6 +94,18 @@ fn a_second_open_is_rejected_with_the_lock_holders_pid() {
     }
 }
 
+/// bbolt takes a shared lock to read a database, and an exclusive one to write it.
+#[test]
+fn a_member_and_etcds_tools_lock_each_other_out() {
+    let directory = temporary();
+    let data_dir = open(directory.path(), &[]).expect("free");
+    let tool = File::open(data_dir.path().join(DB)).expect("the placeholder");
+    assert!(matches!(tool.try_lock_shared(), Err(fs::TryLockError::WouldBlock)));
+    drop(data_dir);
+    tool.try_lock_shared().expect("released");
+    assert!(matches!(open(directory.path(), &[]), Err(Error::Locked { pid: None, .. })));
+}
+
 /// The duplicated descriptor simulates one inherited by a child that another thread is spawning.
 #[test]
 fn a_lock_is_released_although_a_child_shares_its_descriptor() {
