@@ -6,7 +6,10 @@ use std::thread;
 use cored_wal::testing::{Crash, MemoryDisk};
 use cored_wal::{Error, Options};
 
-use crate::model::{Model, corruption_location, open, options, written};
+use crate::model::{DATA, Model, corruption_location, open, options, written};
+
+/// The size of a frame without its payload.
+const HEADER_BYTES: usize = 40;
 
 /// Opens the log and asserts that it returns every record or fails. Returns the location in the
 /// error.
@@ -207,6 +210,46 @@ fn a_misdirected_block_is_detected_or_harmless() {
                 let what = format!("block {source} of {from} at {target} of {to}");
                 assert_intact_or_rejected(&copy, &model, &options, &what);
             }
+        }
+    }
+}
+
+/// All payloads of one length that end in their own CRC-32C have the same CRC-32C, so only the
+/// header tells their frames apart.
+#[test]
+fn a_frame_is_rejected_in_another_place_even_if_its_payload_defeats_the_crc() {
+    let options = Options { segment_bytes: 16 << 10, group_bytes_max: 4 << 10, ..options() };
+    let disk = MemoryDisk::new(14);
+    let mut log = open(&disk, &options).expect("a new log").log;
+    let mut model = Model::default();
+    for number in 0..12 {
+        let mut payload = format!("record {number:05}").into_bytes();
+        payload.extend(crc32c::crc32c(&payload).to_le_bytes());
+        model.append(&mut log, 0, DATA, payload);
+        // Two frames per block, so that some have the same offset in different segments.
+        if number % 2 == 1 {
+            log.flush().unwrap();
+        }
+    }
+    model.acknowledge(log.durable());
+    log.close().unwrap();
+
+    let find_frame = |payload: &[u8]| {
+        disk.segments().into_iter().find_map(|segment| {
+            let at = disk.content(segment).windows(payload.len()).position(|it| it == payload)?;
+            Some((segment, at - HEADER_BYTES..at + payload.len()))
+        })
+    };
+    let frames = model.items.iter().map(|item| find_frame(&item.payload).expect("written"));
+    let frames: Vec<_> = frames.collect();
+    assert_ne!(frames[0].0, frames[11].0, "the frames span segments");
+    for source in &frames {
+        let frame = disk.content(source.0)[source.1.clone()].to_vec();
+        for target in frames.iter().filter(|target| *target != source) {
+            let copy = copy(&disk);
+            copy.edit(target.0, |bytes| bytes[target.1.clone()].copy_from_slice(&frame));
+            let result = open(&copy, &options);
+            assert!(corruption_location(&result).is_some(), "{source:?} at {target:?}");
         }
     }
 }
