@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::http::{Lines, b64, number, text};
 use crate::common::wait::{pace, wait_until};
+use crate::common::workload::crc_defeating_value;
 use crate::common::{Http, Server};
 
 const WRITERS: usize = 4;
@@ -58,7 +59,7 @@ fn write(port: u16, writer: usize, serial: &AtomicU64, acknowledged: &AckedChang
     loop {
         let n = serial.fetch_add(1, Ordering::Relaxed);
         let key = |i: u64| format!("kill/{}/{writer}", i % KEYS);
-        let value = format!("{writer}-{n}");
+        let value = crc_defeating_value(&format!("{writer}-{n}"));
         let put = |i| Change { key: key(i), value: Some(value.clone()) };
         let done = match random.below(10) {
             0 => delete(&mut http, &key(random.below(KEYS))),

@@ -174,7 +174,7 @@ impl Shared {
         let mut known = BTreeMap::new();
         while !self.should_stop.load(SeqCst) {
             let serial = self.serial.fetch_add(1, SeqCst);
-            let value = format!("{number}-{serial}");
+            let value = crc_defeating_value(&format!("{number}-{serial}"));
             // A pseudo-random number derived from the serial.
             let noise = (serial + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
             let first = self.key(noise >> 8);
@@ -263,6 +263,17 @@ impl Shared {
             pace(READS_EVERY);
         }
     }
+}
+
+/// A value that starts with `label` and ends in its own CRC-32C. All such values have the same
+/// length and the same CRC-32C, and are large enough to be stored in segments.
+pub fn crc_defeating_value(label: &str) -> String {
+    let attempt = |nonce: u16| {
+        let mut value = format!("{label:.<136}{nonce:04x}").into_bytes();
+        value.extend(crc32c::crc32c(&value).to_le_bytes());
+        String::from_utf8(value).ok()
+    };
+    (0..=u16::MAX).find_map(attempt).expect("one CRC in 16 is ASCII")
 }
 
 pub fn get(key: &str) -> pb::RangeRequest {

@@ -9,6 +9,8 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 
+use crate::common::workload::crc_defeating_value;
+
 /// Number of steps in a round. Most are a single request.
 pub const STEPS: u64 = RANDOM + 10 + STREAMS as u64;
 
@@ -235,6 +237,7 @@ impl Random {
         match self.below(100) {
             0 => vec![b'x'; 300_000].into(),
             1..20 => Bytes::new(),
+            20..30 => crc_defeating_value(&self.below(3).to_string()).into(),
             _ => Bytes::from_static(self.pick(&[b"1", b"2", b"3", b"10"])),
         }
     }
