@@ -48,12 +48,50 @@ fn any_range(random: &mut Random) -> (Bytes, Bytes) {
     }
 }
 
-fn put(random: &mut Random, value: u64, plain: bool) -> pb::PutRequest {
-    // Make some values large enough that a turn's records span several groups in the log.
-    let copies = if random.one_in(12) { 500 } else { 1 };
+/// The values that a seed's clients write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ValueKind {
+    /// Each request has its own, of a few digits.
+    Unique,
+    /// Each request has its own, which ends in its own CRC-32C. Those of one length, and files of
+    /// equally many of them, have the same CRC-32C.
+    CrcDefeating,
+    /// There are only a few of these, so different keys and versions have equal values.
+    Repeated,
+}
+
+impl ValueKind {
+    pub(super) const ALL: [ValueKind; 3] =
+        [ValueKind::Unique, ValueKind::CrcDefeating, ValueKind::Repeated];
+}
+
+/// The values of one request.
+#[derive(Clone, Copy)]
+pub(super) struct Values {
+    pub(super) kind: ValueKind,
+    /// Unique to the request.
+    pub(super) serial: u64,
+}
+
+impl Values {
+    fn draw(self, random: &mut Random) -> Bytes {
+        // Make some values large enough that a turn's records span several groups in the log.
+        let copies = if random.one_in(12) { 500 } else { 1 };
+        let number = match self.kind {
+            ValueKind::Unique => return self.serial.to_string().repeat(copies).into(),
+            ValueKind::CrcDefeating => self.serial,
+            ValueKind::Repeated => self.serial % 3,
+        };
+        let mut value = format!("{number:04}").repeat(copies).into_bytes();
+        value.extend(crc32c::crc32c(&value).to_le_bytes());
+        value.into()
+    }
+}
+
+fn put(random: &mut Random, value: Values, plain: bool) -> pb::PutRequest {
     let mut put = pb::PutRequest {
         key: key(random),
-        value: value.to_string().repeat(copies).into(),
+        value: value.draw(random),
         prev_kv: random.one_in(2),
         ..Default::default()
     };
@@ -129,7 +167,7 @@ fn delete(random: &mut Random) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key, range_end, prev_kv: random.one_in(2) }
 }
 
-fn branch(random: &mut Random, value: u64, latest: i64, depth: u32) -> Vec<pb::RequestOp> {
+fn branch(random: &mut Random, value: Values, latest: i64, depth: u32) -> Vec<pb::RequestOp> {
     (0..random.below(4))
         .map(|_| {
             let request = match random.below(9) {
@@ -146,7 +184,7 @@ fn branch(random: &mut Random, value: u64, latest: i64, depth: u32) -> Vec<pb::R
         .collect()
 }
 
-fn any_txn(random: &mut Random, value: u64, latest: i64, depth: u32) -> pb::TxnRequest {
+fn any_txn(random: &mut Random, value: Values, latest: i64, depth: u32) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: (0..random.below(3)).map(|_| compare(random)).collect(),
         success: branch(random, value, latest, depth),
@@ -154,7 +192,7 @@ fn any_txn(random: &mut Random, value: u64, latest: i64, depth: u32) -> pb::TxnR
     }
 }
 
-fn txn(random: &mut Random, value: u64, latest: i64) -> pb::TxnRequest {
+fn txn(random: &mut Random, value: Values, latest: i64) -> pb::TxnRequest {
     loop {
         let txn = any_txn(random, value, latest, 0);
         if !cored_store::txn::has_duplicates(&txn) {
@@ -186,9 +224,13 @@ impl Workload {
     }
 }
 
-/// Generates a request that passes API validation. `value` must be unique, and `latest` is a
-/// revision known to exist.
-pub(super) fn request(random: &mut Random, workload: Workload, value: u64, latest: i64) -> Request {
+/// Generates a request that passes API validation. `latest` is a revision known to exist.
+pub(super) fn request(
+    random: &mut Random,
+    workload: Workload,
+    value: Values,
+    latest: i64,
+) -> Request {
     if workload == Workload::Leases && random.one_in(2) {
         return about_leases(random, value);
     }
@@ -257,7 +299,7 @@ fn about_the_past(random: &mut Random, latest: i64) -> Request {
     }
 }
 
-fn about_one_key(random: &mut Random, value: u64, latest: i64) -> Request {
+fn about_one_key(random: &mut Random, value: Values, latest: i64) -> Request {
     match random.below(20) {
         0 | 1 => Request::DeleteRange(pb::DeleteRangeRequest {
             key: key(random),
@@ -276,7 +318,7 @@ fn about_one_key(random: &mut Random, value: u64, latest: i64) -> Request {
     }
 }
 
-fn about_leases(random: &mut Random, value: u64) -> Request {
+fn about_leases(random: &mut Random, value: Values) -> Request {
     let id = lease(random);
     match random.below(12) {
         0 | 1 => Request::LeaseRevoke { id, forbidden: Arc::default() },
@@ -294,7 +336,7 @@ fn about_leases(random: &mut Random, value: u64) -> Request {
     }
 }
 
-fn leased(random: &mut Random, value: u64) -> pb::PutRequest {
+fn leased(random: &mut Random, value: Values) -> pb::PutRequest {
     pb::PutRequest { lease: lease(random).0, ..put(random, value, true) }
 }
 

@@ -7,6 +7,7 @@
 
 use std::fmt;
 
+use super::client::ValueKind;
 use super::limits::Sizes;
 use super::network::Behavior;
 use super::world::{Fault, Triggers};
@@ -134,6 +135,7 @@ pub(super) struct Settings {
     /// One in this many reads of values fails.
     pub(super) failed_read_period: u64,
     pub(super) has_serializable_reads: bool,
+    pub(super) values: ValueKind,
     pub(super) fault_period: u64,
     /// The number of faults that can be active at the same time.
     pub(super) faults_max: usize,
@@ -195,6 +197,7 @@ impl Settings {
             job_fault_period: draws.period("job_fault_period", 40, 2, 16),
             failed_read_period: draws.period("failed_read_period", 80, 4, 100),
             has_serializable_reads: draws.flag("serializable_reads", 50),
+            values: ValueKind::ALL[draws.one_of("values", &[0, 0, 1, 1, 2]) as usize],
             fault_period: draws.period("fault_period", 0, 150 * scale, 3000 * scale),
             faults_max: draws.one_of("faults_max", &[1, 2, 2, 3, 5]) as usize,
             fault_ms_max: draws.one_of("fault_ms_max", &[300, 3000, 3000, 10_000]),

@@ -60,8 +60,9 @@ impl World {
     fn any_request(&mut self) -> Request {
         let Settings { kinds_seed, request_skew, .. } = self.settings;
         let latest = self.checker.highest_seen().0;
+        let values = client::Values { kind: self.settings.values, serial: self.next };
         loop {
-            let request = client::request(&mut self.random, self.workload, self.next, latest);
+            let request = client::request(&mut self.random, self.workload, values, latest);
             let rarity = Name::of(&request, 1).random(kinds_seed).below(request_skew + 1);
             if self.random.one_in(1 << rarity) {
                 return request;
