@@ -103,6 +103,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "if wrote || arrived > 0 {",
     },
     Mutant {
+        name: "the deletion of an absent key skips leadership confirmation",
+        rule: "R4",
+        file: "crates/engine/src/engine/core/pending.rs",
+        replace: "delete.deleted > 0",
+        with: "delete.deleted >= 0",
+    },
+    Mutant {
         name: "a lease renewal skips leadership confirmation",
         rule: "R4",
         file: "crates/engine/src/engine/core/pending.rs",

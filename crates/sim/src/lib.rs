@@ -19,6 +19,7 @@ mod attribution;
 mod checker;
 mod client;
 mod clock;
+mod confirmations;
 mod counts;
 mod data_directory;
 mod file_system;

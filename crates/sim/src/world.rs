@@ -407,6 +407,7 @@ impl World {
             self.triggers.observe(self.statistics.count(Category::PeerMessage, &message));
             if let PeerMessage::Raft(_, raft) = &message {
                 self.triggers.observe(self.statistics.count(Category::RaftMessage, &raft.msg_type));
+                self.invariants.confirmations.on_send(raft, self.next);
             }
             self.send(place, to, message);
         }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use cored_engine::control_state::ControlState;
+use cored_engine::lane::Voters;
 use cored_engine::order::{Order, Role};
 use cored_engine::replay::CheckpointState;
 use cored_engine::request::{Error, Reply, Request, RequestId};
@@ -20,6 +21,7 @@ use cored_store::types::{KeyRange, LaneId, Position, Revision};
 use super::finish::EarlyStop;
 use super::{CoreIndex, World};
 use crate::checker::{Rows, Violation, expect_equal};
+use crate::confirmations::{self, Confirmations};
 use crate::history::{History, LoggedEntry, Point};
 use crate::member::{Core, Member, Phase};
 use crate::model::ControlModel;
@@ -31,6 +33,7 @@ const AWAITED_TTL_MAX_S: i64 = 10;
 
 pub(super) struct Invariants {
     pub(super) history: History,
+    pub(super) confirmations: Confirmations,
     /// Set after a forced start, until it is known which branch of the history the member has.
     /// Holds the entries that it has logged since.
     pub(super) unplaced: Option<Vec<LoggedEntry>>,
@@ -52,6 +55,7 @@ impl Invariants {
     pub(super) fn new(history: History) -> Invariants {
         Invariants {
             history,
+            confirmations: Confirmations::default(),
             unplaced: None,
             early_compactions: BTreeSet::new(),
             published: None,
@@ -211,7 +215,7 @@ impl World {
         id: u64,
         reply: &Result<Reply, Error>,
     ) -> Result<(), Violation> {
-        let Invariants { history, requests, .. } = &mut self.invariants;
+        let Invariants { history, requests, confirmations, .. } = &mut self.invariants;
         let RequestStart { at, epoch, membership, permit } =
             requests.remove(&id).expect("it was sent");
         let request = self.checker.request(id).expect("it was sent");
@@ -236,6 +240,16 @@ impl World {
                  from {at} {:?} to {} {:?}",
                 points[0].control, last.at, last.control
             )));
+        }
+        // The only voter cannot be deposed.
+        let has_other_voters = |it: &&Configuration| Voters::from(*it).voters.len() > 1;
+        if needs_leader(request)
+            && !confirmations.covers(id)
+            && confirmations::is_read(request, reply)
+            && window.memberships.iter().all(has_other_voters)
+        {
+            let text = "took no position, and no confirmation began after it (R4)";
+            return Err(Violation::new(format!("request {id}, {}, {text}", Brief(request))));
         }
         let member = &self.members[place.0];
         let role = member.cores[place.1].engine.role();
