@@ -123,6 +123,13 @@ impl MemoryFileSystem {
         MemoryFileSystem(Arc::new(Mutex::new(state)))
     }
 
+    /// The length of a file, if it exists. This does not count as a call.
+    pub(super) fn peek_len_bytes(&self, path: &Path) -> Option<u64> {
+        let state = self.state();
+        let number = state.find(path).ok()?;
+        Some(state.inodes[number].content.0.len() as u64)
+    }
+
     /// Flips a bit of a file on the disk.
     pub(super) fn flip_bit(&self, path: &Path, offset: usize) {
         let mut state = self.state();

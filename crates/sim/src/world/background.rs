@@ -115,6 +115,9 @@ impl World {
             if let Some(how) = crash {
                 return self.crash(at, how);
             }
+            if !self.is_corrupt {
+                self.members[at].assert_files_exist();
+            }
         }
     }
 
@@ -285,6 +288,30 @@ impl Member {
                     }
                     Err(error) => Err(error),
                 }
+            }
+        }
+    }
+
+    /// Asserts that the latest checkpoint, and each one that a shard still reads, has all its files
+    /// in full. Only jobs create and remove files. An open file outlives its name, so reads would
+    /// not notice.
+    fn assert_files_exist(&self) {
+        let shards = self.cores.iter().flat_map(|core| core.engine.settled_shards());
+        let mut in_use: Vec<_> = shards.filter_map(|(_, it)| it.store().checkpoint()).collect();
+        in_use.extend(self.checkpoints.checkpoint());
+        in_use.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        for checkpoint in in_use {
+            let contents = checkpoint.contents();
+            let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
+            let segments = contents.segments.iter().map(|row| (row.file_id(), row.part()));
+            for (file, part) in blocks.chain(segments) {
+                let len_bytes = self.directory.fs.peek_len_bytes(&self.checkpoints.file(file));
+                assert!(
+                    len_bytes >= Some(part.end),
+                    "member {}: the checkpoint at {} needs {part:?} of {file}, whose length is {len_bytes:?}",
+                    self.id,
+                    checkpoint.at()
+                );
             }
         }
     }
