@@ -167,6 +167,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "binds: Vec::new(), ..",
     },
     Mutant {
+        name: "a half-revoked lease keeps its TTL",
+        rule: "R9",
+        file: "crates/engine/src/engine/control/revocation.rs",
+        replace: "core.log_control(Control::Grant { lease: id, ttl_s: 0 });",
+        with: "",
+    },
+    Mutant {
         name: "a revocation does not latch the keys of its lease",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",

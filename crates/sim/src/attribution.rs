@@ -1,8 +1,8 @@
 //! Checks that a request writes at most once, and never after it was rejected.
 //!
-//! An acknowledged write names its revision. Every other revision must delete the keys of a lease,
-//! or be exactly what some request with an unknown outcome would write there. No request can
-//! account for two revisions, and a rejected one accounts for none.
+//! An acknowledged write names its revision. Every other revision must delete keys of a lease that
+//! is ending, or be exactly what some request with an unknown outcome would write there. No request
+//! can account for two revisions, and a rejected one accounts for none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ use cored_store::redo::{Change, Write};
 use cored_store::types::{LeaseId, Revision};
 
 use crate::checker::{Rows, States, Violation, all_leases};
+use crate::history::History;
 
 /// A request whose client never learned whether it was executed.
 pub(super) struct UnknownOutcome {
@@ -23,28 +24,36 @@ pub(super) struct UnknownOutcome {
 pub(super) fn attribute(
     revisions: impl Iterator<Item = Revision>,
     unknown: &[UnknownOutcome],
-    states: &States,
+    history: &History,
 ) -> Result<(), Violation> {
+    let states = history.states();
     let mut matching = Matching { unknown, states, revisions: BTreeMap::new() };
     for at in revisions {
         let writes = &states.writes[&at];
-        let is_explained = deletes_keys_of_one_lease(writes, states.at(at.prev())?)
-            || matching.assign(at, &mut BTreeSet::new());
-        if !is_explained {
-            let text = "belongs to no request, to a rejected one, or to one that wrote twice";
-            return Err(Violation::new(format!("revision {at} {text}: {writes:?}")));
+        let lease = lease_of_deleted_keys(writes, states.at(at.prev())?);
+        if lease.is_some_and(|lease| history.is_ending(lease, at))
+            || matching.assign(at, &mut BTreeSet::new())
+        {
+            continue;
         }
+        let text = match lease {
+            Some(_) => "belongs to no request, and deletes keys of a lease that can be renewed",
+            None => "belongs to no request, to a rejected one, or to one that wrote twice",
+        };
+        return Err(Violation::new(format!("revision {at} {text}: {writes:?}")));
     }
     Ok(())
 }
 
-fn deletes_keys_of_one_lease(writes: &[Write], before: &Rows) -> bool {
+/// The lease, if `writes` only deletes keys of one.
+fn lease_of_deleted_keys(writes: &[Write], before: &Rows) -> Option<LeaseId> {
     let lease_of = |write: &Write| match write.change {
         Change::Delete => before.get(&write.key).map_or(LeaseId::NONE, |row| row.lease),
         Change::Put { .. } => LeaseId::NONE,
     };
     let lease = writes.first().map_or(LeaseId::NONE, lease_of);
-    lease != LeaseId::NONE && writes.iter().all(|write| lease_of(write) == lease)
+    let is_shared = lease != LeaseId::NONE && writes.iter().all(|write| lease_of(write) == lease);
+    is_shared.then_some(lease)
 }
 
 /// A bipartite matching, because different requests can have the same effect.

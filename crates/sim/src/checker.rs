@@ -28,6 +28,7 @@ use prost::Message as _;
 
 use super::attribution::{UnknownOutcome, attribute};
 use super::client::LEASES;
+use super::history::History;
 use super::leases::{Leases, Moment};
 use super::watch_checker::WatchChecker;
 
@@ -413,7 +414,8 @@ impl Checker {
     }
 
     /// Checks all responses and events against the history.
-    pub(super) fn finish(&self, states: &States) -> Result<(), Violation> {
+    pub(super) fn finish(&self, history: &History) -> Result<(), Violation> {
+        let states = history.states();
         states.at(self.highest_seen)?;
         let mut taken = BTreeSet::new();
         for recorded in self.requests.values() {
@@ -424,7 +426,7 @@ impl Checker {
             }
         }
         let others = states.writes.keys().filter(|at| **at > self.imported && !taken.contains(at));
-        attribute(others.copied(), &self.unknown, states)?;
+        attribute(others.copied(), &self.unknown, history)?;
         self.watched.values().try_for_each(|watched| watched.finish(states))
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::lane::{Cut, LogRecord};
 use cored_store::redo::{self, Configuration, Control, Record, RecordRef, Write};
-use cored_store::types::{LaneId, LeaseId, Position};
+use cored_store::types::{LaneId, LeaseId, Position, Revision};
 
 use crate::checker::{States, Violation, expect_equal, keys_of_lease};
 use crate::model::{ControlModel, Takeover};
@@ -131,6 +131,13 @@ impl History {
 
     pub(super) fn control_at(&self, at: Position) -> Result<&Arc<ControlModel>, Violation> {
         Ok(&self.since(at)?[0].control)
+    }
+
+    /// Whether the write at `revision` is part of the revocation of `lease`: it removes the lease, or
+    /// the lease has a TTL of 0 by then, so that no leader renews it (R9).
+    pub(super) fn is_ending(&self, lease: LeaseId, revision: Revision) -> bool {
+        let write = &self.points[self.points.partition_point(|it| it.at.revision < revision)];
+        write.control.leases.get(&lease).is_none_or(|it| it.ttl_s == 0)
     }
 
     /// The latest membership version that the leader of lane 0's entry `cut` had logged by then.

@@ -63,7 +63,11 @@ impl Window<'_> {
             // An expired lease cannot be renewed, even before its revocation is logged.
             (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(ttls_s)) => {
                 let mut renewed = ids.iter().zip(ttls_s).filter(|(_, ttl_s)| **ttl_s > 0);
-                renewed.all(|(id, _)| self.points.iter().any(|point| has(&point.control, id)))
+                // A lease that has lost some of its keys has a TTL of 0.
+                renewed.all(|(id, ttl_s)| {
+                    let mut leases = self.points.iter().filter_map(|it| it.control.leases.get(id));
+                    leases.any(|lease| lease.ttl_s == *ttl_s)
+                })
             }
             // Every lane must have committed an entry under the new membership (R14).
             (Request::Members(_), _) => {

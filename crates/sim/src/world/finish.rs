@@ -92,10 +92,10 @@ impl World {
             self.run_until_idle()?;
         }
         self.check_leases_expire()?;
-        let states = self.invariants.history.states();
-        self.checker.finish(states)?;
+        let history = &self.invariants.history;
+        self.checker.finish(history)?;
         if let Some(following) = &mut self.following {
-            following.finish(states, &self.invariants.history.takeover)?;
+            following.finish(history.states(), &history.takeover)?;
         }
         Ok(())
     }

@@ -41,7 +41,7 @@ impl World {
         let how = if self.random.coin() { Crash::Power } else { Crash::Kill };
         self.crash(survivor, how);
         let (last_epoch, _) = self.members[survivor].recovered;
-        self.checker.finish(self.invariants.history.states())?;
+        self.checker.finish(&self.invariants.history)?;
         // The survivor may not have the renewals that the others acknowledged.
         self.checker.leases = Leases::default();
         self.end_faults();
@@ -65,7 +65,7 @@ impl World {
         }
         self.crash(survivor, Crash::Power);
         self.run_until_idle()?;
-        self.checker.finish(self.invariants.history.states())?;
+        self.checker.finish(&self.invariants.history)?;
         Ok(true)
     }
 }
