@@ -10,8 +10,9 @@
 //!
 //! ```text
 //! CORED_MUTANTS          'part of a name,part of another'; by default, all
+//! CORED_MUTANT_SAMPLE    if set, this many random mutants are generated and run instead
 //! CORED_MUTANT_SECONDS   the CPU-seconds after which a mutant counts as not found
-//! CORED_MUTANT_SEED      the first seed; by default, 0
+//! CORED_MUTANT_SEED      the first seed, which also draws the sample; by default, 0
 //! CORED_MUTANT_PROFILE   cargo's profile; by default, `sim`. `dev` reuses the build of the tests
 //! CORED_MUTANTS_RECORD   if set, the results of all mutants are written into docs/
 //! ```
@@ -25,6 +26,7 @@ use std::{env, fs, thread};
 
 mod cluster;
 mod fixed;
+mod generated;
 mod load;
 mod positions;
 mod report;
@@ -71,6 +73,15 @@ const SIMULATIONS: &[Simulation] = &[
     Simulation { flags: &["--load", "--members", "3"], mutants: &[load::OF_CLUSTER] },
 ];
 
+/// A mutant's change of the sources.
+struct Patch {
+    name: String,
+    file: String,
+    /// The bytes of `file` that `with` replaces.
+    range: Range<usize>,
+    with: String,
+}
+
 /// How each mutant is searched for.
 struct Search {
     first_seed: u64,
@@ -92,6 +103,15 @@ struct Failure {
     cpu_s: f64,
 }
 
+impl Failure {
+    /// Reads the report of a batch.
+    fn parse(text: &str) -> Option<Failure> {
+        let (seed, violation) = text.lines().next()?.strip_prefix("seed ")?.split_once(": ")?;
+        let cpu_s = text.split_once(" CPU-seconds")?.0.rsplit(' ').next()?.parse().ok()?;
+        Some(Failure { seed: seed.into(), violation: violation.into(), cpu_s })
+    }
+}
+
 #[test]
 fn every_mutant_still_applies() {
     for mutant in all_mutants() {
@@ -101,7 +121,7 @@ fn every_mutant_still_applies() {
     for (name, _) in survivors::SURVIVORS {
         assert!(all_mutants().any(|mutant| mutant.name == *name), "no mutant is named {name:?}");
     }
-    changed_sources();
+    changed_sources(&handwritten_patches());
 }
 
 #[test]
@@ -120,7 +140,10 @@ fn the_simulation_finds_every_mutant() {
         budget_s: number("CORED_MUTANT_SECONDS").unwrap_or(BUDGET_S),
         profile: env::var("CORED_MUTANT_PROFILE").unwrap_or_else(|_| "sim".to_owned()),
     };
-    let binary = build(&search.profile);
+    if let Some(count) = number("CORED_MUTANT_SAMPLE") {
+        return generated::measure_sample(count as usize, &search);
+    }
+    let binary = build(&search.profile, &handwritten_patches());
     let is_wanted = |mutant: &Mutant| wanted.split(',').any(|part| mutant.name.contains(part));
     let mut measured = measure(&binary, is_wanted, &search);
     let mut faults = Vec::new();
@@ -154,7 +177,18 @@ fn all_mutants() -> impl Iterator<Item = &'static Mutant> {
     SIMULATIONS.iter().flat_map(Simulation::mutants)
 }
 
-/// Runs one mutant per CPU at a time, and prints each result as it arrives.
+fn handwritten_patches() -> Vec<Patch> {
+    let patch = |&Mutant { name, file, replace, with, .. }: &Mutant| {
+        let text = fs::read_to_string(tree().join(file)).expect("a source file");
+        assert_eq!(text.matches(replace).count(), 1, "{name}: not exactly once in {file}");
+        let start = text.find(replace).expect("it occurs once");
+        let range = start..start + replace.len();
+        Patch { name: name.into(), file: file.into(), range, with: with.into() }
+    };
+    all_mutants().map(patch).collect()
+}
+
+/// Runs the mutants, and prints each result as it arrives.
 fn measure(
     binary: &Path,
     is_wanted: impl Fn(&Mutant) -> bool,
@@ -162,11 +196,9 @@ fn measure(
 ) -> Vec<Measurement> {
     let all = SIMULATIONS.iter().flat_map(|it| it.mutants().map(move |mutant| (it, mutant)));
     let queue: Vec<_> = all.filter(|(_, mutant)| is_wanted(mutant)).collect();
-    let queue = Mutex::new(queue.into_iter());
-    let next = || queue.lock().expect("no run holds the lock").next();
     let (seed, seconds) = (search.first_seed.to_string(), search.budget_s.to_string());
     let batch = ["--seed", &seed, "--seconds", &seconds, "--threads", "1", "--failures", "1"];
-    let run = |(simulation, mutant): (&'static Simulation, &'static Mutant)| {
+    in_parallel(&queue, |&(simulation, mutant)| {
         let Mutant { name, rule, .. } = mutant;
         let found = simulate(binary, name, &[simulation.flags, &batch].concat());
         match &found {
@@ -176,9 +208,15 @@ fn measure(
             None => println!("NOT FOUND {rule:<4} {name}"),
         }
         Measurement { mutant, simulation, found }
-    };
+    })
+}
+
+/// Runs one job per CPU at a time. The results are in any order.
+fn in_parallel<'a, J: Sync, R: Send>(jobs: &'a [J], run: impl Fn(&'a J) -> R + Sync) -> Vec<R> {
+    let queue = Mutex::new(jobs.iter());
+    let next = || queue.lock().expect("no run holds the lock").next();
     thread::scope(|scope| {
-        let work = || std::iter::from_fn(next).map(run).collect::<Vec<_>>();
+        let work = || std::iter::from_fn(next).map(&run).collect::<Vec<_>>();
         let cpus = thread::available_parallelism().map_or(1, usize::from);
         let workers: Vec<_> = (0..cpus).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("no panic")).collect()
@@ -190,12 +228,7 @@ fn simulate(binary: &Path, name: &str, flags: &[&str]) -> Option<Failure> {
     let output = Command::new(binary).args(flags).env("CORED_MUTANT", name).output();
     let Output { status, stdout, .. } = output.expect("the simulation starts");
     let text = String::from_utf8_lossy(&stdout);
-    let failure = || {
-        let (seed, violation) = text.lines().next()?.strip_prefix("seed ")?.split_once(": ")?;
-        let cpu_s = text.split_once(" CPU-seconds")?.0.rsplit(' ').next()?.parse().ok()?;
-        Some(Failure { seed: seed.into(), violation: violation.into(), cpu_s })
-    };
-    match (status.code(), failure()) {
+    match (status.code(), Failure::parse(&text)) {
         (Some(0), _) => None,
         (Some(1), Some(failure)) => Some(failure),
         _ => panic!("{name}: the simulation exited with {status}: {text}"),
@@ -203,32 +236,31 @@ fn simulate(binary: &Path, name: &str, flags: &[&str]) -> Option<Failure> {
 }
 
 /// The new text of each file that has mutants, by its path.
-fn changed_sources() -> BTreeMap<&'static str, String> {
-    let mut files: BTreeMap<&str, Vec<(usize, &Mutant)>> = BTreeMap::new();
-    for (number, mutant) in all_mutants().enumerate() {
-        files.entry(mutant.file).or_default().push((number, mutant));
+fn changed_sources(patches: &[Patch]) -> BTreeMap<&str, String> {
+    let mut files: BTreeMap<&str, Vec<(usize, &Patch)>> = BTreeMap::new();
+    for (number, patch) in patches.iter().enumerate() {
+        files.entry(&patch.file).or_default().push((number, patch));
     }
-    let change = |(file, mutants): (&'static str, Vec<(usize, &Mutant)>)| {
+    let mut changed = BTreeMap::new();
+    for (file, patches) in files {
         let mut text = fs::read_to_string(tree().join(file)).expect("a source file");
-        let branches = mutants.iter().map(|(number, mutant)| branch(&text, *number, mutant));
+        let branches = patches.iter().map(|(number, patch)| branch(&text, *number, patch));
         let mut branches: Vec<(usize, String)> = branches.collect();
         // Insert from the end, so that the other offsets stay valid.
         branches.sort();
         branches.iter().rev().for_each(|(offset, branch)| text.insert_str(*offset, branch));
-        (file, text)
-    };
-    files.into_iter().map(change).collect()
+        changed.insert(file, text);
+    }
+    changed
 }
 
 /// The statement that runs the changed body of a mutant's function, and the offset in `text` at
 /// which it belongs.
-fn branch(text: &str, number: usize, mutant: &Mutant) -> (usize, String) {
-    let Mutant { name, file, replace, with, .. } = mutant;
-    assert_eq!(text.matches(replace).count(), 1, "{name}: not exactly once in {file}");
-    let start = text.find(replace).expect("it occurs once");
-    let body = enclosing_body(text, start..start + replace.len());
+fn branch(text: &str, number: usize, patch: &Patch) -> (usize, String) {
+    let Patch { name, file, range, with } = patch;
+    let body = enclosing_body(text, range.clone());
     let body = body.unwrap_or_else(|| panic!("{name}: not inside a function of {file}"));
-    let changed = text[body.clone()].replacen(replace, with, 1);
+    let changed = [&text[body.start..range.start], with, &text[range.end..body.end]].concat();
     (
         body.start,
         format!("if *cored_store::MUTANT == Some({number}) {{ return {{\n{changed}}}; }}\n"),
@@ -245,13 +277,15 @@ fn enclosing_body(text: &str, inner: Range<usize>) -> Option<Range<usize>> {
         let start = at + text[at..].find("{\n")? + 2;
         let end = start + text[start..].find(&format!("\n{indentation}}}\n"))? + 1;
         let is_function = visibility.is_empty() || visibility.starts_with("pub");
-        (is_function && start <= inner.start && inner.end <= end).then_some(start..end)
+        // A trait can declare a function without a body.
+        let has_body = !text[at..start].contains(";\n");
+        (is_function && has_body && start <= inner.start && inner.end <= end).then_some(start..end)
     })
 }
 
 /// The root of `cored_store`, with a static that holds the index of the chosen mutant.
-fn changed_root(text: &str) -> String {
-    let names: Vec<&str> = all_mutants().map(|mutant| mutant.name).collect();
+fn changed_root(text: &str, patches: &[Patch]) -> String {
+    let names: Vec<&String> = patches.iter().map(|patch| &patch.name).collect();
     format!(
         "{text}
         extern crate self as cored_store;
@@ -262,13 +296,14 @@ fn changed_root(text: &str) -> String {
     )
 }
 
-/// Builds the simulation with all mutants from a copy of the sources, and returns its path.
-fn build(profile: &str) -> PathBuf {
+/// Builds the simulation with these mutants from a copy of the sources, and returns its path.
+fn build(profile: &str, patches: &[Patch]) -> PathBuf {
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let root = scratch.join("mutants");
     let read = |file| fs::read_to_string(tree().join(file)).expect("a file of the sources");
-    let mut files = changed_sources();
-    files.insert("crates/store/src/lib.rs", changed_root(&read("crates/store/src/lib.rs")));
+    let mut files = changed_sources(patches);
+    files
+        .insert("crates/store/src/lib.rs", changed_root(&read("crates/store/src/lib.rs"), patches));
     files.insert("Cargo.lock", read("Cargo.lock"));
     // The copy shares the target directory, to reuse the dependencies. Another version and binary
     // name keep its own artifacts from replacing the real ones.
