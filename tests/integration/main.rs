@@ -33,6 +33,7 @@ mod network;
 mod old_data;
 mod parked_calls;
 mod profile;
+mod random_workload;
 mod repair;
 mod restarts;
 mod revisions;
