@@ -154,7 +154,7 @@ impl Settings {
         let mut draws = Draws { seed, overrides: plan.overrides, values: Vec::new() };
         plan.crashes &= draws.flag("crashes", 75);
         plan.disk_faults &= draws.flag("disk_faults", 50);
-        if plan.changes && !plan.malformed && !plan.follows {
+        if plan.changes && !plan.malformed {
             plan.releases |= draws.flag("releases", 20);
         }
         let (lanes, sizes) = if plan.load {
