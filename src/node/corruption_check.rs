@@ -69,8 +69,12 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
         }
     };
     let mut differs = false;
-    for (other, theirs) in peer_digests(queue, member, own.revision, hashes_content, per_peer).await
-    {
+    let others = peer_digests(queue, member, own.revision, hashes_content, per_peer).await;
+    let Ok(others) = others.inspect_err(|error| tracing::warn!(%error, "failed to fetch hash"))
+    else {
+        return Ok(());
+    };
+    for (other, theirs) in others {
         let Some(theirs) = theirs.filter(|theirs| theirs.hash != own.hash) else { continue };
         let is_comparable = theirs.compact_revision == own.compact_revision;
         differs |= is_comparable;
@@ -143,7 +147,7 @@ async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
     let member = shared.identity.member;
     let hashes_content = can_hash_content(queue);
     let own = digest(queue, 0, hashes_content).await?;
-    let others = peer_digests(queue, member, own.revision, hashes_content, CHECK_TIMEOUT).await;
+    let others = peer_digests(queue, member, own.revision, hashes_content, CHECK_TIMEOUT).await?;
     // Confirm that this member is still the leader, so no other member can be ahead of it.
     queue.call(Permit::MEMBER, request::ReadIndex).await?;
     let now = compacted(queue).await?;
@@ -216,7 +220,7 @@ async fn compare_compacted(
     let hashes_content = can_hash_content(queue);
     let own = digest(queue, revision, hashes_content).await?;
     let mut digests = vec![(member, own.hash)];
-    let others = peer_digests(queue, member, revision, hashes_content, CHECK_TIMEOUT).await;
+    let others = peer_digests(queue, member, revision, hashes_content, CHECK_TIMEOUT).await?;
     for (other, theirs) in &others {
         let reason = match theirs {
             Some(theirs) if theirs.compact_revision == own.compact_revision => {
@@ -312,10 +316,10 @@ async fn peer_digests(
     revision: i64,
     hashes_content: bool,
     within: Duration,
-) -> Vec<PeerDigest> {
+) -> Result<Vec<PeerDigest>, Error> {
     let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
     let mut responses = Vec::new();
-    let members = status(queue).await.map(|status| status.members).unwrap_or_default();
+    let members = status(queue).await?.members;
     for member in members.iter().map(|member| member.id).filter(|id| *id != local) {
         let request = request::PeerHash { member, revision, within_ms, hashes_content };
         let reply = queue.call(Permit::MEMBER, request).await;
@@ -330,7 +334,7 @@ async fn peer_digests(
         }
         responses.push((member, reply.ok().map(read)));
     }
-    responses
+    Ok(responses)
 }
 
 async fn status(queue: &RequestQueue) -> Result<StatusReply, Error> {

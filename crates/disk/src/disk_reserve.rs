@@ -290,11 +290,15 @@ impl State {
         let is_rejected = self.make();
         let spaces: Vec<_> = {
             let reserves = self.reserves();
-            let missing = reserves.iter().filter_map(|reserve| {
-                let space = space(&reserve.directory).ok()?;
-                (reserve.bytes() < reserve.wanted(used, space.size)).then_some(space)
-            });
-            missing.collect()
+            let mut missing = Vec::new();
+            for reserve in reserves.iter() {
+                // If the space is unknown, the disk stays as full as it was.
+                let Ok(space) = space(&reserve.directory) else { return };
+                if reserve.bytes() < reserve.wanted(used, space.size) {
+                    missing.push(space);
+                }
+            }
+            missing
         };
         // Hysteresis: the disk counts as full below one free segment, and stays so until
         // `1 / FREE_DIVISOR` of it is free. Otherwise writes would flap between rejected and
