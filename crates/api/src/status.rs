@@ -129,7 +129,7 @@ statuses! {
     NOT_LEADER = FailedPrecondition "etcdserver: not leader";
     /// Leadership can only be transferred to a voter.
     BAD_LEADER_TRANSFEREE = FailedPrecondition "etcdserver: bad leader transferee";
-    DEFRAGMENT_NO_ROOM = ResourceExhausted "cored: garbage remains, because the disk has too little free space to copy the live data of one file";
+    DEFRAGMENT_NO_ROOM = ResourceExhausted "cored: garbage remains, because the disk has too little free space to copy the live data of one file, or a backup holds the old files";
     DEFRAGMENT_FAILED = Internal "cored: cannot defragment, because a checkpoint has failed; see the member's log";
     MOVE_TOO_LONG = Unknown "etcdserver: request timed out, leader transfer took too long";
     DOWNGRADE_IN_PROCESS = FailedPrecondition "etcdserver: cluster has a downgrade job in progress";

@@ -366,7 +366,11 @@ impl Checkpoints {
         if self.has_retired_files() {
             self.tidy_up();
         }
-        let found = match self.try_build(build, self.space_bytes()?) {
+        // Cleaning frees nothing while a backup holds the old files, so it must not go on taking space.
+        let held = self.retired.values().filter_map(Weak::upgrade);
+        let held_bytes: u64 = held.map(|file| file.len_bytes()).sum();
+        let space_bytes = self.space_bytes()?.saturating_sub(held_bytes);
+        let found = match self.try_build(build, space_bytes) {
             // Others use the disk too. Segments without a live value go even without cleaning.
             Err(error) if error.is_full() => {
                 self.copied.discard();

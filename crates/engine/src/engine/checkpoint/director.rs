@@ -26,6 +26,10 @@ const RETRY_MS: u64 = 5_000;
 /// The pause before a checkpoint that only frees space or memory, and may fail to.
 const SHRINK_INTERVAL_MS: u64 = 2_000;
 
+/// The further pause before a full disk is defragmented again. There may be room for it by then,
+/// because a backup has ended or other files were removed.
+const DEFRAGMENT_RETRY_MS: u64 = 8_000;
+
 /// Minimum log size for a final checkpoint at shutdown, which saves the next startup from replaying
 /// the logs.
 const STOP_MIN_BYTES: u64 = 1 << 20;
@@ -223,7 +227,10 @@ impl CheckpointDirector {
     /// full.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
         let compacted = core.order.pins().limit_collection(core.control.compacted);
-        let helps = is_new || self.grown.log_bytes >= FULL_LOG_BYTES || compacted > self.compacted;
+        let may_retry = core.now_ms() >= self.shrink_at_ms + DEFRAGMENT_RETRY_MS;
+        let has_garbage = compacted > self.compacted
+            || may_retry && self.latest.as_ref().is_some_and(|it| it.is_fragmented(u64::MAX));
+        let helps = is_new || self.grown.log_bytes >= FULL_LOG_BYTES || has_garbage;
         if (is_new || helps && matches!(self.stage, Stage::Idle)) && self.defragmentation.is_none()
         {
             self.defragmentation = Some(Defragmentation::default());
