@@ -97,6 +97,7 @@ impl StoredState {
         };
         let logs = logs.map_err(corrupt)?;
         checkpoints.set_identity(data_dir.identity());
+        reserve.set_index_bytes(checkpoint.map_or(0, |it| it.block_bytes()));
         if huge_pages {
             super::huge_pages::manage();
         }

@@ -183,10 +183,11 @@ impl DiskReserve {
         let _ = self.full.try_send(());
     }
 
-    /// Reports the size of the latest checkpoint's blocks, once the files that it replaced are gone.
+    /// Reports the size of the latest checkpoint's blocks: at startup, and once the files that a new
+    /// one has replaced are gone.
     pub fn set_index_bytes(&self, bytes: u64) {
         self.state.index_bytes.store(bytes, SeqCst);
-        if self.state.lacks_room_for_index(|_, _| 0) {
+        if self.state.lacks_room_for_index() {
             self.release();
         }
     }
@@ -241,8 +242,8 @@ impl State {
         self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the index would not fit on the disk again, once `missing_bytes` more are reserved.
-    fn lacks_room_for_index(&self, missing_bytes: impl Fn(&Reserve, &Space) -> u64) -> bool {
+    /// Whether the index would not fit on the disk again, beside a complete reserve.
+    fn lacks_room_for_index(&self) -> bool {
         let reserves = self.reserves();
         // The first one is in the data directory.
         let Some(reserve) = reserves.first() else { return false };
@@ -250,7 +251,11 @@ impl State {
         let Ok(free_bytes) = OsFileSystem.free_bytes(&reserve.directory) else { return false };
         let index_bytes = self.index_bytes.load(SeqCst);
         // A smaller index fits in the reserve.
-        index_bytes > RESERVE_BYTES_MIN && free_bytes < index_bytes + missing_bytes(reserve, &space)
+        if index_bytes <= RESERVE_BYTES_MIN {
+            return false;
+        }
+        let missing_bytes = reserve.wanted(self.used(), space.size).saturating_sub(reserve.bytes());
+        free_bytes < index_bytes + missing_bytes
     }
 
     /// Releases all reserves because the disk is full. Returns whether there were any.
@@ -278,16 +283,14 @@ impl State {
     /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks
     /// whether the disk is still full.
     fn poll(&self) {
-        let used = self.used();
-        let missing_bytes =
-            |it: &Reserve, space: &Space| it.wanted(used, space.size).saturating_sub(it.bytes());
-        if self.is_full.load(SeqCst) && self.lacks_room_for_index(missing_bytes) {
+        if self.is_full.load(SeqCst) && self.lacks_room_for_index() {
             self.space_generation.fetch_add(1, SeqCst);
             return;
         }
         // Allocation can fail although space is reported as free, for example because of user
         // quotas.
         let is_rejected = self.make();
+        let used = self.used();
         let spaces: Vec<_> = {
             let reserves = self.reserves();
             let mut missing = Vec::new();
