@@ -8,6 +8,8 @@
 //! Meanwhile the engine rejects the requests that need the value, and the API retries them at the
 //! leader. No other request is affected, so no alarm is raised.
 
+use cored_store::mvcc::checkpoint::FileId;
+
 use super::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::turn::{BackgroundWork, Effects, LogEvent};
@@ -20,8 +22,8 @@ const TRANSFERS_MAX: usize = 5;
 /// create a newer one first.
 const REPAIR_ATTEMPTS_PER_MEMBER: usize = 5;
 
-/// The interval between those requests: `REPAIR_RETRY_MS` for the first [`FAST_RETRIES_MAX`], then
-/// `REPAIR_BACKOFF_MS`.
+/// The interval between those requests: `REPAIR_RETRY_MS`, or `REPAIR_BACKOFF_MS` once
+/// [`FAST_RETRIES_MAX`] have repaired no file.
 const REPAIR_RETRY_MS: u64 = 1000;
 
 const REPAIR_BACKOFF_MS: u64 = 30_000;
@@ -38,6 +40,9 @@ pub struct CorruptionHandler {
     /// The number of checkpoint requests sent to peers, and when the next one is due.
     repair_requests: usize,
     request_due_ms: u64,
+    /// The first file with lost values, and the number of requests before it became the first.
+    file: Option<FileId>,
+    earlier_requests: usize,
 }
 
 impl Coordinator {
@@ -52,6 +57,9 @@ impl Coordinator {
         }
         if core.is_leading() {
             self.give_way(core);
+        }
+        if self.corruption.file.replace(fault.file) != Some(fault.file) {
+            self.corruption.earlier_requests = self.corruption.repair_requests;
         }
         self.corruption.request_repair(core, fx);
     }
@@ -82,7 +90,7 @@ impl CorruptionHandler {
         let peer = others[self.repair_requests / REPAIR_ATTEMPTS_PER_MEMBER % others.len()];
         fx.start(BackgroundWork::Repair(peer));
         self.repair_requests += 1;
-        let wait_ms = if self.repair_requests < FAST_RETRIES_MAX {
+        let wait_ms = if self.repair_requests - self.earlier_requests < FAST_RETRIES_MAX {
             REPAIR_RETRY_MS
         } else {
             REPAIR_BACKOFF_MS
