@@ -4,8 +4,8 @@
 pub const SURVIVORS: &[(&str, &str)] = &[
     (
         "entries in the newer format are resent after a downgrade",
-        "Release 0.4 has changed only the checkpoint's format, so no entry is newer than 0.3 can read. \
-         The rule stays for the first release that adds a record.",
+        "The only record that 0.4 cannot read is a standby's, and this mutant runs in a cluster that is \
+         no standby.",
     ),
     (
         "a new member is removed by a membership from before it was added",
