@@ -100,8 +100,11 @@ impl Request {
     /// Whether the response omits this segment. A member of release 0.4 expects that for every
     /// segment with the size and the CRC of one of its own, whether or not it is the same.
     pub(super) fn omits(&self, row: &SegmentRef) -> bool {
-        let id = row.id.filter(|_| self.has_ids);
-        self.segments.contains(&SegmentCopy { id, ..SegmentCopy::of(row) })
+        let mut copy = SegmentCopy::of(row);
+        if !self.has_ids {
+            copy.id = None;
+        }
+        self.segments.contains(&copy)
     }
 
     /// The size of the blocks and segments in a response with `contents`.
