@@ -209,7 +209,10 @@ fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     let bad_url = ctl::run(&ports[..2], &["member", "replace", "m2", "--peer-urls=10.0.0.9:2380"]);
     assert!(!bad_url.expect_err("no scheme").contains("Removed"));
     let unconfirmed = ctl::run(&ports[..2], &["member", "replace", "m2"]).expect_err("it asks");
-    assert!(unconfirmed.contains("not heard by m") && unconfirmed.contains("nothing was changed"));
+    assert!(
+        unconfirmed.contains("not heard by m") && unconfirmed.contains("nothing was changed"),
+        "{unconfirmed}"
+    );
     let text = replace("m2").expect("replaced");
     assert!(text.starts_with("Removed m2") && text.contains("ETCD_NAME=\"m2\""), "{text}");
     let members = cluster.member_ids(0);

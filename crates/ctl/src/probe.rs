@@ -99,11 +99,14 @@ pub async fn witnesses<'a>(
         };
         others().filter_map(witness).collect::<Vec<_>>()
     };
-    let found = ask().await;
-    if found.iter().all(|it| it.hears.is_none()) {
-        return found;
+    // It may have stopped just now. One wait is not enough, because members update the metric only
+    // periodically.
+    for _ in 0..2 {
+        let found = ask().await;
+        if found.iter().all(|it| it.hears.is_none()) {
+            return found;
+        }
+        sleep(Duration::from_secs_f64(SILENT_S)).await;
     }
-    // It may have stopped just now.
-    sleep(Duration::from_secs_f64(SILENT_S)).await;
     ask().await
 }
