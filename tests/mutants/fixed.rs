@@ -23,6 +23,7 @@ pub const BUGS: &[(&str, &str)] = &[
     ("Each crash during a checkpoint", "the write limit ignores the versions"),
     ("manifest without its blocks", "a manifest is published before the name of its"),
     ("learned of its removal in a handshake", "the handshake reports a removal"),
+    ("another segment with the same CRC", "a copy reuses a segment by its number alone"),
 ];
 
 /// Run with a single member.
