@@ -127,9 +127,9 @@ impl Background {
                         // All cores use the new checkpoint now, so files that only the old one
                         // needs can be removed.
                         checkpoints.tidy_up();
-                        reserve.set_index_bytes(
-                            checkpoints.checkpoint().map_or(0, |it| it.block_bytes()),
-                        );
+                        if let Some(checkpoint) = checkpoints.checkpoint() {
+                            reserve.set_checkpoint(checkpoint);
+                        }
                     }
                 }
             }

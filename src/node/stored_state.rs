@@ -97,7 +97,9 @@ impl StoredState {
         };
         let logs = logs.map_err(corrupt)?;
         checkpoints.set_identity(data_dir.identity());
-        reserve.set_index_bytes(checkpoint.map_or(0, |it| it.block_bytes()));
+        if let Some(checkpoint) = checkpoint {
+            reserve.set_checkpoint(&checkpoint);
+        }
         if huge_pages {
             super::huge_pages::manage();
         }

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
@@ -174,6 +174,18 @@ fn delete_key(http: &mut Http, key: &str) -> i64 {
     number(&response["header"]["revision"])
 }
 
+/// Also compacts, which leaves every segment half empty.
+fn delete_every_second_key(server: &Server, known: &AckedKeys) {
+    let gone: Vec<String> = known.lock().unwrap().keys().step_by(2).cloned().collect();
+    let mut http = server.http();
+    let mut revision = 0;
+    for key in &gone {
+        known.lock().unwrap().remove(key);
+        revision = delete_key(&mut http, key);
+    }
+    call(server, "/v3/kv/compaction", &json!({"revision": revision}));
+}
+
 #[test]
 #[ignore = "needs root and loop devices"]
 fn a_disk_that_clients_fill_accepts_no_more_and_loses_nothing() {
@@ -329,14 +341,7 @@ fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
     let server = Server::start_in(ServerSetup::in_directory(directory), |_| ());
     let known = AckedKeys::default();
     put_until_full(&server, "a", &known);
-    let gone: Vec<String> = known.lock().unwrap().keys().step_by(2).cloned().collect();
-    let mut http = server.http();
-    let mut revision = 0;
-    for key in &gone {
-        known.lock().unwrap().remove(key);
-        revision = delete_key(&mut http, key);
-    }
-    call(&server, "/v3/kv/compaction", &json!({"revision": revision}));
+    delete_every_second_key(&server, &known);
     wait_until("the alarm is cleared", || !is_raised(&server));
     let key = "back";
     known.lock().unwrap().insert(key.to_owned(), server.put(key, &value(key)));
@@ -345,5 +350,66 @@ fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
     let bytes: u64 = files.map(|it| it.and_then(|it| it.metadata()).expect("a file").len()).sum();
     let live_bytes = (known.lock().unwrap().len() * VALUE_BYTES) as u64;
     assert!(bytes < live_bytes * 105 / 100, "{bytes} bytes for {live_bytes}");
+    assert_all_there(&server, &known);
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn writes_resume_on_a_small_disk_full_of_keys_after_one_deletion() {
+    const PREFIXES: usize = 100;
+    for deleted_prefixes in [PREFIXES / 2, PREFIXES - 1] {
+        let disk = Disk::of(256 << 20);
+        let directory = tempfile::tempdir_in(&disk.at).expect("a directory");
+        let mut server = Server::start_in(ServerSetup::in_directory(directory), |_| ());
+        let mut batches = 0;
+        let mut retries = Period::of(STAYS_FULL);
+        while !retries.is_over() {
+            let key = |prefix| b64(format!("{prefix:02}/{batches:02000}"));
+            let puts = (0..PREFIXES).map(|prefix| json!({"request_put": {"key": key(prefix)}}));
+            let (status, response) =
+                server.call("/v3/kv/txn", &json!({"success": puts.collect::<Vec<_>>()}));
+            if status == 200 {
+                batches += 1;
+                retries = Period::of(STAYS_FULL);
+            } else {
+                assert_no_space(&response);
+                pace(Duration::from_millis(20));
+            }
+        }
+        server.crash();
+        wait_until("the disk is still full", || is_raised(&server));
+        assert!(!reserve(&server).exists(), "the room for the index is not used for a reserve");
+
+        let range = json!({"key": b64("00"), "range_end": b64(deleted_prefixes.to_string())});
+        let response = call(&server, "/v3/kv/deleterange", &range);
+        assert_eq!(number(&response["deleted"]), (batches * deleted_prefixes) as i64);
+        call(&server, "/v3/kv/compaction", &json!({"revision": response["header"]["revision"]}));
+        wait_until("the alarm is cleared", || !is_raised(&server));
+        server.put("back", "v");
+        call(&server, "/v3/maintenance/defragment", &json!({}));
+    }
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn writes_resume_on_a_small_disk_once_a_backup_has_released_its_files() {
+    let disk = Disk::of(192 << 20);
+    let directory = tempfile::tempdir_in(&disk.at).expect("a directory");
+    let server = Server::start_in(ServerSetup::in_directory(directory), |_| ());
+    let known = AckedKeys::default();
+    put_until_full(&server, "a", &known);
+    let mut backup = common::http::socket(server.port());
+    let request =
+        "POST /v3/maintenance/snapshot HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\n{}";
+    backup.write_all(request.as_bytes()).expect("sent");
+    backup.read_exact(&mut [0; 4096]).expect("the backup starts");
+
+    delete_every_second_key(&server, &known);
+    let (_, rejection) = server.call("/v3/maintenance/defragment", &json!({}));
+    assert!(rejection.to_string().contains("a backup holds the old files"), "{rejection}");
+    assert!(!server.process.output.text().contains("cannot create a checkpoint"));
+    drop(backup);
+    wait_until("the alarm is cleared", || !is_raised(&server));
+    server.put("back", "v");
     assert_all_there(&server, &known);
 }

@@ -13,8 +13,8 @@
 //!       rounded up to a power of two, at least 16 MiB, at most an eighth of the file system
 //! ```
 //!
-//! A checkpoint that frees space may have to rewrite the whole index first, which can be larger than
-//! any reserve. The disk therefore also counts as full while it has no room for that.
+//! Deleting and compacting need space before they free any, for a large index more than any reserve
+//! has. The disk therefore also counts as full while it has no room for that.
 //!
 //! `segments` is the total size of each log's latest segment, which is also the size of its next
 //! one on a full disk. Logs still in their first segment are not counted. `store` is the checkpoint
@@ -35,6 +35,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::is_full;
 use cored_wal::{Disk, Log, Options, segment};
 
@@ -102,8 +103,10 @@ struct State {
     may_shrink: AtomicBool,
     /// The sum of the cores' latest [`LogReserve::set_store_bytes`] values.
     store_bytes: AtomicU64,
-    /// The size of the latest checkpoint's blocks.
-    index_bytes: AtomicU64,
+    /// The size of the latest checkpoint's live data. At startup, no core has reported its share yet.
+    checkpoint_bytes: AtomicU64,
+    /// See [`DiskReserve::set_checkpoint`].
+    recovery_bytes: AtomicU64,
     wal_dir: PathBuf,
 }
 
@@ -183,10 +186,12 @@ impl DiskReserve {
         let _ = self.full.try_send(());
     }
 
-    /// Reports the size of the latest checkpoint's blocks: at startup, and once the files that a new
-    /// one has replaced are gone.
-    pub fn set_index_bytes(&self, bytes: u64) {
-        self.state.index_bytes.store(bytes, SeqCst);
+    /// Keeps room for the [recovery](Checkpoint::recovery_bytes) of the latest checkpoint. Call it at
+    /// startup, and once the files that a new one has replaced are gone.
+    pub fn set_checkpoint(&self, checkpoint: &Checkpoint) {
+        let (_, value_bytes) = checkpoint.segment_bytes();
+        self.state.checkpoint_bytes.store(checkpoint.block_bytes() + value_bytes, SeqCst);
+        self.state.recovery_bytes.store(checkpoint.recovery_bytes(), SeqCst);
         if self.state.lacks_room_for_index() {
             self.release();
         }
@@ -242,20 +247,20 @@ impl State {
         self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the index would not fit on the disk again, beside a complete reserve.
+    /// Whether the disk lacks the space to shrink the index, beside a complete reserve.
     fn lacks_room_for_index(&self) -> bool {
         let reserves = self.reserves();
         // The first one is in the data directory.
         let Some(reserve) = reserves.first() else { return false };
         let Ok(space) = space(&reserve.directory) else { return false };
         let Ok(free_bytes) = OsFileSystem.free_bytes(&reserve.directory) else { return false };
-        let index_bytes = self.index_bytes.load(SeqCst);
-        // A smaller index fits in the reserve.
-        if index_bytes <= RESERVE_BYTES_MIN {
+        let recovery_bytes = self.recovery_bytes.load(SeqCst);
+        // For a small index, the reserve is enough.
+        if recovery_bytes <= RESERVE_BYTES_MIN {
             return false;
         }
         let missing_bytes = reserve.wanted(self.used(), space.size).saturating_sub(reserve.bytes());
-        free_bytes < index_bytes + missing_bytes
+        free_bytes < recovery_bytes + missing_bytes
     }
 
     /// Releases all reserves because the disk is full. Returns whether there were any.
@@ -377,7 +382,8 @@ impl State {
         let latest: BTreeMap<_, _> =
             sorted.into_iter().map(|((log, _), path)| (log, path)).collect();
         let segments = latest.values().map(|path| files::disk_bytes(path)).sum();
-        DiskUsage { segments, store: self.store_bytes.load(SeqCst) }
+        let store = self.store_bytes.load(SeqCst).max(self.checkpoint_bytes.load(SeqCst));
+        DiskUsage { segments, store }
     }
 }
 

@@ -66,6 +66,7 @@ pub struct Checkpoint {
     bytes: u64,
     block_bytes: u64,
     index_bytes: u64,
+    live_key_bytes: u64,
     last_deleted_bytes: u64,
     faults: Faults,
     is_defragmentation_requested: AtomicBool,
@@ -160,6 +161,16 @@ impl Checkpoint {
     /// older history is gone. No compaction can remove these before another write.
     pub fn last_deleted_bytes(&self) -> u64 {
         self.last_deleted_bytes
+    }
+
+    /// The free disk space that a deletion and a compaction can need before they free any.
+    ///
+    /// The next checkpoint may rewrite every block. A deletion also logs each of its keys, and their
+    /// tombstones survive a compaction at its own revision, which takes more if values are small.
+    pub fn recovery_bytes(&self) -> u64 {
+        let rewritten_bytes = self.block_bytes.saturating_sub(self.last_deleted_bytes);
+        let deleted_bytes = 2 * self.live_key_bytes + self.live() * VERSION_COST as u64;
+        rewritten_bytes.max(deleted_bytes)
     }
 
     /// The first value that was found to be lost.

@@ -380,6 +380,12 @@ impl<'a> BlockView<'a> {
         self.block.live.get(k / 64).is_some_and(|word| word.to_native() >> (k % 64) & 1 == 1)
     }
 
+    /// The total length of the live keys. O(keys).
+    pub(super) fn live_key_bytes(&self) -> u64 {
+        let live = (0..self.keys()).filter(|k| self.is_live(*k));
+        live.map(|k| self.key(k).len() as u64).sum()
+    }
+
     /// The number of live keys among the first `k`.
     pub(super) fn live_before(&self, k: usize) -> u64 {
         let words = self.block.live.as_slice();

@@ -83,6 +83,7 @@ pub(super) struct LoadedBlock {
     pub(super) bytes: Bytes,
     /// The values that it refers to, by segment number.
     pub(super) stored: Arc<[(u32, SegmentUse)]>,
+    live_key_bytes: u64,
 }
 
 /// A checkpoint whose blocks are being loaded. Several threads can share that work.
@@ -161,7 +162,9 @@ impl<'a> CheckpointLoader<'a> {
         let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
         let stored = BlockView::check(&bytes, row, self.at).map_err(|why| row.corruption(why))?;
         let stored = stored.into_iter().collect();
-        self.loaded[number].get_or_init(|| LoadedBlock { bytes, stored });
+        let mut block = LoadedBlock { bytes, stored, live_key_bytes: 0 };
+        block.live_key_bytes = BlockView::trusted(&block, &[]).live_key_bytes();
+        self.loaded[number].get_or_init(|| block);
         Ok(())
     }
 
@@ -223,6 +226,7 @@ impl<'a> CheckpointLoader<'a> {
             bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
             index_bytes: loaded.iter().map(|block| block.bytes.len() as u64).sum(),
+            live_key_bytes: loaded.iter().map(|block| block.live_key_bytes).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
             faults,
             is_defragmentation_requested: false.into(),
