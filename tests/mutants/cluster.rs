@@ -308,8 +308,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a member does not replace its corrupt checkpoint",
         rule: "R16",
         file: "crates/engine/src/engine/coordinator/corruption.rs",
-        replace: "        self.corruption.request_repair(core, fx);",
-        with: "        let _ = CorruptionHandler::request_repair;",
+        replace: "fx.start(BackgroundWork::Repair(peer));",
+        with: "let _ = peer;",
     },
     Mutant {
         name: "two membership changes run concurrently",

@@ -37,12 +37,17 @@ pub struct CorruptionHandler {
     transfer_due_ms: u64,
     /// Whether the checkpoint is corrupt.
     pub is_corrupt: bool,
-    /// The number of checkpoint requests sent to peers, and when the next one is due.
-    repair_requests: usize,
-    request_due_ms: u64,
-    /// The first file with lost values, and the number of requests before it became the first.
+    repairs: RepairSchedule,
+}
+
+/// When to ask which peer for the lost values.
+#[derive(Default)]
+struct RepairSchedule {
+    requests: usize,
+    due_ms: u64,
+    /// The first file with lost values, and the number of requests since it became the first.
     file: Option<FileId>,
-    earlier_requests: usize,
+    requests_for_file: usize,
 }
 
 impl Coordinator {
@@ -58,10 +63,10 @@ impl Coordinator {
         if core.is_leading() {
             self.give_way(core);
         }
-        if self.corruption.file.replace(fault.file) != Some(fault.file) {
-            self.corruption.earlier_requests = self.corruption.repair_requests;
+        let peers: Vec<u64> = core.members.others().collect();
+        if let Some(peer) = self.corruption.repairs.next(fault.file, &peers, core.now_ms()) {
+            fx.start(BackgroundWork::Repair(peer));
         }
-        self.corruption.request_repair(core, fx);
     }
 
     fn give_way(&mut self, core: &mut Core) {
@@ -81,20 +86,38 @@ impl Coordinator {
     }
 }
 
-impl CorruptionHandler {
-    fn request_repair(&mut self, core: &Core, fx: &mut Effects) {
-        let others: Vec<u64> = core.members.others().collect();
-        if others.is_empty() || core.now_ms() < self.request_due_ms {
-            return;
+impl RepairSchedule {
+    /// Returns the peer that should be asked now, if any. `file` is the first with lost values.
+    fn next(&mut self, file: FileId, peers: &[u64], now_ms: u64) -> Option<u64> {
+        if self.file.replace(file) != Some(file) {
+            self.requests_for_file = 0;
         }
-        let peer = others[self.repair_requests / REPAIR_ATTEMPTS_PER_MEMBER % others.len()];
-        fx.start(BackgroundWork::Repair(peer));
-        self.repair_requests += 1;
-        let wait_ms = if self.repair_requests - self.earlier_requests < FAST_RETRIES_MAX {
-            REPAIR_RETRY_MS
-        } else {
-            REPAIR_BACKOFF_MS
+        if peers.is_empty() || now_ms < self.due_ms {
+            return None;
+        }
+        let peer = peers[self.requests / REPAIR_ATTEMPTS_PER_MEMBER % peers.len()];
+        self.requests += 1;
+        self.requests_for_file += 1;
+        let is_stuck = self.requests_for_file >= FAST_RETRIES_MAX;
+        self.due_ms = now_ms + if is_stuck { REPAIR_BACKOFF_MS } else { REPAIR_RETRY_MS };
+        Some(peer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_slows_down_only_while_no_file_gets_repaired() {
+        let requests_in_100_s = |file_at: fn(u64) -> u64| {
+            let mut schedule = RepairSchedule::default();
+            let file = |second| FileId { checkpoint: file_at(second), segment: Some(1) };
+            (0..100)
+                .filter_map(|second| schedule.next(file(second), &[1, 2], second * 1000))
+                .count()
         };
-        self.request_due_ms = core.now_ms() + wait_ms;
+        assert_eq!(requests_in_100_s(|second| second / 10), 100);
+        assert_eq!(requests_in_100_s(|_| 0), FAST_RETRIES_MAX + 2);
     }
 }
