@@ -28,9 +28,9 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a watcher is created although auth has changed since it was authorized",
         rule: "R13",
-        file: "crates/engine/src/engine/watches.rs",
-        replace: "self.hub.authenticated_at(stream) != Some(auth.revision())",
-        with: "self.hub.authenticated_at(stream).is_none()",
+        file: "crates/store/src/watch/hub.rs",
+        replace: "else if !auth.may_watch(stream.principal.as_ref(), &range)",
+        with: "else if auth.is_enabled() && stream.principal.is_none()",
     },
     Mutant {
         name: "events that become due while a watcher registers are dropped",

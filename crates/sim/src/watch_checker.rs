@@ -71,6 +71,10 @@ impl WatchChecker {
             }
             let start = self.create.start_revision;
             self.from = Some(if start > 0 { Revision(start) } else { header.next() });
+            if response.canceled != self.is_forbidden {
+                return Err(self.violation(format!("wrong verdict: {:?}", response.cancel_reason)));
+            }
+            self.canceled = response.canceled;
             return Ok(());
         }
         let Some(from) = self.from else { return Err(self.violation("sent before created")) };

@@ -3,13 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
 use cored_store::probe::probe;
 use cored_store::tenants::{Kind, WatcherQuota};
-use cored_store::types::{CoreId, KeyRange, Revision};
+use cored_store::types::{CoreId, Revision};
 use cored_store::watch::{Action, Event, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
-use pb::watch_request::RequestUnion;
 
 use crate::engine::message::reads::ShardRead;
 use crate::engine::message::watches::Message;
@@ -22,9 +20,6 @@ use crate::engine::{
 
 /// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
-
-/// The cancel reason if a client loses read permission: etcd's text for rejecting a new watcher.
-const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// The events that wait for the watermark may amount to the deliveries of this many full turns.
 const PENDING_TURNS: usize = 4;
@@ -84,25 +79,9 @@ impl Watches {
             self.hub.set_quota(stream, WatcherQuota { user: user.clone(), max, meters });
         }
         let now = hub_now(core, core.revision());
-        // Whether this input may create a watcher, whose permissions must then be rechecked. A
-        // negative start revision never does: it is rejected before authentication.
-        let creates = matches!(
-            &input,
-            WatchInput::Request(pb::WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(create))
-            }) if create.start_revision >= 0
-        ) || self.hub.has_deferred(stream);
         let mut actions = Vec::new();
-        self.hub.input(stream, input, now, &mut actions);
+        self.hub.input(stream, input, &core.control.auth, now, &mut actions);
         self.run_actions(core, reads, actions, fx);
-        // Users and roles may have changed since the permission check.
-        let auth = &core.control.auth;
-        if creates
-            && auth.is_enabled()
-            && self.hub.authenticated_at(stream) != Some(auth.revision())
-        {
-            self.check_permissions(core, reads, fx);
-        }
     }
 
     /// Cancels the watchers whose clients may no longer read their keys. Called when permissions
@@ -113,11 +92,8 @@ impl Watches {
         reads: &mut ShardedReads,
         fx: &mut Effects,
     ) {
-        let auth = &core.control.auth;
         let mut actions = Vec::new();
-        let may_go_on =
-            |by: Option<&Principal>, range: &KeyRange| auth.may_keep_watching(by, range);
-        self.hub.cancel_forbidden(may_go_on, DENIED, &mut actions);
+        self.hub.cancel_forbidden(&core.control.auth, &mut actions);
         self.run_actions(core, reads, actions, fx);
     }
 

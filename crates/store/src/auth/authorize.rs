@@ -128,8 +128,8 @@ impl Store {
         keys.is_ok_and(|keys| keys.is_none_or(|keys| !keys.is_empty()))
     }
 
-    /// Whether an existing watch by `who` is still authorized.
-    pub fn may_keep_watching(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
+    /// Whether `who`, who may have been identified at an earlier auth revision, may watch `range`.
+    pub fn may_watch(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
         let Some(Principal { user, revision }) = who else { return !self.enabled };
         let now = Principal { user: Arc::clone(user), revision: self.revision };
         // In requests, a zero byte means the lowest key as `key`, and unbounded as `range_end`.

@@ -250,10 +250,7 @@ fn a_watch_continues_until_its_permission_is_revoked() {
     let mut store = store_with_auth();
     let ann = principal(&store, "ann");
     let may_watch = |store: &Store, who: &Option<Principal>, key: &str, end: &str| {
-        store.may_keep_watching(
-            who.as_ref(),
-            &KeyRange::from_request(key.as_bytes(), end.as_bytes()),
-        )
+        store.may_watch(who.as_ref(), &KeyRange::from_request(key.as_bytes(), end.as_bytes()))
     };
     let mut step = |command: Command, loses: bool, is_allowed: bool| {
         let change = store.change(&command).expect("accepted").expect("a change");

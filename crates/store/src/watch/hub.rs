@@ -27,7 +27,7 @@ use super::shares::Shares;
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::{MatchedEvent, MessageRun, StreamId, WatchInput, WatcherId};
-use crate::auth::Principal;
+use crate::auth;
 use crate::mvcc::VersionId;
 use crate::tenants::WatcherQuota;
 use crate::types::{CoreId, KeyRange, Revision};
@@ -40,6 +40,7 @@ const NO_WATCH_ID: i64 = -1;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -196,7 +197,16 @@ impl Hub {
         self.pins.add(pin);
     }
 
-    pub fn input(&mut self, id: StreamId, input: WatchInput, now: Now, out: &mut Vec<Action>) {
+    /// A watcher is created only if `auth` allows it, because users and roles may have changed since
+    /// its request was admitted.
+    pub fn input(
+        &mut self,
+        id: StreamId,
+        input: WatchInput,
+        auth: &auth::Store,
+        now: Now,
+        out: &mut Vec<Action>,
+    ) {
         let is_request =
             !matches!(input, WatchInput::Open { .. } | WatchInput::Sent { .. } | WatchInput::Close);
         if is_request
@@ -216,9 +226,9 @@ impl Hub {
                     stream.principal = Some(principal);
                 }
             }
-            WatchInput::Request(request) => self.request(id, request, now, out),
+            WatchInput::Request(request) => self.request(id, request, auth, now, out),
             WatchInput::Rejected(reason) => self.reject(id, reason, now.watermark, out),
-            WatchInput::Sent { bytes } => self.sent(id, bytes, now, out),
+            WatchInput::Sent { bytes } => self.sent(id, bytes, auth, now, out),
             WatchInput::Close => self.close(id, out),
         }
     }
@@ -269,12 +279,13 @@ impl Hub {
         &mut self,
         id: StreamId,
         request: pb::WatchRequest,
+        auth: &auth::Store,
         now: Now,
         out: &mut Vec<Action>,
     ) {
         let Some(stream) = self.streams.get(&id) else { return };
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(id, &create, now, out),
+            Some(RequestUnion::CreateRequest(create)) => self.create(id, &create, auth, now, out),
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.cancel(id, cancel.watch_id, now.watermark, out);
             }
@@ -290,6 +301,7 @@ impl Hub {
         &mut self,
         stream_id: StreamId,
         request: &pb::WatchCreateRequest,
+        auth: &auth::Store,
         now: Now,
         out: &mut Vec<Action>,
     ) {
@@ -307,6 +319,8 @@ impl Hub {
             Some(COMPACTED)
         } else if range.is_empty() {
             Some(EMPTY_RANGE)
+        } else if !auth.may_watch(stream.principal.as_ref(), &range) {
+            Some(DENIED)
         } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
             Some(DUPLICATE_ID)
         } else if !stream.unread.add_watcher(&range) {
@@ -355,11 +369,6 @@ impl Hub {
         }
     }
 
-    /// Whether this stream has requests deferred by backpressure.
-    pub fn has_deferred(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_some_and(|stream| !stream.deferred.is_empty())
-    }
-
     fn reject(&mut self, id: StreamId, reason: String, w: Revision, out: &mut Vec<Action>) {
         if self.streams.contains_key(&id) {
             let rejected = pb::WatchResponse {
@@ -373,24 +382,20 @@ impl Hub {
         }
     }
 
-    /// Cancels every watcher whose user and key range the predicate rejects.
-    pub fn cancel_forbidden(
-        &mut self,
-        is_allowed: impl Fn(Option<&Principal>, &KeyRange) -> bool,
-        reason: &str,
-        out: &mut Vec<Action>,
-    ) {
+    /// Cancels the watchers whose clients may no longer read their keys. O(watchers).
+    pub fn cancel_forbidden(&mut self, auth: &auth::Store, out: &mut Vec<Action>) {
         let mut forbidden = Vec::new();
         for stream in self.streams.values() {
             let is_forbidden = |index: &usize| {
                 let Watcher { range, phase, .. } = self.watchers.get(*index);
                 // The client already knows that this watcher is canceled.
-                !matches!(phase, Phase::Canceled) && !is_allowed(stream.principal.as_ref(), range)
+                !matches!(phase, Phase::Canceled)
+                    && !auth.may_watch(stream.principal.as_ref(), range)
             };
             forbidden.extend(stream.watchers.values().copied().filter(is_forbidden));
         }
         for index in forbidden {
-            self.cancel_with_reason(index, reason, out);
+            self.cancel_with_reason(index, DENIED, out);
         }
     }
 
@@ -399,11 +404,6 @@ impl Hub {
         let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
         self.send_canceled(index, canceled, out);
         self.drop_watcher(index, out);
-    }
-
-    /// The auth revision at which the stream's client last authenticated.
-    pub fn authenticated_at(&self, id: StreamId) -> Option<u64> {
-        self.streams.get(&id)?.principal.as_ref().map(|by| by.revision)
     }
 
     fn cancel(&mut self, id: StreamId, watch_id: i64, w: Revision, out: &mut Vec<Action>) {
@@ -435,7 +435,14 @@ impl Hub {
         }
     }
 
-    fn sent(&mut self, id: StreamId, bytes: usize, now: Now, out: &mut Vec<Action>) {
+    fn sent(
+        &mut self,
+        id: StreamId,
+        bytes: usize,
+        auth: &auth::Store,
+        now: Now,
+        out: &mut Vec<Action>,
+    ) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.received(bytes);
         if stream.waiting_bytes <= self.config.waiting_bytes_max / 2 {
@@ -445,7 +452,7 @@ impl Hub {
             let later =
                 self.streams.get_mut(&id).map(|stream| std::mem::take(&mut stream.deferred));
             for input in later.into_iter().flatten() {
-                self.input(id, input, now, out);
+                self.input(id, input, auth, now, out);
             }
         }
         self.start_reads(out);

@@ -236,11 +236,14 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     node.settle();
     let received = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
     assert_eq!(received.collect::<Vec<_>>(), [(ann, true, 0), (root, false, 1)]);
-    // This watcher was authorized before the change but arrives after it.
-    node.watch.clear();
-    node.turn(1, vec![Input::Watch(ann, watch("x"))]);
-    node.settle();
-    assert!(node.watch.last().is_some_and(|(_, response)| response.canceled));
+    // These watchers were authorized before the change but arrive after it, whatever their token says.
+    for revision in [revision, node.engines[1].control().auth.revision()] {
+        node.watch.clear();
+        let identified = WatchInput::Identified(Principal { user: "ann".into(), revision });
+        node.turn(1, vec![Input::Watch(ann, identified), Input::Watch(ann, watch("x"))]);
+        node.settle();
+        assert!(matches!(&node.watch[..], [(_, only)] if only.created && only.canceled));
+    }
 }
 
 #[test]

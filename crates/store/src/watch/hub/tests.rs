@@ -54,7 +54,7 @@ impl Harness {
     }
 
     fn input(&mut self, input: WatchInput) {
-        self.call(|hub, now, out| hub.input(S, input, now, out));
+        self.call(|hub, now, out| hub.input(S, input, &crate::auth::Store::default(), now, out));
     }
 
     fn create(&mut self, request: pb::WatchCreateRequest) {

@@ -456,6 +456,7 @@ impl World {
             return self.hub.input(
                 id,
                 WatchInput::Open { client: id.0 / 2, owner: id.0 / 4 },
+                &auth::Store::default(),
                 now,
                 out,
             );
@@ -484,7 +485,7 @@ impl World {
             4 => RequestUnion::ProgressRequest(pb::WatchProgressRequest {}),
             5 if self.random.one_in(20) => {
                 client.open = false;
-                return self.hub.input(id, WatchInput::Close, now, out);
+                return self.hub.input(id, WatchInput::Close, &auth::Store::default(), now, out);
             }
             // Odd streams read slowly.
             _ if id.0 % 2 == 1 && !self.random.one_in(6) => return,
@@ -494,14 +495,14 @@ impl World {
             }
         };
         let request = pb::WatchRequest { request_union: Some(union) };
-        self.hub.input(id, WatchInput::Request(request), now, out);
+        self.hub.input(id, WatchInput::Request(request), &auth::Store::default(), now, out);
     }
 
     fn read_response(&mut self, id: StreamId, now: Now, out: &mut Vec<Action>) {
         let client = self.clients.get_mut(&id).expect("known");
         let Some(bytes) = client.queue.pop_front() else { return };
         let sent = WatchInput::Sent { bytes: bytes.len() };
-        self.hub.input(id, sent, now, out);
+        self.hub.input(id, sent, &auth::Store::default(), now, out);
         let response = pb::WatchResponse::decode(bytes).expect("well-formed");
         self.check(id, &response);
     }

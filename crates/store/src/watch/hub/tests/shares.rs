@@ -44,7 +44,7 @@ impl Clients {
 
     fn input(&mut self, stream: u64, input: WatchInput) {
         let mut out = Vec::new();
-        self.hub.input(StreamId(stream), input, self.now, &mut out);
+        self.hub.input(StreamId(stream), input, &crate::auth::Store::default(), self.now, &mut out);
         self.hub.advance(self.now, &mut out);
         while let Some(action) = out.pop() {
             match action {
