@@ -2,8 +2,8 @@
 //! engine, and encodes the response. Framing is left to the frontend.
 //!
 //! **Invariants.** Every call passes admission. A request is validated and authorized before it
-//! reaches the engine, and carries its caller's permit. Clients get etcd's status codes and texts. Memory for a response is reserved
-//! before it is built.
+//! reaches the engine, and carries its caller's permit. Clients get etcd's status codes and texts.
+//! Memory for a response is reserved before it is built.
 //!
 //! **It must not know** about HTTP, connections, the data directory or other members.
 //!
@@ -54,7 +54,6 @@ use cored_engine::timeouts::Timeouts;
 use cored_metrics::slow_requests::SlowRequest;
 use cored_proto::etcdserverpb::ResponseHeader;
 use cored_store::auth::Permit;
-use cored_store::types::Revision;
 use prost::Message;
 
 use admission::timing::SlowFilter;
@@ -172,11 +171,6 @@ impl Api {
     ) -> Rc<Api> {
         let tokens = TokenCache::new(Arc::clone(&settings.issuer));
         Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })
-    }
-
-    /// Returns the current revision, confirmed by a quorum, once this member has applied it.
-    async fn read_index(&self) -> Result<Revision, Status> {
-        Ok(self.queue.read_index().await?)
     }
 
     /// Runs a request whose response consists of just a header.

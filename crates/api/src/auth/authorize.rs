@@ -143,7 +143,7 @@ impl Api {
             Credential::Invalid if has_arrived => {
                 // The token has arrived, but this member may not have applied the creation of its
                 // user yet. Catch up with the leader and try again.
-                drop(self.read_index().await);
+                let _ = self.queue.read_index().await;
                 self.identify(caller)
             }
             who => who,
@@ -209,7 +209,7 @@ impl Api {
             return false;
         }
         if self.queue.is_current(permit) {
-            drop(Box::pin(self.read_index()).await);
+            let _ = Box::pin(self.queue.read_index()).await;
         }
         !self.queue.is_current(permit)
     }
@@ -237,7 +237,7 @@ impl Api {
         rejected: Status,
     ) -> Result<Permit, Status> {
         let known = self.queue.auth()?.permit();
-        drop(self.read_index().await);
+        let _ = self.queue.read_index().await;
         let auth = self.queue.auth()?;
         match who {
             _ if auth.permit() == known => Err(rejected),

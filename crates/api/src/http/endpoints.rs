@@ -187,10 +187,12 @@ impl Api {
                 }
                 Ok(())
             }
-            Check::NonLearner => match self.is_learner(&self.queue.own_status().await?) {
-                true => Err(Status::fixed(Code::FailedPrecondition, "member is a learner")),
-                false => Ok(()),
-            },
+            Check::NonLearner => {
+                if self.is_learner(&self.queue.own_status().await?) {
+                    return Err(Status::fixed(Code::FailedPrecondition, "member is a learner"));
+                }
+                Ok(())
+            }
         }
     }
 

@@ -23,7 +23,7 @@ impl Api {
         _: pb::AuthStatusRequest,
     ) -> Result<pb::AuthStatusResponse, Status> {
         call.who.principal()?;
-        let header = Some(self.queue.header(self.read_index().await?.0));
+        let header = Some(self.queue.header(self.queue.read_index().await?.0));
         let auth = self.queue.auth()?;
         Ok(pb::AuthStatusResponse {
             header,
@@ -39,7 +39,7 @@ impl Api {
     ) -> Result<pb::AuthenticateResponse, Status> {
         let pb::AuthenticateRequest { name, password } = request;
         let (password, client) = (truncate_password(password), call.client);
-        self.read_index().await?;
+        self.queue.read_index().await?;
         let known = || {
             let auth = self.queue.auth()?;
             if !auth.is_enabled() {
@@ -63,7 +63,7 @@ impl Api {
                 tracing::warn!(user, "authentication failed: wrong user name or password");
                 return Err(Status::AUTH_FAILED);
             }
-            let revision = self.read_index().await?;
+            let revision = self.queue.read_index().await?;
             // The password may have changed during the comparison.
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
@@ -95,7 +95,7 @@ impl Api {
         let header = self.queue.header(revision.0);
         // Wait until this member has applied the change too, since it will authorize the client's
         // next call. The change stands even if the wait fails.
-        drop(self.read_index().await);
+        let _ = self.queue.read_index().await;
         Ok(pb::AuthEnableResponse { header: Some(header) })
     }
 
@@ -167,7 +167,7 @@ impl Api {
         request: pb::AuthUserGetRequest,
     ) -> Result<pb::AuthUserGetResponse, Status> {
         call.who.principal()?;
-        let header = Some(self.queue.header(self.read_index().await?.0));
+        let header = Some(self.queue.header(self.queue.read_index().await?.0));
         // The caller's password may have changed in what this member has just applied.
         let who = self.identify(call);
         let principal = who.principal()?;
@@ -186,7 +186,7 @@ impl Api {
         request: pb::AuthRoleGetRequest,
     ) -> Result<pb::AuthRoleGetResponse, Status> {
         call.who.principal()?;
-        let header = Some(self.queue.header(self.read_index().await?.0));
+        let header = Some(self.queue.header(self.queue.read_index().await?.0));
         // The caller's password may have changed in what this member has just applied.
         let who = self.identify(call);
         let principal = who.principal()?;

@@ -87,7 +87,7 @@ impl Api {
         list: pb::MemberListRequest,
     ) -> Result<pb::MemberListResponse, Status> {
         if list.linearizable {
-            self.read_index().await?;
+            self.queue.read_index().await?;
         }
         let StatusReply { mut members, .. } = self.call_as_user(call, request::Status).await?.body;
         let own_id = self.queue.identity().member_id;

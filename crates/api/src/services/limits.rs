@@ -58,7 +58,7 @@ impl Api {
         call: &Call,
         mut request: coredpb::LimitSetRequest,
     ) -> Result<coredpb::LimitSetResponse, Status> {
-        self.read_index().await?;
+        self.queue.read_index().await?;
         if let Some(source) = self.followed() {
             // A standby copies the limits of a cored, which would undo a change made only here.
             match source.call(Method::LimitSet, call, request.encode_to_vec().into(), false).await {
@@ -72,7 +72,7 @@ impl Api {
         let limits = Request::Limits(limits.collect::<Result<_, _>>()?);
         let header = Some(self.queue.header(self.call_as_root(call, limits).await?.revision.0));
         // The limits stand even if this member fails to catch up with them.
-        drop(self.read_index().await);
+        let _ = self.queue.read_index().await;
         Ok(coredpb::LimitSetResponse { header })
     }
 
