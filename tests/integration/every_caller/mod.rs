@@ -16,7 +16,7 @@ use crate::common::network::{LinkState, Network};
 use crate::common::wait::{hold_fault, wait_until};
 use crate::common::{self, Http, Process, Server, ServerSetup, grpc};
 use crate::repair::{NO_CACHE, account, flip_balance, write_accounts};
-use calls::{KEY, admitted, connect, routes};
+use calls::{KEY, Route, admitted, connect, routes};
 
 /// What a member that has served before still serves by the users that it has, as in etcd. These
 /// calls change nothing, and return only data from before the change that it has missed.
@@ -114,12 +114,17 @@ impl Scene {
 
     /// Has every caller call every route that it may not, except the methods in `exempt`.
     fn assert_rejects(&self, sockets: Vec<TcpStream>, exempt: &[Method], change: Change) {
+        let mut routes = routes();
+        routes.retain(|route| route.method.is_none_or(|it| !exempt.contains(&it)));
+        self.assert_rejects_routes(sockets, &routes, change);
+    }
+
+    fn assert_rejects_routes(&self, sockets: Vec<TcpStream>, routes: &[Route], change: Change) {
         let found = grpc::runtime().block_on(async {
             let mut tasks = Vec::new();
             for (caller, socket) in self.callers.iter().zip(sockets) {
-                let mut routes = routes();
+                let mut routes = routes.to_vec();
                 routes.retain(|route| !(caller.is_user && route.is_for_users()));
-                routes.retain(|route| route.method.is_none_or(|it| !exempt.contains(&it)));
                 let task = tokio::spawn(admitted(socket, caller.token.clone(), routes));
                 tasks.push((caller.name, task));
             }
@@ -153,10 +158,10 @@ fn without_authentication_every_route_is_admitted() {
     routes.retain(|route| !["/debug/follow", "/debug/take-over"].contains(&&*route.path));
     // This would reject the others.
     routes.retain(|route| route.method != Some(Method::AuthEnable));
-    let paths: Vec<String> = routes.iter().map(|route| route.path.clone()).collect();
+    let names: Vec<String> = routes.iter().map(Route::name).collect();
     let found = grpc::runtime().block_on(admitted(connect(server.port()), String::new(), routes));
-    let is_missing = |path: &&String| !found.iter().any(|it| it.contains(&format!(" {path}: ")));
-    assert_eq!(paths.iter().find(is_missing), None);
+    let is_missing = |name: &&String| !found.iter().any(|it| it.starts_with(&format!("{name}: ")));
+    assert_eq!(names.iter().find(is_missing), None);
 }
 
 #[test]
