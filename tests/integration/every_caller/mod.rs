@@ -286,6 +286,32 @@ fn a_standby_that_is_being_seeded_serves_nobody_that_its_source_would_not() {
     }
 }
 
+/// A restored cluster can be at an earlier auth revision than the tokens of its clients.
+#[test]
+fn a_token_from_a_later_auth_revision_is_invalid() {
+    let mut later = Scene::start(&[]);
+    later.change(0, Change::Enable);
+    let token = token_of(later.port(0), "root");
+    let earlier = Server::start_with(|it| _ = it.args(&later.flags));
+    enable_for_tenants(earlier.port());
+    let error = error_of(earlier.port(), &token, "Auth/UserList", &pb::AuthUserListRequest {});
+    assert!(format!("{error:?}").contains("invalid auth token"), "{error:?}");
+}
+
+#[test]
+fn a_lagging_member_catches_up_with_a_later_token() {
+    let mut scene = Scene::start(&[LONG_ELECTION_TIMEOUT]);
+    let (leader, member) = scene.roles();
+    scene.change(leader, Change::Enable);
+    scene.wait_for_root(member);
+    scene.network.set(leader, member, LinkState::Frozen);
+    scene.change(leader, Change::Revoke);
+    let token = token_of(scene.port(leader), "root");
+    let read = pb::RangeRequest { key: KEY.into(), serializable: true, ..<_>::default() };
+    let call = || assert_eq!(error_of(scene.port(member), &token, "KV/Range", &read), None);
+    heal_during(&scene.network, call);
+}
+
 /// The member cannot have missed `auth enable` by a majority that is still running.
 #[test]
 fn the_survivor_of_a_cluster_without_users_can_be_backed_up() {

@@ -93,7 +93,7 @@ impl Api {
 
     /// Like [`Api::identify`], for a call's first use of its token, whose signature it verifies. An
     /// unknown token may have just been issued by another member, so with `waits`, this waits for it
-    /// to arrive.
+    /// or for its auth revision to arrive.
     pub(crate) async fn identify_first(&self, caller: &mut Rc<Caller>, waits: bool) -> Credential {
         if let Some(token) = &caller.token
             && !self.queue.is_auth_disabled()
@@ -131,6 +131,12 @@ impl Api {
     }
 
     async fn identify_later(&self, caller: &Caller) -> Credential {
+        let is_ahead =
+            |signed: &SignedToken| self.queue.auth().is_ok_and(|it| signed.is_ahead_of(&it));
+        if caller.signed.as_ref().is_some_and(is_ahead) {
+            let _ = self.queue.read_index().await;
+            return self.identify(caller);
+        }
         let token = caller.token.as_deref().unwrap_or_default();
         let Some(arrival) = self.settings.issuer.arrival(token) else { return Credential::Invalid };
         let timeout = async {

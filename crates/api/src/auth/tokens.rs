@@ -91,11 +91,15 @@ pub struct SignedToken {
 
 impl SignedToken {
     pub(crate) fn principal(&self, auth: &Store, now_ms: u64) -> Option<Principal> {
-        // A token from a later auth revision cannot be checked against this member's users yet, so
-        // only older tokens can be rejected here.
         let Principal { user, revision } = &self.principal;
-        let is_valid = *revision > auth.revision() || auth.is_token_valid(user, *revision);
+        let is_valid = !self.is_ahead_of(auth) && auth.is_token_valid(user, *revision);
         (is_valid && now_ms < self.until_ms).then(|| self.principal.clone())
+    }
+
+    /// Whether it was issued at a later auth revision. Then this member lags, or the cluster was
+    /// restored from an earlier backup.
+    pub(crate) fn is_ahead_of(&self, auth: &Store) -> bool {
+        self.principal.revision > auth.revision()
     }
 }
 
