@@ -96,7 +96,9 @@ impl Test {
     fn start(seed: u64) -> Test {
         let flags = |at| flags(&mut Random::stream(seed, at as u64));
         let cluster = Cluster::start_many(MEMBERS, flags);
-        cluster.wait_for_latest_version();
+        if !common::is_other_server() {
+            cluster.wait_for_latest_version();
+        }
         Test { cluster, random: Random::new(seed), model: Model::new(), compacted: 1 }
     }
 
