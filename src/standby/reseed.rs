@@ -17,7 +17,8 @@ use cored_config::Config;
 use cored_disk::Error;
 use cored_disk::data_dir::{self, read_identity};
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
-use cored_proto::etcdserverpb::AuthUserListRequest;
+use cored_proto::etcdserverpb::{AlarmRequest, AuthUserListRequest};
+use cored_store::standby::is_fence_of;
 
 use crate::node::{Failure, bootstrap};
 
@@ -45,7 +46,7 @@ impl Reseeder {
         let (_, config) =
             parse(&text, &self.config).ok_or("the members are invalid, or lack this one")?;
         cored_disk::initial_cluster::members(&config).map_err(|error| error.to_string())?;
-        self.check_permission()?;
+        self.check_source()?;
         let path = marker(&config);
         let written = OsFileSystem.replace(&path, &path.with_extension("new"), text.as_bytes());
         written.map_err(|error| format!("{}: {error}", path.display()))?;
@@ -53,16 +54,26 @@ impl Reseeder {
         Ok(())
     }
 
-    /// A snapshot needs the root role, as does listing the users. That the source serves reads, which
-    /// `coredctl` has checked, does not prove it.
-    fn check_permission(&self) -> Result<(), String> {
+    fn check_source(&self) -> Result<(), String> {
         let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
-        match runtime.block_on(Client::new(self.source.clone()).call(&AuthUserListRequest {})) {
-            Err(error) if error.is_rejection() => {
-                Err(format!("--follow-user needs the root role to copy the source: {error}"))
-            }
-            _ => Ok(()),
+        let source = Client::new(self.source.clone());
+        // A snapshot needs the root role, as does listing the users. That the source serves reads,
+        // which `coredctl` has checked, does not prove it.
+        if let Err(error) = runtime.block_on(source.call(&AuthUserListRequest {}))
+            && error.is_rejection()
+        {
+            return Err(format!("--follow-user needs the root role to copy the source: {error}"));
         }
+        // This member may be cut off, and have missed the takeover.
+        let alarms = runtime.block_on(source.call(&AlarmRequest::default()));
+        let alarms =
+            alarms.map_err(|error| format!("the source does not respond: {error}"))?.alarms;
+        if alarms.iter().any(|alarm| is_fence_of(alarm, self.cluster)) {
+            return Err(
+                "this cluster has stopped the source's writes, and may have taken over".into()
+            );
+        }
+        Ok(())
     }
 }
 

@@ -148,6 +148,11 @@ pub fn is_fence(alarm: &pb::AlarmMember) -> bool {
     alarm.alarm == pb::AlarmType::Corrupt as i32 && alarm.member_id & 0xffff == FENCE_MARK
 }
 
+/// Whether this alarm is a fence that the cluster `successor` has raised.
+pub fn is_fence_of(alarm: &pb::AlarmMember, successor: u64) -> bool {
+    is_fence(alarm) && alarm.member_id >> 32 == successor >> 32
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

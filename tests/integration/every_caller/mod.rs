@@ -10,12 +10,13 @@ use std::time::Duration;
 use cored_proto::{Method, etcdserverpb as pb};
 use serde_json::json;
 
-use crate::common::auth::{PASSWORD, add_user, enable_for_tenants, error_of, token_of};
+use crate::common::auth::{PASSWORD, add_user, enable_for_tenants, error_of, log_in, token_of};
 use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::network::{LinkState, Network};
 use crate::common::wait::{hold_fault, wait_until};
 use crate::common::{self, Http, Process, Server, ServerSetup, grpc};
 use crate::repair::{NO_CACHE, account, flip_balance, write_accounts};
+use crate::standby_faults::standby;
 use calls::{KEY, Route, admitted, connect, routes};
 
 /// What a member that has served before still serves by the users that it has, as in etcd. These
@@ -286,6 +287,71 @@ fn a_standby_that_is_being_seeded_serves_nobody_that_its_source_would_not() {
     }
 }
 
+/// The source has no users, so it approves every caller.
+#[test]
+fn a_member_that_missed_the_takeover_does_not_trust_its_source() {
+    let source = Server::start();
+    let follow = format!("--follow=http://127.0.0.1:{}", source.port());
+    let mut scene = Scene::start(&[LONG_ELECTION_TIMEOUT, &follow]);
+    let (leader, member) = scene.roles();
+    scene.network.set(leader, member, LinkState::Frozen);
+    let take_over = || Http::connect(scene.port(leader)).request("POST", "/debug/take-over", b"");
+    wait_until("it takes over", || take_over().is_ok_and(|page| page.status == 200));
+    scene.change(leader, Change::Enable);
+    let cluster_id = scene.cluster.status(member)["header"]["cluster_id"].clone();
+    let members = format!("m{member}%3Dhttp://127.0.0.1:1");
+    let path = format!("/debug/reseed?cluster={}&members={members}", cluster_id.as_str().unwrap());
+    let page = Http::connect(scene.port(member)).request("POST", &path, b"").expect("a response");
+    assert!(page.text().contains("may have taken over"), "{}", page.text());
+    let mut routes = standby_routes();
+    routes.retain(|route| !["/debug/follow", "/debug/reseed"].contains(&&*route.path));
+    let sockets = scene.connect(scene.port(member));
+    heal_during(&scene.network, || scene.assert_rejects_routes(sockets, &routes, Change::Enable));
+}
+
+/// The password of `--follow-user` has changed, so the standby no longer copies the users.
+#[test]
+fn a_standby_grants_nothing_that_its_source_denies() {
+    let mut scene = Scene::start(&[LONG_ELECTION_TIMEOUT]);
+    let (leader, _) = scene.roles();
+    scene.change(leader, Change::Enable);
+    let mut flags: Vec<&str> = scene.flags.iter().map(String::as_str).collect();
+    let user = format!("--follow-user=replaced:{PASSWORD}");
+    flags.push(&user);
+    let standby = standby(&[scene.port(leader)], &flags);
+    scene.change(leader, Change::Revoke);
+    scene.assert_rejects_routes(scene.connect(standby.port()), &standby_routes(), Change::Revoke);
+}
+
+#[test]
+fn a_standby_keeps_its_users_if_its_source_loses_them() {
+    let mut source = Server::start_with(|it| _ = it.arg("--bcrypt-cost=4"));
+    enable_for_tenants(source.port());
+    let put = pb::PutRequest { key: KEY.into(), ..<_>::default() };
+    assert_eq!(error_of(source.port(), &token_of(source.port(), "root"), "KV/Put", &put), None);
+    let standby = standby(&[source.port()], &[&format!("--follow-user=root:{PASSWORD}")]);
+    source.process.kill();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    source.restart_with(|it| _ = it.arg("--bcrypt-cost=4"));
+    let port = standby.port();
+    let admitted_with = |token: &str, routes| {
+        grpc::runtime().block_on(admitted(connect(port), token.to_owned(), routes))
+    };
+    assert_eq!(admitted_with("forged.1", standby_routes()), [""; 0]);
+    let hot_page = routes().into_iter().filter(|route| route.path == "/debug/hot").collect();
+    assert_ne!(admitted_with(&token_of(port, "root"), hot_page), [""; 0]);
+
+    // Anyone can make themselves root at the empty source.
+    let page = || Http::connect(port).request("GET", "/readyz", b"").expect("a response").text();
+    wait_until("it has diverged", || page().contains("diverged"));
+    add_user(source.port(), "", "root", "another", "root");
+    assert_eq!(error_of(source.port(), "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
+    let intruder = log_in(source.port(), "root", "another").expect("a token");
+    let mut routes = standby_routes();
+    routes.retain(|route| !["/debug/follow", "/debug/reseed"].contains(&&*route.path));
+    assert_eq!(admitted_with(&intruder, routes), [""; 0]);
+}
+
 /// A restored cluster can be at an earlier auth revision than the tokens of its clients.
 #[test]
 fn a_token_from_a_later_auth_revision_is_invalid() {
@@ -343,6 +409,15 @@ fn concurrent_changes_to_users_do_not_fail_an_administrator() {
             });
         }
     });
+}
+
+/// The administration that a standby serves itself. What it only proxies, a caller could also get from
+/// the source.
+fn standby_routes() -> Vec<Route> {
+    use Method::*;
+    let own =
+        [MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader, LimitSet, LimitList];
+    routes().into_iter().filter(|route| route.method.is_none_or(|it| own.contains(&it))).collect()
 }
 
 fn is_healthy(port: u16) -> bool {

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use cored_proto::{Kind, Method};
 use cored_store::auth::{Permit, Store};
 use cored_store::sizes;
+use cored_store::standby::State;
 use futures_lite::future;
 
 use crate::admission::audit::AuditEntry;
@@ -42,6 +43,12 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 
 const TOO_MANY_STRANGERS: Status =
     Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
+
+const DIVERGED: Status = Status::fixed(
+    Code::PermissionDenied,
+    "this standby has diverged, and no longer trusts its source's users: use a client certificate, \
+     or seed it again",
+);
 
 fn admit_stranger(call: &Call) -> Result<(), Status> {
     let is_stream = call.method.kind() != Kind::Unary;
@@ -161,15 +168,45 @@ impl Api {
         who: &Credential,
     ) -> Result<Permit, Status> {
         // A standby only has a copy of its source's users, and does not know the source's tokens.
-        // The source in turn does not know those that were issued here while it was down.
         let at_source = self.verdict_of_source(caller, Method::UserList).await;
+        let state = self.standby_state();
         let permitted = match at_source {
-            Some(Ok(permit)) => return Ok(permit),
-            Some(Err(denied)) if self.queue.is_auth_disabled() => return Err(denied),
-            Some(Err(denied)) => self.permit(who, Store::check_admin).or(Err(denied)),
-            None => self.permit_latest(who, Store::check_admin).await,
+            // Whoever has replaced the source must not get the data that only the standby still has.
+            Some(Ok(_)) if state == State::Diverged => {
+                self.permit(who, Store::check_admin).or(Err(DIVERGED))
+            }
+            Some(Ok(permit)) if self.confirm_standby().await? => return Ok(permit),
+            Some(Ok(_)) | None => self.permit_latest(who, Store::check_admin).await,
+            // The copy of the users may be arbitrarily old.
+            Some(Err(denied)) if state == State::Stalled => Err(denied),
+            Some(Err(denied)) => self.permit_certificate(caller, who).ok_or(denied),
         };
         self.confirm_root(caller, permitted?).await
+    }
+
+    /// Like [`Api::authorize_root`], for the pages that diagnose and reseed a standby. They must work
+    /// after a divergence and without a quorum, as long as the source responds.
+    pub(crate) async fn authorize_repair(
+        &self,
+        caller: &Caller,
+        who: &Credential,
+    ) -> Result<Permit, Status> {
+        match self.verdict_of_source(caller, Method::UserList).await {
+            Some(Ok(permit)) => Ok(permit),
+            Some(Err(denied)) => self.permit_certificate(caller, who).ok_or(denied),
+            None => {
+                self.confirm_root(caller, self.permit_latest(who, Store::check_admin).await?).await
+            }
+        }
+    }
+
+    /// Permits root if a certificate identifies it, which a standby cannot pass on to its source. The
+    /// source's denial of a token is final: a client with one that was issued here logs in again.
+    fn permit_certificate(&self, caller: &Caller, who: &Credential) -> Option<Permit> {
+        if caller.token.is_some() || who.user().is_none() {
+            return None;
+        }
+        self.permit(who, Store::check_admin).ok()
     }
 
     /// The largest message in bytes. If only the lack of an identity limits it, also returns the

@@ -18,7 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_engine::request::{Error, ReadLimits};
 use cored_proto::{Method, etcdserverpb as pb};
-use cored_store::auth::Permit;
+use cored_store::auth::{AuthError, Permit};
+use cored_store::standby::State;
 use cored_store::txn::cost;
 use futures_lite::future::{or, yield_now};
 use prost::Message as _;
@@ -78,14 +79,18 @@ impl Api {
         if status == Status::CORRUPT && self.queue.view().is_fenced { FENCED } else { status }
     }
 
+    pub(super) fn standby_state(&self) -> State {
+        let view = self.queue.view();
+        view.source_record.state(view.follows, cored_os::unix_ms())
+    }
+
     /// Fails if this is a standby without the latest data of its source.
     pub(crate) fn check_standby(&self) -> Result<(), Status> {
         if self.settings.source.is_some() {
             // Until the member has replayed its log, it does not know its record either.
             self.queue.auth()?;
         }
-        let record = self.queue.view().source_record.clone();
-        let state = record.state(self.queue.view().follows, cored_os::unix_ms());
+        let state = self.standby_state();
         if state.is_healthy() {
             return Ok(());
         }
@@ -160,10 +165,7 @@ impl Api {
                         return None;
                     }
                 }
-                // Operators must be able to authenticate even if the source is down.
-                Err(status)
-                    if method == Method::Authenticate && status.code == Code::Unavailable =>
-                {
+                Err(status) if method == Method::Authenticate && self.logs_in_here(&status) => {
                     return None;
                 }
                 response => {
@@ -185,6 +187,13 @@ impl Api {
             }
         }
         Some(Err(Status::CORRUPT))
+    }
+
+    /// Whether a login that has failed at the source is checked here instead. Operators must be able
+    /// to authenticate even if the source is down, or has lost its users.
+    fn logs_in_here(&self, status: &Status) -> bool {
+        let has_no_auth = status.message == Status::AUTH_NOT_ENABLED.message;
+        status.code == Code::Unavailable || has_no_auth && !self.queue.is_auth_disabled()
     }
 
     /// Whether `request` is a transaction that passes `test`.
@@ -211,7 +220,7 @@ impl Api {
 
     /// Whether this cluster is still a standby. Another member may have completed a takeover
     /// without this one knowing, so this first catches up with the leader.
-    async fn confirm_standby(&self) -> Result<bool, Status> {
+    pub(super) async fn confirm_standby(&self) -> Result<bool, Status> {
         while self.queue.view().follows && self.queue.view().has_peers {
             match self.queue.read_index().await {
                 // This member just lost leadership. Retry with the next leader.
@@ -315,17 +324,29 @@ impl Api {
     }
 
     /// Asks the source whether the caller may call `method`, by calling it with an empty request.
-    /// Returns `None` if this cluster is no standby, or if the source is down.
-    pub(crate) async fn verdict_of_source(
+    /// Returns `None` if this cluster is no standby, or if the source is down or approves everyone.
+    pub(super) async fn verdict_of_source(
         &self,
         caller: &Caller,
         method: Method,
     ) -> Option<Result<Permit, Status>> {
-        match ask(self.followed()?, method, caller, Bytes::new()).await {
-            Ok(_) => Some(self.queue.auth().map(|auth| auth.permit()).map_err(Status::from)),
-            Err(status) if status.code == Code::Unavailable => None,
-            Err(status) => Some(Err(status)),
+        let source = self.followed()?;
+        match ask(source, method, caller, Bytes::new()).await {
+            Ok(_) => {}
+            Err(status) if status.code == Code::Unavailable => return None,
+            Err(status) => return Some(Err(status)),
         }
+        if !self.queue.is_auth_disabled() {
+            // The source may have lost its users with its disk.
+            let stranger = ask(source, Method::UserList, &Caller::default(), Bytes::new()).await;
+            // Early releases of etcd 3.4 look up the empty name.
+            let denials =
+                [Status::USER_EMPTY.message, Status::from(AuthError::UserNotFound).message];
+            if !stranger.is_err_and(|status| denials.contains(&status.message)) {
+                return None;
+            }
+        }
+        Some(self.queue.auth().map(|auth| auth.permit()).map_err(Status::from))
     }
 }
 

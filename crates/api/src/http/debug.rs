@@ -93,7 +93,10 @@ impl Api {
         self.wait_for_auth().await?;
         let mut operator = Caller { json: false, ..caller.clone() }.into();
         let who = self.identify_first(&mut operator, false).await;
-        let checked = self.authorize_root(&operator, &who).await.map(drop);
+        let checked = match name {
+            "follow" | "reseed" => self.authorize_repair(&operator, &who).await.map(drop),
+            _ => self.authorize_root(&operator, &who).await.map(drop),
+        };
         let (method, is_admin) = match name {
             "take-over" => ("/debug/take-over", true),
             "reseed" => ("/debug/reseed", true),
