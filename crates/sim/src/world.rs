@@ -43,6 +43,7 @@ mod invariants;
 mod load;
 mod messages;
 mod minority;
+mod promises;
 mod releases;
 mod roles;
 mod scaling;
@@ -110,6 +111,8 @@ pub struct World {
     was_full: bool,
     /// Number of writes rejected for lack of space.
     rejected: usize,
+    /// Number of requests that failed for lack of a leader.
+    interrupted: usize,
     /// The hashes that members have returned, each with its compaction revision.
     digests: Vec<(i64, u32)>,
     next: u64,
@@ -172,6 +175,7 @@ impl World {
             has_failed_read: false,
             was_full: false,
             rejected: 0,
+            interrupted: 0,
             digests: Vec::new(),
             next: 1,
             now_ms: 0,
@@ -595,6 +599,10 @@ impl World {
             _ => false,
         };
         self.rejected += usize::from(matches!(reply, Err(Error::NoSpace)));
+        self.interrupted += usize::from(matches!(
+            reply,
+            Err(Error::LeaderChanged | Error::NoLeader | Error::Timeout)
+        ));
         if is_rejected {
             self.checker.lost(id, self.now_ms);
             return Ok(());

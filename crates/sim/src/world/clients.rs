@@ -57,7 +57,7 @@ impl World {
     }
 
     /// A request of the workload. The seed makes some kinds rarer, so that the others collide more.
-    fn any_request(&mut self) -> Request {
+    pub(super) fn any_request(&mut self) -> Request {
         let Settings { kinds_seed, request_skew, .. } = self.settings;
         let latest = self.checker.highest_seen().0;
         let values = client::Values { kind: self.settings.values, serial: self.next };

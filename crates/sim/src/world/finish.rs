@@ -108,7 +108,7 @@ impl World {
             self.run_until_idle()?;
         }
         if self.configuration.members.len() > 1 {
-            match self.random.below(15) {
+            match self.random.below(18) {
                 0 | 1 => self.corrupt_checkpoint()?,
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
@@ -121,11 +121,17 @@ impl World {
                 11 => self.slow_down_disks()?,
                 12 => self.restore_old_copy()?,
                 13 => self.spread_members()?,
+                14 | 15 => self.transfer_during_requests()?,
+                16 => self.call_isolated_member()?,
                 _ => self.hear_old_leader()?,
             }
             self.run_until_idle()?;
-        } else if self.members.len() == 1 && self.random.one_in(8) {
-            self.void_lease_revocation()?;
+        } else if self.members.len() == 1 {
+            match self.random.below(8) {
+                0 => self.void_lease_revocation()?,
+                1 => self.restart_with_lease()?,
+                _ => {}
+            }
             self.run_until_idle()?;
         }
         let is_there = |it: &pb::Member| !self.members[it.id as usize - 1].is_removed;

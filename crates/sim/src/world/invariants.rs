@@ -133,6 +133,12 @@ impl World {
         if cores[0].engine.is_serving() {
             *published = Some(watermark).max(*published);
             *served_epoch = order.epoch().max(*served_epoch);
+            // Otherwise it could acknowledge a write, lose its disk, and vote again (R14).
+            let is_recorded = |it: &Configuration| it.directory_ids.contains_key(id);
+            let has_peers = self.plan.members > 1 && self.members[member].list().members.len() > 1;
+            if has_peers && !history.memberships().iter().any(is_recorded) {
+                return Err(Violation::new(format!("member {id} leads without a directory ID")));
+            }
         }
         if cores[0].engine.role() != Role::Following {
             *led = watermark.max(*led);

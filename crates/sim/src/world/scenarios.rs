@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Lets 2.5 s pass without requests and failures.
-    fn be_idle(&mut self) -> Result<(), EarlyStop> {
+    pub(super) fn be_idle(&mut self) -> Result<(), EarlyStop> {
         for _ in 0..25 {
             self.tick_all(100);
             self.run_until_idle()?;

@@ -1,0 +1,104 @@
+//! Scenarios for what clients are promised beyond safety. In the random phase, a fault can excuse any
+//! error or delay, so only a healthy cluster shows whether these hold.
+
+use std::sync::Arc;
+
+use cored_engine::lane::Voters;
+use cored_engine::request::Request;
+use cored_store::types::LeaseId;
+
+use super::World;
+use super::finish::EarlyStop;
+use crate::network::Behavior;
+
+impl World {
+    /// The leader transfers its leadership while requests are in flight at all members. None fails.
+    pub(super) fn transfer_during_requests(&mut self) -> Result<(), EarlyStop> {
+        self.network.behavior = Behavior::RELIABLE;
+        self.be_idle()?;
+        let leader = self.leader().expect("there is a leader after all work");
+        let interrupted = self.interrupted;
+        let transfer_at = self.random.index(self.clients.len());
+        for client in 0..self.clients.len() {
+            if client == transfer_at {
+                self.members[leader].order.leader().hand_to(None);
+                self.members[leader].cores[0].woken = true;
+            }
+            let member = self.any_voter();
+            let request = self.any_key_request();
+            self.send_to_member(member, client, request);
+            for _ in 0..self.random.below(10) {
+                self.work()?;
+            }
+        }
+        self.run_until_idle()?;
+        if self.interrupted > interrupted {
+            return Err(self.stuck("a leadership transfer fails a request").into());
+        }
+        Ok(())
+    }
+
+    /// A member is cut off without noticing. Whatever it is asked, it responds in time.
+    pub(super) fn call_isolated_member(&mut self) -> Result<(), EarlyStop> {
+        let member = self.any_voter();
+        let peer = self.present().find(|at| *at != member);
+        let Some(peer) = peer.filter(|_| Voters::from(&self.configuration).voters.len() > 2) else {
+            return Ok(());
+        };
+        self.isolate(member);
+        let hash = Request::PeerHash {
+            member: self.members[peer].id,
+            revision: self.members[member].order.watermark().0,
+            within_ms: 1000,
+            hashes_content: self.random.coin(),
+        };
+        self.send_to_member(member, 0, hash);
+        for client in 1..self.clients.len() {
+            let request = self.any_key_request();
+            self.send_to_member(member, client, request);
+        }
+        self.work_until("an isolated member does not respond", |world| world.pending.is_empty())
+    }
+
+    /// A single member is stopped and started. That does not give a lease its full TTL again.
+    pub(super) fn restart_with_lease(&mut self) -> Result<(), EarlyStop> {
+        const TTL_S: i64 = 60;
+        let id = LeaseId(1);
+        let revoke = Request::LeaseRevoke { id, forbidden: Arc::default() };
+        for request in [revoke, Request::LeaseGrant { id, ttl_s: TTL_S, user: None }] {
+            self.send_request(0, request);
+            self.run_until_idle()?;
+        }
+        self.be_idle()?;
+        self.end_all(None);
+        self.run_until_idle()?;
+        let control = self.members[0].cores[0].engine.control();
+        let mut leases = control.leases.iter();
+        let is_extended = leases.any(|(of, it)| of == id && !(1..TTL_S).contains(&it.left_s));
+        if is_extended && !control.suspends_lease_expiry() {
+            return Err(self.stuck("a graceful restart extends a lease").into());
+        }
+        Ok(())
+    }
+
+    fn any_voter(&mut self) -> usize {
+        let voters = Voters::from(&self.configuration).voters;
+        voters[self.random.index(voters.len())] as usize - 1
+    }
+
+    /// A random read or write of keys.
+    fn any_key_request(&mut self) -> Request {
+        loop {
+            match self.any_request() {
+                Request::Range(mut range) => {
+                    range.serializable = self.random.coin();
+                    return Request::Range(range);
+                }
+                write @ (Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)) => {
+                    return write;
+                }
+                _ => {}
+            }
+        }
+    }
+}
