@@ -343,6 +343,7 @@ fn writes_resume_on_a_small_disk_after_half_of_every_segment_is_deleted() {
     put_until_full(&server, "a", &known);
     delete_every_second_key(&server, &known);
     wait_until("the alarm is cleared", || !is_raised(&server));
+    assert!(reserve(&server).exists(), "no write is accepted without a reserve");
     let key = "back";
     known.lock().unwrap().insert(key.to_owned(), server.put(key, &value(key)));
     call(&server, "/v3/maintenance/defragment", &json!({}));

@@ -55,8 +55,9 @@ const CHECKPOINT_BYTES_MAX: u64 = 256 << 20;
 const SIZE_DIVISOR: u64 = 8;
 
 /// A file system too small for a reserve stops counting as full once this fraction (1/n) of it is
-/// free.
-const FREE_DIVISOR: u64 = 4;
+/// free. That must be more than a reserve needs on any other, or writes would resume without one, and
+/// could fill the disk so far that no checkpoint fits.
+const FREE_DIVISOR: u64 = 2;
 
 /// Enough to start and checkpoint a small store.
 const RESERVE_BYTES_MIN: u64 = 16 << 20;
