@@ -78,6 +78,10 @@ impl MemberChanges {
         self.proceed(core, fx);
     }
 
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Starts the next queued change, unless one is in progress. Called every turn.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         while self.pending_lanes == 0

@@ -66,6 +66,8 @@ impl Engine {
                 coordinator.checkpoint.version_changed();
                 fx.log_events.push(LogEvent::Version(*version));
             }
+            // A queued membership change has lost its permit, and is rejected in the next turn.
+            Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
             Control::Member(_) => members::publish_members(core, fx),
             // The fence has rejected all renewals, so the holders need time for their next one.
             Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
