@@ -345,7 +345,9 @@ impl World {
         if fx.replies.is_empty() && fx.watch.is_empty() {
             return Ok(());
         }
-        Err(Violation::new(format!("{who} sleeps, although it has a response for a client")))
+        let (replies, events) = (&fx.replies, fx.watch.len());
+        let text = format!("{replies:?} and {events} responses to watches");
+        Err(Violation::new(format!("{who} sleeps, although it has {text}")))
     }
 
     /// Lets time pass without requests. Each lease must expire within its TTL, counted from the
