@@ -262,6 +262,8 @@ impl World {
         let is_replaced = matches!(role, Role::Leading(own) if own < epoch);
         match request {
             _ if reply.is_err() => {}
+            // It continues a range that had its confirmation, at a revision that cannot change.
+            Request::Slice(_) => {}
             // The state may not have changed since, but the new leader's leases run out (R4).
             _ if is_replaced => {
                 let text = format!("request {id} succeeds at a leader that had been replaced");
