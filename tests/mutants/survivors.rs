@@ -40,6 +40,12 @@ pub const SURVIVORS: &[(&str, &str)] = &[
          notice. `a_member_that_declines_a_checkpoint_acknowledges_only_committed_entries` tests it.",
     ),
     (
+        "a checkpoint older than the own one is installed",
+        "The state is rare, and found from some first seeds only: a member must ask for a \
+         checkpoint while its own is newer than the peer's. \
+         `a_checkpoint_is_never_replaced_by_an_older_one` tests it.",
+    ),
+    (
         "a registration in progress keeps events above the watermark when an epoch ends",
         "The state is too rare: a watcher must be registered in one shard but not in another when \
          the leader steps down, and the first must have returned a write that then becomes void. \

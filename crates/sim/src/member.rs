@@ -199,6 +199,8 @@ pub(super) struct Member {
     pub(super) is_full: bool,
     /// While set, no disk write completes.
     pub(super) disks_stalled: bool,
+    /// Whether reads of values stall, while writes complete.
+    pub(super) reads_stalled: bool,
     /// While set, no checkpoint completes.
     pub(super) builds_stalled: bool,
 }
@@ -271,6 +273,7 @@ impl Member {
             clock: Clock::default(),
             is_full: false,
             disks_stalled: false,
+            reads_stalled: false,
             builds_stalled: false,
         }
     }
@@ -430,6 +433,10 @@ impl Member {
 
     pub(super) fn log_bytes(&self) -> u64 {
         self.disks.iter().map(used_bytes).sum::<usize>() as u64
+    }
+
+    pub(super) fn can_finish_read(&self, core: usize) -> bool {
+        !self.reads_stalled && !self.cores[core].reads.is_empty()
     }
 
     pub(super) fn free_disks(&mut self, trace: Trace) {

@@ -113,6 +113,7 @@ impl World {
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
                 3 | 4 => self.fill_disks()?,
+                5 if self.random.one_in(2) => self.stall_reads()?,
                 5 => self.stall_disks()?,
                 6 => self.lose_disk()?,
                 7 => self.stall_new_leader()?,
@@ -161,7 +162,7 @@ impl World {
             disk.set_odds(FaultRates::default());
             if !self.members[member].disks_stalled {
                 disk.finish_all();
-                if !self.members[member].cores[core].reads.is_empty() {
+                if self.members[member].can_finish_read(core) {
                     self.finish_read((member, core));
                 }
             }
@@ -207,7 +208,9 @@ impl World {
         self.correct_mistakes();
         let trace = self.trace();
         for member in &mut self.members {
-            (member.disks_stalled, member.builds_stalled) = (false, false);
+            member.disks_stalled = false;
+            member.reads_stalled = false;
+            member.builds_stalled = false;
             member.free_disks(trace);
         }
         let by_ms = self.now_ms + IDLE_WITHIN_MS;

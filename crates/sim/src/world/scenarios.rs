@@ -328,6 +328,36 @@ impl World {
         self.write_until(true, &[])
     }
 
+    /// The leader's reads of values stall. Its WAL works and its heartbeats continue, but another
+    /// member must lead.
+    pub(super) fn stall_reads(&mut self) -> Result<(), EarlyStop> {
+        if Voters::from(&self.configuration).voters.len() < 3 {
+            return Ok(());
+        }
+        // A checkpoint moves the values out of memory, unless the cache keeps them.
+        let leader = self.leader().expect("there is a leader after all work");
+        for _ in 0..8 {
+            self.write_value_at(leader, vec![b'v'; 500].into())?;
+        }
+        self.send_to_member(leader, 0, Request::Checkpoint);
+        self.run_until_idle()?;
+
+        let old = self.leader().expect("there is a leader after all work");
+        self.members[old].reads_stalled = true;
+        self.log(Actor::Member(self.members[old].id), format_args!("has stalled reads"));
+        let all = Bytes::from_static(b"\0");
+        let list = pb::RangeRequest { key: all.clone(), range_end: all, ..Default::default() };
+        self.send_to_member(old, 0, Request::Range(list));
+        let is_reading =
+            |world: &World| world.members[old].cores.iter().any(|it| !it.reads.is_empty());
+        self.work_until("a list gets no response", |world| {
+            world.clients[0].is_none() || is_reading(world)
+        })?;
+        self.work_until("a leader with stalled reads keeps leading", |world| {
+            !is_reading(world) || world.leaders().all(|it| it != old)
+        })
+    }
+
     /// Each of the leader's disk writes takes 500 ms, so another member must take over, unless the
     /// others take 400 ms too.
     pub(super) fn slow_down_disks(&mut self) -> Result<(), EarlyStop> {

@@ -200,7 +200,7 @@ impl World {
         let member = &self.members[place.0];
         let disk = &member.disks[place.1];
         let is_stalled = member.disks_stalled || self.faults.stalled_disks.contains(&place);
-        let has_reads = !member.cores[place.1].reads.is_empty();
+        let has_reads = member.can_finish_read(place.1);
         !is_stalled && (has_reads || disk.is_busy() && !disk.in_flight().is_empty())
     }
 
