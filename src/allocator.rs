@@ -7,6 +7,18 @@ use mimalloc::MiMalloc;
 
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut u8;
+    /// Any thread may call it at any time.
+    safe fn mi_collect(force: bool);
+}
+
+/// Returns the memory that has been free for at least a second to the kernel.
+pub fn release_idle_memory() {
+    mi_collect(false);
+}
+
+/// Returns all free pages to the kernel, even those that are about to be used again.
+pub(crate) fn release_free_memory() {
+    mi_collect(true);
 }
 
 /// mimalloc. Its crate passes every allocation to `mi_malloc_aligned`, which takes twice as long as

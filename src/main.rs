@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand as _};
-use cored::allocator::Allocator;
+use cored::allocator::{self, Allocator};
 use cored::node::huge_pages::HugePages;
 use cored::node::logging::{self, print_stderr};
 use cored::node::{self, dev};
@@ -20,8 +20,6 @@ use cored_store::types::Revision;
 static ALLOCATOR: Allocator = Allocator;
 
 unsafe extern "C" {
-    /// From mimalloc. Returns memory that has been free for at least a second to the OS.
-    fn mi_collect(force: bool);
     fn mi_option_set_default(option: c_int, value: c_long);
     safe fn mi_version() -> c_int;
 }
@@ -154,8 +152,7 @@ fn start_housekeeping() {
         loop {
             std::thread::sleep(Duration::from_secs(1));
             huge_pages.update();
-            // SAFETY: any thread may call it at any time.
-            unsafe { mi_collect(false) };
+            allocator::release_idle_memory();
             cored_metrics::count_descriptors();
         }
     };

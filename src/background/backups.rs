@@ -10,11 +10,14 @@
 //! ```
 //!
 //! There is no temporary file, so a backup needs no disk space and leaves nothing behind. It keeps
-//! its checkpoint's index in memory, and its files on the disk.
+//! its checkpoint's index in memory, and its files on the disk. When memory is short, those
+//! that keep an outdated index are canceled.
 
 use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Poll;
 use std::thread;
 
 use bytes::Bytes;
@@ -27,6 +30,7 @@ use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::{PartStream, StoredCheckpoint};
 use cored_engine::checkpoint_format::Snapshot;
 use cored_proto::backup::Format;
+use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::{KeyRange, Revision};
 use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;
@@ -42,27 +46,67 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 const CHUNKS_MAX: usize = 2;
 
-/// Serves backups of a directory's latest checkpoint.
-pub(crate) struct Backups(pub LatestCheckpoint);
+const SHORT_OF_MEMORY: &str = "a slow backup was canceled because memory is short";
+
+/// Serves backups of a directory's latest checkpoint. All cores share it.
+#[derive(Clone)]
+pub(crate) struct Backups {
+    latest: LatestCheckpoint,
+    threads: Arc<Mutex<Vec<BackupThread>>>,
+}
+
+struct BackupThread {
+    checkpoint: Weak<Checkpoint>,
+    /// Dropping it cancels the backup. The thread drops the receiver when it exits.
+    cancel: oneshot::Sender<()>,
+}
 
 impl Backups {
+    pub(crate) fn new(latest: LatestCheckpoint) -> Backups {
+        Backups { latest, threads: Arc::default() }
+    }
+
+    /// Cancels the backups of checkpoints that have been replaced.
+    pub(crate) fn cancel_outdated(&self) {
+        let Some(latest) = self.latest.get() else { return };
+        let latest = Arc::downgrade(&latest.checkpoint);
+        for _ in self.threads().extract_if(.., |thread| !thread.checkpoint.ptr_eq(&latest)) {
+            tracing::warn!("{SHORT_OF_MEMORY}");
+        }
+    }
+
+    /// The threads that are still running.
+    fn threads(&self) -> MutexGuard<'_, Vec<BackupThread>> {
+        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        threads.retain(|thread| !thread.cancel.is_canceled());
+        threads
+    }
+
+    /// Counts a new thread, unless there are too many.
+    fn register(&self, found: &StoredCheckpoint) -> io::Result<oneshot::Receiver<()>> {
+        let mut threads = self.threads();
+        if threads.len() >= BACKUPS_MAX {
+            return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
+        }
+        let (cancel, canceled) = oneshot::channel();
+        threads.push(BackupThread { checkpoint: Arc::downgrade(&found.checkpoint), cancel });
+        Ok(canceled)
+    }
+
     /// Spawns the thread, and waits until it has measured the output.
     async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
-        let slot = self.0.reader_slot(BACKUPS_MAX);
-        let slot = slot.ok_or_else(|| io::Error::other(Status::TOO_MANY_REQUESTS.message))?;
-        let found = self.0.get().ok_or(io::ErrorKind::NotFound)?;
+        let found = self.latest.get().ok_or(io::ErrorKind::NotFound)?;
+        let canceled = self.register(&found)?;
         // The channel's capacity is its argument plus one per sender.
-        let (mut sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
+        let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
+        let mut output = Output { sender, canceled };
         let (measured, len_bytes) = oneshot::channel();
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
-            let _slot = slot;
             yield_to_cores();
             let write = if format == Format::Etcd { write_etcd } else { write_native };
             // Without the checksum that follows, the client rejects the file.
-            if let Err(error) = write(&found, measured, &mut sender)
-                && send(&mut sender, Err(error)).is_err()
-            {
-                tracing::debug!("a backup was cancelled");
+            if let Err(error) = write(&found, measured, &mut output) {
+                output.fail(error);
             }
         })?;
         match len_bytes.await {
@@ -97,20 +141,18 @@ impl Backup for RunningBackup {
     }
 }
 
-type Sender = mpsc::Sender<io::Result<Bytes>>;
-
 /// Sends the size of the file to `measured`, and then the file to `chunks`.
 fn write_native(
     found: &StoredCheckpoint,
     measured: oneshot::Sender<u64>,
-    chunks: &mut Sender,
+    chunks: &mut Output,
 ) -> io::Result<()> {
     let snapshot = Snapshot::of(&found.manifest);
     measured.send(snapshot.bytes).map_err(|_| cancelled())?;
-    send(chunks, Ok(snapshot.head().into()))?;
+    chunks.send(snapshot.head().into())?;
     let mut parts = PartStream::new(Arc::clone(&found.checkpoint), |_| true);
     while let Some(chunk) = parts.next_chunk()? {
-        send(chunks, Ok(chunk))?;
+        chunks.send(chunk)?;
     }
     Ok(())
 }
@@ -119,7 +161,7 @@ fn write_native(
 fn write_etcd(
     found: &StoredCheckpoint,
     measured: oneshot::Sender<u64>,
-    chunks: &mut Sender,
+    chunks: &mut Output,
 ) -> io::Result<()> {
     let StoredCheckpoint { manifest, checkpoint } = found;
     let backup = backup::Backup::of_control(&manifest.control, manifest.at, manifest.compacted)
@@ -130,30 +172,48 @@ fn write_etcd(
         etcd::write(file, &backup, versions().map(|version| is_wanted().map(|()| version)), None)
     })?;
     measured.send(layout.len_bytes()).map_err(|_| cancelled())?;
-    let mut out = BufWriter::with_capacity(CHUNK_BYTES, Chunks(chunks));
+    let mut out = BufWriter::with_capacity(CHUNK_BYTES, chunks);
     layout.write(&mut out, |file| {
         etcd::write(file, &backup, versions().map(Ok), Some(checkpoint.reader()))
     })
 }
 
-/// A writer that sends its bytes to the core in chunks.
-struct Chunks<'s>(&'s mut Sender);
+/// The thread's end of a backup.
+struct Output {
+    sender: mpsc::Sender<io::Result<Bytes>>,
+    canceled: oneshot::Receiver<()>,
+}
 
-impl Write for Chunks<'_> {
+impl Output {
+    /// Blocks while [`CHUNKS_MAX`] chunks are queued.
+    fn send(&mut self, chunk: Bytes) -> io::Result<()> {
+        block_on(poll_fn(|cx| {
+            if Pin::new(&mut self.canceled).poll(cx).is_ready() {
+                return Poll::Ready(Err(io::Error::other(SHORT_OF_MEMORY)));
+            }
+            self.sender.poll_ready(cx).map_err(|_| cancelled())
+        }))?;
+        self.sender.start_send(Ok(chunk)).map_err(|_| cancelled())
+    }
+
+    /// Does not wait for the client, because a new sender always has room for one message.
+    fn fail(&self, error: io::Error) {
+        if self.sender.clone().try_send(Err(error)).is_err() {
+            tracing::debug!("a backup was cancelled");
+        }
+    }
+}
+
+impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        send(self.0, Ok(Bytes::copy_from_slice(chunk))).map(|()| chunk.len())
+        self.send(Bytes::copy_from_slice(chunk))?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Blocks while [`CHUNKS_MAX`] chunks are queued.
-fn send(sender: &mut Sender, chunk: io::Result<Bytes>) -> io::Result<()> {
-    let ready = block_on(poll_fn(|cx| sender.poll_ready(cx)));
-    ready.and_then(|()| sender.start_send(chunk)).map_err(|_| cancelled())
 }
 
 fn cancelled() -> io::Error {

@@ -26,7 +26,7 @@ use cored_store::mvcc;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
-use super::cache::{self, CacheSize};
+use super::cache;
 use crate::node::logging;
 
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
@@ -70,7 +70,7 @@ impl Background {
     /// `replaced` after fetching a peer's checkpoint, in which case the member must restart.
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
-        (reserve, cache_size): (DiskReserve, CacheSize),
+        reserve: DiskReserve,
         peers: CheckpointClient,
         replaced: impl Fn() + Send + 'static,
         ring: impl Fn() + Send + 'static,
@@ -81,7 +81,6 @@ impl Background {
         let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
         let checkpoint = checkpoints.checkpoint().cloned();
-        cache_size.adapt(checkpoints.settings(), checkpoint.as_deref());
         checkpoint.into_iter().for_each(cache::warm);
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
@@ -108,10 +107,6 @@ impl Background {
                     Job::Build(build) => {
                         let built = run(&mut checkpoints, &build, &reserve);
                         drop(build);
-                        cache_size.adapt(
-                            checkpoints.settings(),
-                            checkpoints.checkpoint().map(Arc::as_ref),
-                        );
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
                         ring();

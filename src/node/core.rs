@@ -28,6 +28,7 @@ use super::barrier::{Barrier, Closed};
 use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::executor::Event;
+use super::governor::MemoryGauge;
 use super::load::LoadTracker;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
@@ -59,6 +60,8 @@ pub(super) struct Parts<D> {
     pub queue: Rc<RequestQueue>,
     /// Only on core 0, which schedules checkpoints.
     pub background: Option<Background>,
+    /// Only on core 0.
+    pub memory: Option<MemoryGauge>,
     pub reserve: LogReserve,
     /// Only on core 0.
     pub disk_watch: Option<DiskWatch>,
@@ -198,6 +201,9 @@ impl<D: Disk> DriveLoop<D> {
         }
         if let Some(built) = self.parts.background.as_ref().and_then(Background::take) {
             self.parts.engine.step(Input::Built(built), now_ms, &mut self.effects);
+        }
+        if let Some(memory) = self.parts.memory.as_ref().and_then(MemoryGauge::take_change) {
+            self.parts.engine.step(Input::Memory(memory), now_ms, &mut self.effects);
         }
         let is_tick_due = now_ms >= self.tick_due_ms();
         let Parts { engine, log, metrics, queue, reserve, disk_watch, background, links, .. } =

@@ -10,7 +10,7 @@ use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::{ClusterVersion, Downgrade};
-use cored_store::redo::FULL_DISK;
+use cored_store::redo::FULL_MEMBER;
 use cored_store::standby::is_fence;
 
 pub(super) fn log(event: LogEvent) {
@@ -22,7 +22,7 @@ pub(super) fn log(event: LogEvent) {
                     "FENCED, because another cluster takes over".to_owned()
                 }
                 Ok(known) => known.as_str_name().to_owned(),
-                Err(_) if alarm.alarm == FULL_DISK => "NOSPACE (full disk)".to_owned(),
+                Err(_) if alarm.alarm == FULL_MEMBER => "NOSPACE (full disk or memory)".to_owned(),
                 Err(_) => alarm.alarm.to_string(),
             };
             if on {
@@ -74,10 +74,17 @@ pub(super) fn log(event: LogEvent) {
             tracing::error!(error = %fault, "found a corrupt checkpoint")
         }
         LogEvent::Repaired => tracing::info!("repaired the checkpoint"),
-        LogEvent::IndexFull { is_full: true } => tracing::error!(
-            "the keys have outgrown this member's memory; rejecting puts until keys are deleted and compacted"
+        LogEvent::OwnMemory { full: Some(reason) } => tracing::error!(
+            reason,
+            "the memory is full; rejecting writes until keys are deleted and compacted, or the limit is raised"
         ),
-        LogEvent::IndexFull { is_full: false } => tracing::info!("the keys fit in memory again"),
+        LogEvent::OwnMemory { full: None } => tracing::info!("the memory has room again"),
+        LogEvent::Memory { member, is_full: true } => {
+            tracing::warn!(%member, "the memory of another member is full");
+        }
+        LogEvent::Memory { member, is_full: false } => {
+            tracing::info!(%member, "the memory of another member has room again");
+        }
         LogEvent::AutoCompaction { at, retention, step } => log_compaction(at.0, retention, step),
     }
 }

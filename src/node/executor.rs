@@ -39,20 +39,15 @@ use super::corruption_check;
 use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::failure::Failure;
+use super::governor::MemoryGauge;
 use super::io_methods::IoMethods;
 use super::limits::ClientPools;
 use super::mesh::Mesh;
 use super::profile;
 use super::shutdown::Shutdown;
 use crate::background::backups::Backups;
-use crate::background::cache;
 use crate::background::worker::Background;
 use crate::standby;
-
-/// A checkpoint is due once the versions written since the last one occupy this fraction (1/n) of
-/// the process's memory. Until it completes, in-memory versions may grow to three times that (see
-/// `engine::checkpoint::write_limit`).
-const VERSIONS_SHARE: u64 = 8;
 
 /// Approximate bytes of keys and values sent per turn during a range move.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -91,7 +86,10 @@ pub(super) struct Shared {
     pub has_initial_corrupt_check: bool,
     pub clock: Clock,
     pub order: Arc<Order>,
+    /// The memory limit at startup.
     pub memory_bytes: u64,
+    pub memory: MemoryGauge,
+    pub backups: Backups,
     pub latest: LatestCheckpoint,
     pub shutdown: Arc<Shutdown>,
     pub barrier: Arc<Barrier>,
@@ -162,7 +160,7 @@ async fn live(
         RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = Engine::new(setup.engine);
-    let backups = Rc::new(Backups(shared.latest.clone()));
+    let backups = Rc::new(shared.backups.clone());
     let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
     let front_config = front_config(shared, &queue, &metrics);
     let shutdown = Arc::clone(&shared.shutdown);
@@ -200,6 +198,7 @@ async fn live(
         issuer: Arc::clone(&shared.issuer),
         queue,
         background,
+        memory: (core == CoreId(0)).then(|| shared.memory.clone()),
         reserve: LogReserve::new(reserve, yield_descriptors),
         disk_watch: (core == CoreId(0))
             .then(|| DiskWatch::new(Arc::clone(&shared.metrics), shared.config.election)),
@@ -226,7 +225,7 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
         members: shared.members.configuration.clone(),
         checkpoint_bytes: shared.config.checkpoint_wal_bytes,
         scales_wal_limit: shared.config.scales_wal_limit,
-        memory_bytes_max: shared.memory_bytes / VERSIONS_SHARE,
+        memory: shared.memory.get().1,
         chunk_bytes: CHUNK_BYTES,
         raft_tick_ms: u64::try_from(shared.config.election.as_millis() / 10).expect("at most 50 s"),
         hub: HubConfig {
@@ -249,8 +248,7 @@ fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
     // A debug build fills a core with a fraction of the load.
     limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
-    limits.index_bytes = cache::index_bytes_max(memory_bytes);
-    limits.deleted_key_bytes = limits.index_bytes as usize;
+    limits.deleted_key_bytes = cored_disk::sizing::index_bytes_max(memory_bytes) as usize;
     limits
 }
 
@@ -376,9 +374,13 @@ fn storage_use(shared: &Shared) -> StorageUse {
     let checkpoint = shared.latest.get().map(|found| found.checkpoint);
     let (segment_bytes, live_bytes) =
         checkpoint.as_ref().map_or((0, 0), |checkpoint| checkpoint.segment_bytes());
+    let (used, memory) = shared.memory.get();
     StorageUse {
         index_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.index_bytes()),
-        index_bytes_max: cache::index_bytes_max(shared.memory_bytes),
+        index_bytes_max: memory.index_bytes_max,
+        memory_limit_bytes: used.limit_bytes,
+        memory_used_bytes: used.used_bytes,
+        is_memory_full: shared.order.usage().is_memory_full(),
         segment_bytes,
         garbage_bytes: segment_bytes.saturating_sub(live_bytes),
         cache_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.cache().bytes()),

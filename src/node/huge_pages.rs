@@ -14,6 +14,13 @@ const BUSY: Duration = Duration::from_millis(250);
 /// Whether the WAL has been replayed, and the process was started with huge pages allowed.
 static IS_MANAGED: AtomicBool = AtomicBool::new(false);
 
+/// Whether there is memory to spare for pages that are partly unused.
+static IS_AFFORDABLE: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn set_affordable(is_affordable: bool) {
+    IS_AFFORDABLE.store(is_affordable, Relaxed);
+}
+
 /// Lets [`HugePages::update`] allow huge pages from now on.
 pub(super) fn manage() {
     IS_MANAGED.store(true, Relaxed);
@@ -39,9 +46,10 @@ impl HugePages {
     pub fn update(&mut self) {
         let used = cpu_time();
         let is_busy = used >= std::mem::replace(&mut self.used, used) + BUSY;
+        let allows = is_busy && IS_AFFORDABLE.load(Relaxed);
         // Only on a change, because the call takes a lock that page faults need.
-        if IS_MANAGED.load(Relaxed) && self.is_allowed.replace(is_busy) != Some(is_busy) {
-            cored_os::allow_huge_pages(is_busy);
+        if IS_MANAGED.load(Relaxed) && self.is_allowed.replace(allows) != Some(allows) {
+            cored_os::allow_huge_pages(allows);
         }
     }
 }

@@ -11,7 +11,7 @@
 //! bootstrap         the initial membership            discovery  finds it via DNS or etcd
 //! listen            listening sockets, certificates   limits     resource limits
 //! io_methods        io_uring, or epoll and threads    failure    errors and exit codes
-//! corruption_check  corruption checks across members
+//! corruption_check  corruption checks across members  governor   acts on the measured memory
 //! dev               a local development cluster       banner     the startup banner on a terminal
 //! load              counts requests by key            profile    CPU profiles
 //! disk_watch        logs disk stalls                  certificates  when they expire
@@ -35,6 +35,7 @@ mod disk_watch;
 mod event_log;
 mod executor;
 mod failure;
+mod governor;
 pub mod huge_pages;
 pub(crate) mod io_methods;
 mod join;
@@ -75,11 +76,12 @@ use cored_peer::LinksSetup;
 use cored_store::cluster::Members;
 use cored_wal::disk::direct::DirectDisk;
 
-use crate::background::cache::CacheSize;
+use crate::background::backups::Backups;
 use crate::background::worker::{self, Background};
 use crate::standby;
 use barrier::Barrier;
 use executor::{CoreSetup, Event, Shared};
+use governor::{Governor, MemoryGauge};
 use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
 use shutdown::Shutdown;
@@ -149,7 +151,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
-    let background = start_background(checkpoints, (&reserve, &config), peers, &events, bell())?;
+    let (memory, backups) = start_governor(&checkpoints, &config, bell())?;
+    let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) =
         standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
     let shared = Arc::new(Shared {
@@ -158,6 +161,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
         clock: Clock::start(),
         order,
         memory_bytes: cored_os::memory_bytes(),
+        memory,
+        backups,
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
@@ -228,27 +233,30 @@ fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
 }
 
-fn cache_size(config: &Config) -> CacheSize {
-    CacheSize { memory_bytes: cored_os::memory_bytes(), configured_bytes: config.value_cache_bytes }
+fn start_governor(
+    checkpoints: &Checkpoints,
+    config: &Config,
+    bell: CoreWaker<CoreMessage>,
+) -> Result<(MemoryGauge, Backups), Failure> {
+    let cache = Arc::clone(&checkpoints.settings().cache);
+    let governor = Governor::new(cache, config.value_cache_bytes);
+    let gauge = governor.gauge();
+    let backups = Backups::new(checkpoints.shared());
+    governor.start(backups.clone(), move || bell.wake(0)).map_err(system("start the governor"))?;
+    Ok((gauge, backups))
 }
 
 fn start_background(
     checkpoints: Checkpoints,
-    (reserve, config): (&DiskReserve, &Config),
+    reserve: &DiskReserve,
     peers: cored_peer::CheckpointClient,
     events: &Sender<Event>,
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
     let replaced = move || drop(events.send(Event::Replaced));
-    Background::start(
-        checkpoints,
-        (reserve.clone(), cache_size(config)),
-        peers,
-        replaced,
-        ring(bell),
-    )
-    .map_err(system("start the checkpoint thread"))
+    Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
+        .map_err(system("start the checkpoint thread"))
 }
 
 fn start_links(

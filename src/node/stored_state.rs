@@ -12,6 +12,7 @@ use cored_disk::data_dir::{self, DataDirectory};
 use cored_disk::disk_reserve::{self, DiskReserve};
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{Logs, WalDirectory};
+use cored_disk::sizing;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
 use cored_store::mvcc::checkpoint::Checkpoint;
@@ -47,11 +48,16 @@ impl StoredState {
         let huge_pages = cored_os::allow_huge_pages(false);
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let corrupt = |failure: Failure| failure.in_cluster(has_others);
-        let mut settings = super::cache_size(config).initial();
+        let mut settings = super::governor::value_settings(config.value_cache_bytes);
         settings.segment_bytes =
             settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
         let mut began = Instant::now();
         let open = |data_dir: &DataDirectory| {
+            // `open` reports what is wrong with the directory.
+            if let Ok(index_bytes) = Checkpoints::index_bytes(data_dir.path(), data_dir.identity())
+            {
+                sizing::require(index_bytes, sizing::memory_to_start(index_bytes))?;
+            }
             Checkpoints::open(
                 Arc::new(OsFileSystem),
                 data_dir.path(),

@@ -45,7 +45,7 @@ fn write(port: u16, run: usize) -> usize {
                     let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();
                     let response = http.call("/v3/kv/txn", &json!({ "success": puts }));
                     let (status, response) = response.expect("a response");
-                    if response.to_string().contains("the keys have outgrown") {
+                    if response.to_string().contains("database space exceeded") {
                         return;
                     }
                     assert_eq!(status, 200, "{response}");

@@ -15,8 +15,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "writes are not throttled while a checkpoint is built",
         rule: "load",
         file: "crates/engine/src/engine/checkpoint/director.rs",
-        replace: "let limit = limit.filter(|_| is_building);",
-        with: "let limit = limit.filter(|_| is_building && false);",
+        replace: "let mut limit = limit.filter(|_| is_building);",
+        with: "let mut limit = limit.filter(|_| is_building && false);",
     },
 ];
 

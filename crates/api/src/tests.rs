@@ -144,7 +144,7 @@ fn a_cluster_can_only_downgrade_to_the_previous_release() {
 #[test]
 fn clients_can_neither_raise_nor_clear_internal_alarms() {
     let mut world = World::new();
-    for alarm in [cored_store::redo::FULL_DISK, i32::MIN + 1] {
+    for alarm in [cored_store::redo::FULL_MEMBER, i32::MIN + 1] {
         for action in [1, 2] {
             let request = pb::AlarmRequest { action, member_id: 0, alarm };
             let path = "etcdserverpb.Maintenance/Alarm";

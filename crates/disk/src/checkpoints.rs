@@ -30,8 +30,8 @@ use cored_store::redo::DecodeError;
 use cored_wal::disk::is_full;
 
 use super::data_dir::{self, Identity};
-use super::file_system::{Access, File, FileSystem};
-use crate::Error;
+use super::file_system::{Access, File, FileSystem, OsFileSystem};
+use crate::{Error, sizing};
 
 mod inline;
 pub mod latest;
@@ -179,6 +179,14 @@ impl Checkpoints {
             Checkpoints::empty(fs, data_dir, identity, &ValueSettings::default())?;
         checkpoints.corrupt = checkpoints.latest_manifest()?;
         Ok(checkpoints)
+    }
+
+    /// The memory of the index that [`Checkpoints::open`] would load. Reads only the manifest.
+    pub fn index_bytes(data_dir: &Path, identity: &Identity) -> Result<u64, Error> {
+        let fs = Arc::new(OsFileSystem);
+        let checkpoints = Checkpoints::empty(fs, data_dir, identity, &ValueSettings::default())?;
+        let manifest = checkpoints.latest_manifest()?;
+        Ok(manifest.map_or(0, |it| sizing::index_bytes(&it.contents)))
     }
 
     /// Like [`Checkpoints::open`], but changes nothing on disk.

@@ -26,7 +26,7 @@ use cored_config::{Config, MEMBER_DIR, Url, WAL_DIR};
 
 use super::data_dir::{self, DB, IDENTITY, SNAP};
 use super::restore::{InitialState, restore_as};
-use super::{checkpoints, files};
+use super::{checkpoints, files, sizing};
 use crate::Error;
 use crate::backup::etcd::Snapshot;
 use source::Source;
@@ -41,7 +41,7 @@ const ORIGINAL: &str = "etcd-original";
 ///
 /// # Errors
 /// - [`Error::Etcd`] if the etcd data cannot be converted, [`Error::Locked`] while etcd is
-///   using it, or [`Error::Preview`]. Nothing has changed in these cases.
+///   using it, [`Error::IndexMemory`] or [`Error::Preview`]. Nothing has changed in these cases.
 /// - [`Error::Directory`]. The next call resumes the conversion.
 pub fn convert(config: &Config) -> Result<(), Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
@@ -83,7 +83,11 @@ fn prepare(config: &Config, source: &Source) -> Result<(), Error> {
     let staged =
         Config { data_dir: staging.clone(), wal_dir: staging.join(WAL_DIR), ..config.clone() };
     restore_as(&staged, members, InitialState::of(backup, None), |blocks| {
-        by_key.build(blocks).map_err(Error::directory(&staging))
+        let contents = by_key.build(blocks).map_err(Error::directory(&staging))?;
+        // etcd can still serve these keys, so do not replace it by a member that rejects all puts.
+        let index_bytes = sizing::index_bytes(&contents);
+        sizing::require(index_bytes, sizing::memory_to_write(index_bytes))?;
+        Ok::<_, Error>(contents)
     })?;
     let original = member.join(SNAP).join(ORIGINAL);
     keep_db(&member.join(DB), &original).map_err(Error::directory(&original))

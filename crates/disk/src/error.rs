@@ -23,6 +23,11 @@ pub enum Error {
     )]
     Memory { limit: u64, needed: u64 },
     #[error(
+        "the memory limit (bytes) is {limit}, but the keys and their history need {needed}: raise \
+         it with systemd's MemoryMax= or Docker's --memory"
+    )]
+    IndexMemory { limit: u64, needed: u64 },
+    #[error(
         "the member has been permanently removed from the cluster. To rejoin, it must be added as a new member: \
          move {path} aside, and see `etcdctl member add`"
     )]
@@ -120,7 +125,7 @@ impl Error {
     pub fn code(&self) -> u8 {
         match self {
             Error::InitialCluster(_) => 1,
-            Error::Memory { .. } => 11,
+            Error::Memory { .. } | Error::IndexMemory { .. } => 11,
             Error::Locked { .. } => 13,
             Error::Directory { .. } => 14,
             Error::NotOurs { .. } | Error::EarlierLogs { .. } | Error::Etcd { .. } => 15,

@@ -30,6 +30,7 @@ pub mod files;
 pub mod initial_cluster;
 pub mod logs;
 pub mod restore;
+pub mod sizing;
 pub mod survivor;
 pub mod verify;
 

@@ -55,7 +55,7 @@ pub struct Facts {
     pub process: Process,
 }
 
-/// The sizes of the latest checkpoint's parts.
+/// The sizes of the latest checkpoint's parts, and the memory that they must fit in.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StorageUse {
     pub index_bytes: u64,
@@ -64,6 +64,9 @@ pub struct StorageUse {
     pub segment_bytes: u64,
     pub garbage_bytes: u64,
     pub cache_bytes: u64,
+    pub memory_limit_bytes: u64,
+    pub memory_used_bytes: u64,
+    pub is_memory_full: bool,
 }
 
 pub fn page(cores: &[Arc<CoreMetrics>], facts: &Facts) -> String {

@@ -319,6 +319,12 @@ metrics! {
             |it| it.value(it.facts.storage.index_bytes as f64);
         Gauge "cored_index_limit_bytes" "The index size at which puts are rejected."
             |it| it.value(it.facts.storage.index_bytes_max as f64);
+        Gauge "cored_memory_limit_bytes" "The memory that this member can get."
+            |it| it.value(it.facts.storage.memory_limit_bytes as f64);
+        Gauge "cored_memory_used_bytes" "The part of it that is in use, with the cache."
+            |it| it.value(it.facts.storage.memory_used_bytes as f64);
+        Gauge "cored_memory_full" "1 while the memory of this member is full."
+            |it| it.value(it.facts.storage.is_memory_full.into());
         Gauge "cored_segment_bytes" "Size of the files with large values."
             |it| it.value(it.facts.storage.segment_bytes as f64);
         Gauge "cored_segment_garbage_bytes" "The part of those that is garbage."

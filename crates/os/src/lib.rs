@@ -7,7 +7,9 @@
 
 mod clock;
 mod machine;
+mod memory;
 
 pub use clock::{Clock, monotonic_ns, timestamp, unix_ms};
-pub use machine::{allow_huge_pages, cpus, kernel, memory_bytes, probe_uring, raise};
+pub use machine::{allow_huge_pages, cpus, kernel, probe_uring, raise};
+pub use memory::{MemoryMeter, MemoryUse, memory_bytes};
 pub use rustix::process::Resource;

@@ -213,7 +213,6 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         raft_committed_bytes: 1, 2000;
         digest_versions: tiny.digest_versions, 16;
         value_reads: 1, 3;
-        index_bytes: 1 << 20, 1000;
         turn_deliveries: 2, 12;
         turn_work_keys: 2, 12;
     }

@@ -51,7 +51,9 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
             (_, reply) => *reply = Ok(Reply { revision: Revision(3), body: ReplyBody::Done }),
         },
         PeerMessage::Reads(load) => number(&mut load.operations, random),
-        PeerMessage::Disk { is_full } => *is_full = !*is_full,
+        PeerMessage::Space { is_disk_full: is_full, .. } | PeerMessage::Disk { is_full } => {
+            *is_full = !*is_full
+        }
         PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
     }
 }

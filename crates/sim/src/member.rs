@@ -11,7 +11,9 @@ use cored_disk::logs::{CoreLog, Logs};
 use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
 use cored_engine::request::{Request, RequestId};
-use cored_engine::{CoreMessage, Effect, Effects, Engine, EngineSettings, Input, LoadId};
+use cored_engine::{
+    CoreMessage, Effect, Effects, Engine, EngineSettings, Input, LoadId, Memory, Pressure,
+};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 use cored_store::mvcc::ValueRead;
@@ -197,6 +199,7 @@ pub(super) struct Member {
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
     pub(super) is_full: bool,
+    pub(super) pressure: Pressure,
     /// While set, no disk write completes.
     pub(super) disks_stalled: bool,
     /// Whether reads of values stall, while writes complete.
@@ -272,6 +275,7 @@ impl Member {
             sizes,
             clock: Clock::default(),
             is_full: false,
+            pressure: Pressure::Low,
             disks_stalled: false,
             reads_stalled: false,
             builds_stalled: false,
@@ -322,7 +326,7 @@ impl Member {
             order: Arc::clone(&self.order),
             checkpoint_bytes: self.sizes.log_bytes,
             scales_wal_limit: true,
-            memory_bytes_max: self.sizes.memory_bytes,
+            memory: Memory::ample(self.sizes.memory_bytes),
             chunk_bytes: self.sizes.chunk_bytes,
             raft_tick_ms: self.raft_tick_ms,
             hub: self.sizes.hub,
@@ -431,6 +435,19 @@ impl Member {
         self.cores[0].inputs.push_back(Input::Full(true));
     }
 
+    /// Reports a measurement of the memory, as the server's governor does.
+    pub(super) fn set_pressure(&mut self, pressure: Pressure, trace: Trace) {
+        if std::mem::replace(&mut self.pressure, pressure) == pressure {
+            return;
+        }
+        trace.line(Actor::Member(self.id), format_args!("has memory pressure {pressure:?}"));
+        let mut memory = Memory { pressure, ..Memory::ample(self.sizes.memory_bytes) };
+        if pressure > Pressure::Low {
+            memory.room_bytes = 0;
+        }
+        self.cores[0].inputs.push_back(Input::Memory(memory));
+    }
+
     pub(super) fn log_bytes(&self) -> u64 {
         self.disks.iter().map(used_bytes).sum::<usize>() as u64
     }
@@ -488,6 +505,7 @@ impl Member {
         self.cores.clear();
         // The disks have space again after a restart.
         self.is_full = false;
+        self.pressure = Pressure::Low;
         self.stopping = None;
     }
 }

@@ -107,7 +107,7 @@ pub struct World {
     is_corrupt: bool,
     /// Whether a read of values has failed, which permits them too.
     has_failed_read: bool,
-    /// Whether a disk has been full, which permits `NoSpace` errors.
+    /// Whether a disk or a memory has been full, which permits `NoSpace` errors.
     was_full: bool,
     /// Number of writes rejected for lack of space.
     rejected: usize,

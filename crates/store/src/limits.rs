@@ -60,9 +60,6 @@ pub struct Limits {
     pub digest_versions: usize,
     /// Reads of values from the disk that a core has in flight (R17).
     pub value_reads: usize,
-    /// The memory that the index of a checkpoint may use. Above it, puts are rejected. A member
-    /// derives this from its memory limit.
-    pub index_bytes: u64,
     /// Soft limit on watchers × events that a core's shards queue in one turn; see
     /// [`Limits::exceeds_deliveries`].
     pub turn_deliveries: usize,
@@ -99,7 +96,6 @@ impl Limits {
         raft_committed_bytes: 1 << 20,
         digest_versions: 256,
         value_reads: 16,
-        index_bytes: u64::MAX,
         turn_deliveries: 1 << 18,
         one_core_operations: 14_000,
         turn_messages: u64::MAX,

@@ -37,7 +37,7 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
 }
 
 fn backups(latest: &LatestCheckpoint) -> Backups {
-    Backups(latest.clone())
+    Backups::new(latest.clone())
 }
 
 #[test]
@@ -73,18 +73,40 @@ fn a_corrupt_checkpoint_is_not_converted() {
 
 #[test]
 fn a_cancelled_conversion_releases_its_slot() {
-    let latest = checkpoint(|_| ());
-    drop(block_on(poll_once(backups(&latest).open(Format::Etcd))));
-    let mut started = block_on(backups(&latest).open(Format::Etcd)).expect("a backup");
+    let backups = backups(&checkpoint(|_| ()));
+    drop(block_on(poll_once(backups.open(Format::Etcd))));
+    let mut started = block_on(backups.open(Format::Etcd)).expect("a backup");
     block_on(started.read()).expect("a chunk");
     drop(started);
-    wait_until("the threads exit", || latest.reader_slot(1).is_some());
+    wait_until("the threads exit", || backups.threads().is_empty());
+}
+
+#[test]
+fn a_stalled_backup_of_an_outdated_checkpoint_is_canceled_and_frees_it() {
+    for format in [Format::Etcd, Format::Native] {
+        let latest = checkpoint(|_| ());
+        let backups = backups(&latest);
+        let outdated = Arc::downgrade(&latest.get().expect("a checkpoint").checkpoint);
+        let mut stalled = block_on(backups.open(format)).expect("a backup");
+        latest.set(checkpoint(|_| ()).get());
+        let mut current = block_on(backups.open(format)).expect("a backup");
+        backups.cancel_outdated();
+        wait_until("the checkpoint is freed", || outdated.strong_count() == 0);
+
+        let read_all = |backup: &mut Box<dyn Backup>| {
+            while !block_on(backup.read())?.is_empty() {}
+            io::Result::Ok(())
+        };
+        assert_eq!(read_all(&mut stalled).expect_err("canceled").to_string(), SHORT_OF_MEMORY);
+        read_all(&mut current).expect("not canceled");
+    }
 }
 
 #[test]
 fn concurrent_backups_are_limited() {
     let latest = checkpoint(|_| ());
-    let cores = [(); 2].map(|()| backups(&latest));
+    let backups = backups(&latest);
+    let cores = [backups.clone(), backups];
     let formats = [Format::Etcd, Format::Native];
     let mut open: Vec<_> = (0..BACKUPS_MAX)
         .map(|number| block_on(cores[number % 2].open(formats[number % 2])).expect("not too many"))

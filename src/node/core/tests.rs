@@ -140,7 +140,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
         order: Arc::clone(&order),
         checkpoint_bytes: u64::MAX,
         scales_wal_limit: true,
-        memory_bytes_max: u64::MAX,
+        memory: cored_engine::Memory::ample(u64::MAX),
         chunk_bytes: usize::MAX,
         raft_tick_ms: 100,
         hub: HubConfig::default(),
@@ -165,6 +165,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 let serves = serves(usize::from(core), client, &queue, Arc::clone(&shutdown));
                 let driven = drive(Parts {
                     background: None,
+                    memory: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),
                     disk_watch: None,
                     engine: Engine::new(setup),

@@ -134,7 +134,7 @@ impl Api {
         txn: pb::TxnRequest,
     ) -> Result<pb::TxnResponse, Status> {
         let (who, len_bytes) = (self.identify(caller), txn.encoded_len());
-        if !self.has_space_for_keys(cost::txn(&txn)) {
+        if !self.has_space(cost::txn(&txn)) {
             return Err(self.out_of_space(&who, &Request::Txn(txn), len_bytes).await);
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;

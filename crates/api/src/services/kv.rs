@@ -62,7 +62,7 @@ impl Api {
             Request::Txn(txn) => cost::txn(txn),
             _ => 0,
         };
-        if growth_bytes > 0 && !self.has_space_for_keys(growth_bytes) {
+        if !self.has_space(growth_bytes) {
             return Err(Box::pin(self.out_of_space(who, &request, message.len())).await);
         }
         if let (Request::Txn(txn), true) = (&request, operations > ANALYZED_UNCHECKED_MAX) {

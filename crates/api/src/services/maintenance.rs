@@ -25,6 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reported while this member's disk is full. That alone is not a failure: others may have space.
 pub(crate) const FULL_DISK: &str = "the disk of this member is full";
+const FULL_MEMORY: &str = "the memory of this member is full";
 
 impl Api {
     pub(crate) async fn hash_kv(
@@ -159,6 +160,9 @@ impl Api {
         }
         if status.is_disk_full {
             errors.push(FULL_DISK.to_owned());
+        }
+        if self.settings.usage.is_memory_full() {
+            errors.push(FULL_MEMORY.to_owned());
         }
         errors.extend(status.alarms.iter().map(format_alarm));
         let ClusterVersion { release, downgrade } = self.queue.view().version;

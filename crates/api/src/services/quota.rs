@@ -3,9 +3,6 @@
 //! `NOSPACE` alarm. (In etcd even an unauthorized client can raise it, stopping all writes.) Until
 //! an operator clears the alarm, the engine rejects all writes that need space, regardless of
 //! usage.
-//!
-//! Such writes are also rejected while the member's keys have outgrown its memory. That needs no
-//! alarm, and ends once a compaction has made room.
 
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -14,12 +11,7 @@ use cored_store::auth::Permit;
 
 use crate::Api;
 use crate::auth::authorize::Credential;
-use crate::status::{Code, Status};
-
-const INDEX_FULL: Status = Status::fixed(
-    Code::ResourceExhausted,
-    "the keys have outgrown this member's memory; delete keys and compact, or add memory",
-);
+use crate::status::Status;
 
 impl Api {
     /// Whether `cost_bytes` fit within the quota. A zero cost always fits. What readers keep from
@@ -30,22 +22,14 @@ impl Api {
         cost_bytes == 0 || self.settings.pins.make_space(wanted, self.settings.quota_bytes)
     }
 
-    /// Like [`Api::has_space`], for a write that adds keys or versions.
-    pub(crate) fn has_space_for_keys(&self, cost_bytes: u64) -> bool {
-        (cost_bytes == 0 || !self.settings.usage.is_index_full()) && self.has_space(cost_bytes)
-    }
-
     /// Handles a write of `len_bytes` that exceeds the quota: raises the alarm if the write is
-    /// valid and permitted, and returns [`Status::NO_SPACE`]. If only the index is full, says so.
+    /// valid and permitted, and returns [`Status::NO_SPACE`].
     pub(crate) async fn out_of_space(
         &self,
         who: &Credential,
         write: &Request,
         len_bytes: usize,
     ) -> Status {
-        if self.has_space(write.cost_bytes().unwrap_or(0)) {
-            return INDEX_FULL;
-        }
         if self.validate_kv(who, write, len_bytes).is_ok()
             && let Ok(permit) = self.permit_write(who, write).await
         {

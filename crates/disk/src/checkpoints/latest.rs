@@ -1,20 +1,16 @@
 //! Shares the latest checkpoint between the thread that builds it and those that send it.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::StoredCheckpoint;
 
-/// A token that counts its holder as a reader of the checkpoint until it is dropped.
-pub type Slot = Weak<(Mutex<Published>, Condvar)>;
-
-/// The latest checkpoint, published by the background thread. Each backup in progress holds a
-/// `Slot`, so the weak count of the `Arc` is the number of backups.
+/// The latest checkpoint, published by the background thread.
 #[derive(Clone, Debug, Default)]
 pub struct LatestCheckpoint(Arc<(Mutex<Published>, Condvar)>);
 
 #[derive(Debug, Default)]
-pub struct Published {
+struct Published {
     found: Option<StoredCheckpoint>,
     /// Counts the calls of [`LatestCheckpoint::set`], which follows every build, even a failed one.
     builds: u64,
@@ -25,12 +21,6 @@ impl LatestCheckpoint {
         let mut published = self.lock();
         *published = Published { found, builds: published.builds + 1 };
         self.0.1.notify_all();
-    }
-
-    /// Registers a reader, unless there are `readers_max` already.
-    pub fn reader_slot(&self, readers_max: usize) -> Option<Slot> {
-        let slot = Arc::downgrade(&self.0);
-        (Arc::weak_count(&self.0) <= readers_max).then_some(slot)
     }
 
     pub fn get(&self) -> Option<StoredCheckpoint> {

@@ -180,7 +180,9 @@ impl<L: LogDirectory> Startup<'_, L> {
     /// Opens and recovers a generation. If it is intact, removes all other logs.
     fn read(&self, generation: Range<u16>) -> Result<Logs<L::Disk>, Error> {
         let was_single = self.identity.configuration.members.is_empty();
-        let memory = VersionsMemory { limit: self.memory_bytes, versions: AtomicU64::new(0) };
+        let index = self.checkpoint.map_or(0, |checkpoint| checkpoint.index_bytes());
+        let memory =
+            VersionsMemory { limit: self.memory_bytes, index, versions: AtomicU64::new(0) };
         let mut logs =
             self.map(generation.clone(), |log| self.read_log(log, &generation, &memory))?;
         memory.check()?;
@@ -324,6 +326,8 @@ pub(super) fn check_generation(
 /// unchanged memory limit always has enough.
 struct VersionsMemory {
     limit: u64,
+    /// Memory that the checkpoint has taken.
+    index: u64,
     /// Memory needed by the versions read so far.
     versions: AtomicU64,
 }
@@ -331,15 +335,16 @@ struct VersionsMemory {
 impl VersionsMemory {
     /// Accounts for more versions. Returns whether they fit.
     fn add(&self, bytes: u64) -> bool {
-        Self::needed(self.versions.fetch_add(bytes, Relaxed) + bytes) <= self.limit
+        self.needed(self.versions.fetch_add(bytes, Relaxed) + bytes) <= self.limit
     }
 
-    fn needed(versions: u64) -> u64 {
-        versions + versions.min(RECOVERY_OVERHEAD_BYTES)
+    fn needed(&self, versions: u64) -> u64 {
+        self.index + versions + versions.min(RECOVERY_OVERHEAD_BYTES)
     }
 
     fn check(self) -> Result<(), Error> {
-        let (limit, needed) = (self.limit, Self::needed(self.versions.into_inner()));
+        let limit = self.limit;
+        let needed = self.needed(self.versions.load(Relaxed));
         if needed <= limit { Ok(()) } else { Err(Error::Memory { limit, needed }) }
     }
 }

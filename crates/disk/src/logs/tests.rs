@@ -37,7 +37,7 @@ fn core_logs(logs: Logs<DirectDisk>) -> impl Iterator<Item = CoreLog<DirectDisk>
         order: Order::new(1, 1, cored_store::types::Position::START).into(),
         checkpoint_bytes: 0,
         scales_wal_limit: false,
-        memory_bytes_max: 0,
+        memory: cored_engine::Memory::ample(0),
         chunk_bytes: 0,
         raft_tick_ms: 0,
         hub: Default::default(),

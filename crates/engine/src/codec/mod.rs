@@ -44,6 +44,7 @@ variants! { PeerMessage {
     11 Pong(number),
     12 Disk { is_full },
     13 Reads(load),
+    14 Space { is_disk_full, is_memory_full },
 } }
 
 // The tags of requests are in `request::table`.
@@ -131,6 +132,13 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
         && !raft::is_sent(message)
     {
         return;
+    }
+    // Only here is the release known: a downgrade can begin while the message is queued. The older
+    // leader then at least rejects writes when no quorum has room.
+    if let PeerMessage::Space { is_disk_full, is_memory_full } = *message
+        && !release.knows(MESSAGES, message.tag())
+    {
+        return PeerMessage::Disk { is_full: is_disk_full || is_memory_full }.put(out);
     }
     let from = out.len();
     message.put(out);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::redo::FULL_DISK;
+use cored_store::redo::FULL_MEMBER;
 use cored_store::standby::is_fence;
 use pb::AlarmType;
 
@@ -12,7 +12,7 @@ use crate::request::{Error, Request};
 
 /// The active alarms, as (kind, member ID). Any integer is a valid kind, as in etcd.
 ///
-/// Clients see [`FULL_DISK`] as `NOSPACE`, but the cluster clears it automatically, whereas an
+/// Clients see [`FULL_MEMBER`] as `NOSPACE`, but the cluster clears it automatically, whereas an
 /// operator must clear `NOSPACE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms(BTreeSet<(i32, u64)>);
@@ -25,12 +25,12 @@ impl FromIterator<pb::AlarmMember> for Alarms {
 
 impl Alarms {
     /// Raises or clears a member's alarm, and returns whether anything changed. Clearing `NOSPACE`
-    /// also clears [`FULL_DISK`], because clients see the two as one alarm.
+    /// also clears [`FULL_MEMBER`], because clients see the two as one alarm.
     pub fn set(&mut self, alarm: i32, member: u64, on: bool) -> bool {
         if on {
             return self.0.insert((alarm, member));
         }
-        let was_full = alarm == AlarmType::Nospace as i32 && self.0.remove(&(FULL_DISK, member));
+        let was_full = alarm == AlarmType::Nospace as i32 && self.0.remove(&(FULL_MEMBER, member));
         self.0.remove(&(alarm, member)) || was_full
     }
 
@@ -52,8 +52,8 @@ impl Alarms {
     pub fn of(&self, alarm: i32) -> impl Iterator<Item = pb::AlarmMember> {
         let (any, no_space) = (alarm == AlarmType::None as i32, AlarmType::Nospace as i32);
         let shown = move |(kind, member_id)| match kind {
-            FULL_DISK if self.0.contains(&(no_space, member_id)) => None,
-            FULL_DISK => Some(pb::AlarmMember { member_id, alarm: no_space }),
+            FULL_MEMBER if self.0.contains(&(no_space, member_id)) => None,
+            FULL_MEMBER => Some(pb::AlarmMember { member_id, alarm: no_space }),
             alarm => Some(pb::AlarmMember { member_id, alarm }),
         };
         self.logged().filter_map(shown).filter(move |shown| any || shown.alarm == alarm)
@@ -102,13 +102,13 @@ mod tests {
     fn clients_see_a_full_disk_as_no_space() {
         let mut alarms = Alarms::default();
         let no_space = AlarmType::Nospace as i32;
-        assert!(alarms.set(FULL_DISK, 3, true) && alarms.is_raised(AlarmType::Nospace));
+        assert!(alarms.set(FULL_MEMBER, 3, true) && alarms.is_raised(AlarmType::Nospace));
         assert!(alarms.set(no_space, 3, true), "the quota is reached, too");
         let shown = [pb::AlarmMember { member_id: 3, alarm: no_space }];
         assert_eq!(alarms.of(0).collect::<Vec<_>>(), shown, "one alarm");
-        assert!(alarms.set(FULL_DISK, 3, false));
+        assert!(alarms.set(FULL_MEMBER, 3, false));
         assert_eq!(alarms.of(no_space).collect::<Vec<_>>(), shown, "the quota is still reached");
-        assert!(alarms.set(FULL_DISK, 3, true) && alarms.set(no_space, 3, false));
+        assert!(alarms.set(FULL_MEMBER, 3, true) && alarms.set(no_space, 3, false));
         assert_eq!(alarms, Alarms::default(), "an operator clears both");
     }
 }

@@ -160,7 +160,7 @@ impl ControlState {
 mod tests {
     use cored_proto::authpb;
     use cored_store::format_version::Downgrade;
-    use cored_store::redo::{Auth, FULL_DISK};
+    use cored_store::redo::{Auth, FULL_MEMBER};
     use cored_store::standby::{SourceRecord, StandbyChange};
     use cored_store::types::{KeyRange, LaneId, LeaseId};
 
@@ -179,7 +179,7 @@ mod tests {
             Control::Grant { lease: LeaseId(-1), ttl_s: 10 },
             Control::Remaining(vec![(LeaseId(2), 30), (LeaseId(9), 1)]),
             Control::Alarm { member: 3, alarm: 1, on: true },
-            Control::Alarm { member: 5, alarm: FULL_DISK, on: true },
+            Control::Alarm { member: 5, alarm: FULL_MEMBER, on: true },
             Control::Alarm { member: 4, alarm: 1, on: true },
             Control::Alarm { member: 4, alarm: 1, on: false },
             Control::Member(pb::Member { id: 3, name: "old".into(), ..Default::default() }),

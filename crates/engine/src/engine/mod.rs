@@ -81,7 +81,6 @@ use dispatch::Timers;
 use epoch::{applier::Applier, follower::Follower};
 use forwarding::Forwarding;
 use log_writer::LogWriter;
-use message::checkpoint::Growth;
 use operations::transactions::CrossShardTransactions;
 use reads::queries::ShardsQueries;
 use reads::sharded::ShardedReads;
@@ -97,7 +96,7 @@ pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, R
 pub use stats::CoreStats;
 pub use turn::{
     BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input, LoadId,
-    LogEvent, MembershipChange, Setup, Step,
+    LogEvent, MembershipChange, Memory, Pressure, Setup, Step,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -164,12 +163,12 @@ impl Engine {
         let members_version = core.members.configuration.version;
         let coordinator = is_coordinator.then(|| {
             let compaction = Compaction::new(setup.cores, settings.auto_compaction);
-            let due = Growth {
-                log_bytes: settings.checkpoint_bytes,
-                memory_bytes: settings.memory_bytes_max,
-                index_bytes: 0,
-            };
-            let director = CheckpointDirector::new(checkpoint, due, settings.scales_wal_limit);
+            let director = CheckpointDirector::new(
+                checkpoint,
+                settings.checkpoint_bytes,
+                settings.scales_wal_limit,
+                settings.memory,
+            );
             let leases = Leases::default();
             let follower = Follower::new(merge, &committed, setup.cores);
             Box::new(Coordinator::new(&core, compaction, leases, director, follower))
@@ -190,8 +189,8 @@ impl Engine {
             reports: Reports::default(),
             chunk_bytes: settings.chunk_bytes,
             timers: Timers::new(settings.raft_tick_ms),
-            kept_bytes_max: settings.checkpoint_bytes.min(settings.memory_bytes_max) / 2,
-            copied_bytes_max: settings.memory_bytes_max,
+            kept_bytes_max: settings.checkpoint_bytes.min(settings.memory.versions_bytes_max) / 2,
+            copied_bytes_max: settings.memory.versions_bytes_max,
             core,
         }
     }
@@ -239,6 +238,9 @@ impl Engine {
             }
             Input::Full(is_full) => {
                 self.coordinate(|coordinator, core| coordinator.disk_changed(core, is_full, fx));
+            }
+            Input::Memory(memory) => {
+                self.coordinate(|coordinator, core| coordinator.memory_changed(core, memory, fx));
             }
             Input::Stop => self.stop(fx),
         }
@@ -554,7 +556,7 @@ impl Engine {
             compacted: self.core.control.compacted,
             collected: self.garbage.collected,
             leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),
-            is_disk_full: coordinator.is_some_and(|it| it.disk.is_full),
+            is_disk_full: coordinator.is_some_and(|it| it.own.space.is_disk_full),
             is_corrupt: coordinator.is_some_and(|it| it.corruption.is_corrupt),
             events: self.watches.hub.sent_events(),
             has_newer_formats: coordinator

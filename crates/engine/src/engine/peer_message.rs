@@ -62,7 +62,12 @@ pub enum PeerMessage {
         /// gives the position that the receiver must reach before it uses the reply (R4).
         others: u64,
     },
-    /// Whether the sender's disk is full. Sent to the leader periodically.
+    /// What the sender has run out of. Sent to the leader periodically.
+    Space {
+        is_disk_full: bool,
+        is_memory_full: bool,
+    },
+    /// The form of [`PeerMessage::Space`] in release 0.4. Only the codec creates it.
     Disk {
         is_full: bool,
     },

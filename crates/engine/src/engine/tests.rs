@@ -121,7 +121,7 @@ impl Node {
                     members: members.clone(),
                     checkpoint_bytes: u64::MAX,
                     scales_wal_limit: true,
-                    memory_bytes_max: u64::MAX,
+                    memory: Memory::ample(u64::MAX),
                     chunk_bytes: usize::MAX,
                     raft_tick_ms: 100,
                     hub: HubConfig::default(),

@@ -1,6 +1,6 @@
 //! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
 //! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long. When the store reaches its quota, the readers' pins [give way](Pins::make_space).
+//! for how long. When the store reaches its quota, or memory is short, the readers' pins [give way](Pins::make_space).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -64,8 +64,8 @@ impl Pins {
             || self.give_way() && bytes - quota_bytes < quota_bytes / 4
     }
 
-    /// Returns whether there is garbage that pins have kept.
-    fn give_way(&self) -> bool {
+    /// Revokes the readers' pins that keep garbage. Returns whether there is such garbage.
+    pub fn give_way(&self) -> bool {
         let mut state = self.lock();
         if state.cores_behind > 0 && state.collected < state.compacted {
             let compacted = state.compacted;

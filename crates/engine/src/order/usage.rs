@@ -16,7 +16,8 @@ pub struct Usage {
     bytes: AtomicI64,
     /// Negative if there is no quota.
     quota_bytes: AtomicI64,
-    is_index_full: AtomicBool,
+    is_short_of_memory: AtomicBool,
+    is_memory_full: AtomicBool,
     /// The use of the limits per user and prefix.
     pub meters: MeterTable,
     pub(super) pins: Arc<Pins>,
@@ -28,7 +29,8 @@ impl Default for Usage {
         Usage {
             bytes: 0.into(),
             quota_bytes: (-1).into(),
-            is_index_full: false.into(),
+            is_short_of_memory: false.into(),
+            is_memory_full: false.into(),
             meters,
             pins,
         }
@@ -51,14 +53,22 @@ impl Usage {
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
     }
 
-    /// Whether this member's keys have outgrown its memory.
-    pub fn is_index_full(&self) -> bool {
-        self.is_index_full.load(Relaxed)
+    /// Whether this member must release old state, as far as it can.
+    pub fn is_short_of_memory(&self) -> bool {
+        self.is_short_of_memory.load(Relaxed)
     }
 
-    /// Returns the previous value.
-    pub fn set_index_full(&self, is_full: bool) -> bool {
-        self.is_index_full.swap(is_full, Relaxed)
+    pub fn set_short_of_memory(&self, is_short: bool) {
+        self.is_short_of_memory.store(is_short, Relaxed);
+    }
+
+    /// Whether this member's memory is full. Only the resulting alarm rejects writes.
+    pub fn is_memory_full(&self) -> bool {
+        self.is_memory_full.load(Relaxed)
+    }
+
+    pub fn set_memory_full(&self, is_full: bool) {
+        self.is_memory_full.store(is_full, Relaxed);
     }
 
     pub fn is_half_full(&self) -> bool {

@@ -120,7 +120,7 @@ impl Member {
                     order: Arc::clone(&self.order),
                     checkpoint_bytes: 1 << 30,
                     scales_wal_limit: false,
-                    memory_bytes_max: 1 << 30,
+                    memory: cored_engine::Memory::ample(1 << 30),
                     chunk_bytes: 1 << 20,
                     raft_tick_ms: 100,
                     hub: HubConfig { member_id: self.id, ..HUB },

@@ -1,5 +1,6 @@
 //! The faults of the random phase: their kinds, whom they hit, and when they expire.
 
+use cored_engine::Pressure;
 use cored_store::types::LaneId;
 use cored_wal::testing::Crash;
 
@@ -49,6 +50,8 @@ pub(crate) enum Fault {
     StallDisk,
     StallDisks,
     FillDisks,
+    /// The member is short of memory, or has none left.
+    FillMemory,
     /// The member steps down in one lane.
     LoseLane,
     TransferLeadership,
@@ -60,7 +63,7 @@ pub(crate) enum Fault {
 }
 
 /// Each kind, with the name of its weight, and whether it needs several members.
-const KINDS: [(Fault, &str, bool); 27] = [
+const KINDS: [(Fault, &str, bool); 28] = [
     (Fault::Kill, "kill", false),
     (Fault::PowerLoss, "power_loss", false),
     (Fault::Stop, "stop", false),
@@ -82,6 +85,7 @@ const KINDS: [(Fault, &str, bool); 27] = [
     (Fault::StallDisk, "stall_disk", false),
     (Fault::StallDisks, "stall_disks", false),
     (Fault::FillDisks, "fill_disks", true),
+    (Fault::FillMemory, "fill_memory", false),
     (Fault::LoseLane, "lose_lane", false),
     (Fault::TransferLeadership, "transfer_leadership", true),
     (Fault::ChangeMembers, "change_members", true),
@@ -289,6 +293,11 @@ impl World {
             self.was_full = true;
             self.members[active.place.0].fill_disks(self.random.index(20), trace);
         }
+        if active.fault == Fault::FillMemory {
+            let levels = [Pressure::Moderate, Pressure::High, Pressure::Full];
+            let pressure = levels[self.random.index(levels.len())];
+            self.set_pressure(active.place.0, pressure);
+        }
         self.faults.active.push(active);
         self.apply_faults();
     }
@@ -320,11 +329,20 @@ impl World {
         self.network.release(u64::MAX);
     }
 
+    pub(super) fn set_pressure(&mut self, member: usize, pressure: Pressure) {
+        let trace = self.trace();
+        self.was_full |= pressure == Pressure::Full;
+        self.members[member].set_pressure(pressure, trace);
+    }
+
     fn end_fault(&mut self, at: usize) {
         let (active, trace) = (self.faults.active.remove(at), self.trace());
         self.log_fault(active, "expires");
         if active.fault == Fault::FillDisks {
             self.members[active.place.0].free_disks(trace);
+        }
+        if active.fault == Fault::FillMemory {
+            self.set_pressure(active.place.0, Pressure::Low);
         }
         self.apply_faults();
     }

@@ -112,6 +112,7 @@ impl World {
                 0 | 1 => self.corrupt_checkpoint()?,
                 2 if self.random.one_in(2) => self.stall_leaders_core()?,
                 2 => self.elect_paused_member()?,
+                3 if self.random.one_in(2) => self.fill_memory()?,
                 3 | 4 => self.fill_disks()?,
                 5 if self.random.one_in(2) => self.stall_reads()?,
                 5 => self.stall_disks()?,

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_engine::Pressure;
 use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
+use cored_store::format_version::Release;
 use cored_store::types::LeaseId;
 use cored_wal::testing::Crash;
 
@@ -25,6 +27,9 @@ const STALL_STEP_DOWN_MS: u64 = 2500;
 
 /// How soon writes must be rejected or accepted after disks fill up or are freed.
 const DISKS_WITHIN_MS: u64 = 60_000;
+
+/// How many writes may pass before a full memory rejects one. Some fail for other reasons.
+const MEMORY_WRITES_MAX: usize = 60;
 
 /// Free space on a full disk, in segments per log.
 const FULL_SEGMENTS: usize = 200;
@@ -266,6 +271,41 @@ impl World {
         let trace = self.trace();
         more.iter().for_each(|member| self.members[*member].free_disks(trace));
         // The first one is still full.
+        self.write_until(true, &[])
+    }
+
+    /// One member's memory is full. Writes are rejected whoever leads, until it has room again or
+    /// stops reporting.
+    pub(super) fn fill_memory(&mut self) -> Result<(), EarlyStop> {
+        let member = self.any_member();
+        let leader = self.leader().expect("there is a leader after all work");
+        // A follower cannot tell a leader of the previous release.
+        let release = self.members[leader].cores[0].engine.version().release;
+        if member != leader && release < Release::OWN || self.members[member].is_removed {
+            return Ok(());
+        }
+        let rejected = self.rejected;
+        for _ in 0..MEMORY_WRITES_MAX {
+            // It may restart, after it has copied a checkpoint.
+            self.set_pressure(member, Pressure::Full);
+            self.work_for(1000)?;
+            let other = self.any_member();
+            self.write_at(other)?;
+            if self.rejected > rejected {
+                break;
+            }
+        }
+        if self.rejected == rejected {
+            return Err(self
+                .stuck("writes are accepted although a member's memory is full")
+                .into());
+        }
+        if member != leader && self.has_quorum_without(&[member]) && self.random.coin() {
+            self.isolate(member);
+            self.write_until(true, &[])?;
+            self.network.repair();
+        }
+        self.set_pressure(member, Pressure::Low);
         self.write_until(true, &[])
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 
 use super::text::list;
-use super::{Auth, Epoch, FULL_DISK};
+use super::{Auth, Epoch, FULL_MEMBER};
 use crate::format_version::{ClusterVersion, Downgrade};
 use crate::standby::{SourceRecord, StandbyChange};
 use crate::tenants::Limit;
@@ -27,7 +27,7 @@ pub enum Control {
     Alarm {
         /// The member ID, as given by the caller.
         member: u64,
-        /// etcd's alarm type, or [`FULL_DISK`].
+        /// etcd's alarm type, or [`FULL_MEMBER`].
         alarm: i32,
         on: bool,
     },
@@ -107,7 +107,7 @@ pub(super) fn show_control(
         Control::Alarm { member, alarm, on } => {
             let kind = match pb::AlarmType::try_from(*alarm) {
                 Ok(known) => known.as_str_name(),
-                Err(_) if *alarm == FULL_DISK => "full disk",
+                Err(_) if *alarm == FULL_MEMBER => "full disk or memory",
                 Err(_) => "unknown",
             };
             let what = if *on { "raised" } else { "cleared" };

@@ -124,13 +124,13 @@ impl Configuration {
     }
 }
 
-/// Alarm type for a member's full disk, which has no etcd equivalent.
-pub const FULL_DISK: i32 = i32::MIN;
+/// Alarm type for a member whose disk or memory is full, which has no etcd equivalent.
+pub const FULL_MEMBER: i32 = i32::MIN;
 
 /// Whether neither clients nor backups may raise or clear alarms of this type, because the log gives
 /// it another meaning.
 pub fn is_internal_alarm(kind: i32) -> bool {
-    matches!(kind, FULL_DISK | standby::ALARM)
+    matches!(kind, FULL_MEMBER | standby::ALARM)
 }
 
 /// Users or roles by name, each with its new record, or `None` if it was deleted.

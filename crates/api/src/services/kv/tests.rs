@@ -566,33 +566,6 @@ fn a_heavy_writer_does_not_starve_other_writers() {
     assert!(before < 10, "{before} large writes went first");
 }
 
-#[test]
-fn a_full_index_rejects_puts_without_an_alarm_and_allows_deletes() {
-    let settings = settings();
-    let usage = std::sync::Arc::clone(&settings.usage);
-    let mut world = World::with(settings);
-    put(&mut world, "a", "1");
-    usage.set_index_full(true);
-    world.model.requests.clear();
-    let request = pb::PutRequest { key: "b".into(), ..Default::default() };
-    let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request.clone())) };
-    let txn = pb::TxnRequest { success: vec![op], ..Default::default() };
-    for (method, request) in [("Put", request.encode_to_vec()), ("Txn", txn.encode_to_vec())] {
-        let path = format!("etcdserverpb.KV/{method}");
-        let status = world.call_bytes(&path, request.into()).expect_err("the index is full");
-        assert_eq!(status.code, Code::ResourceExhausted);
-        assert!(status.message.starts_with("the keys have outgrown"), "{status:?}");
-    }
-    assert!(world.model.requests.is_empty(), "no alarm is raised");
-
-    let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
-    let response: pb::DeleteRangeResponse =
-        world.call("etcdserverpb.KV/DeleteRange", &delete).expect("deletes");
-    assert_eq!(response.deleted, 1);
-    usage.set_index_full(false);
-    put(&mut world, "b", "2");
-}
-
 /// Protobuf merges a repeated message, so decoding would hide a second header. JSON does not.
 #[test]
 fn a_transactions_response_has_one_header() {

@@ -16,7 +16,9 @@ use super::write_limit;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::checkpoint::{Growth, Message};
-use crate::engine::turn::{BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent};
+use crate::engine::turn::{
+    BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent, Memory, Pressure,
+};
 use crate::lane::Cut;
 use crate::order::Pin;
 use crate::request::{DefragmentResult, Reply, ReplyBody};
@@ -66,14 +68,21 @@ const EARLY_BYTES_PER_MS: u64 = 1_000;
 /// checkpoint.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
 
+/// Until a checkpoint is complete, the versions can grow to three times the size that made it due.
+/// After a crash, their entries are in memory too.
+const ROOM_PER_DUE_BYTE: u64 = 6;
+
+/// With little room, checkpoints are up to this many times as frequent.
+const DUE_SHRINKS_BY_MAX: u64 = 8;
+
 /// The coordinator's checkpoint state: the checkpoint in progress, and the triggers for the next
 /// one.
-#[derive(Default)]
 pub struct CheckpointDirector {
-    /// See `EngineSettings::checkpoint_bytes` and `EngineSettings::memory_bytes_max`.
-    pub due: Growth,
+    /// See `EngineSettings::checkpoint_bytes`.
+    pub checkpoint_bytes: u64,
     /// See `EngineSettings::scales_wal_limit`.
     pub scales_wal_limit: bool,
+    memory: Memory,
     stage: Stage,
     /// Clients waiting for the current checkpoint.
     waiting: Vec<Origin>,
@@ -111,9 +120,7 @@ pub struct CheckpointDirector {
     stop_ms: Option<u64>,
 }
 
-#[derive(Default)]
 enum Stage {
-    #[default]
     Idle,
     /// Waiting to freeze the shards.
     Wanted,
@@ -127,22 +134,54 @@ enum Stage {
         _pin: Pin,
     },
     /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
-    Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
+    Building {
+        build: CheckpointBuild,
+        retry_at_ms: Option<u64>,
+    },
     /// Waiting to swap in the new checkpoint, which has these cuts.
-    Built { checkpoint: Arc<Checkpoint>, cuts: Arc<[Cut]> },
+    Built {
+        checkpoint: Arc<Checkpoint>,
+        cuts: Arc<[Cut]>,
+    },
     /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
     /// replaced.
-    Swapping { missing: u16, dropped: Vec<ReplacedLayers> },
+    Swapping {
+        missing: u16,
+        dropped: Vec<ReplacedLayers>,
+    },
 }
 
 impl CheckpointDirector {
     /// `latest` is the checkpoint that the member has started from, if any.
     pub fn new(
         latest: Option<Arc<Checkpoint>>,
-        due: Growth,
+        checkpoint_bytes: u64,
         scales_wal_limit: bool,
+        memory: Memory,
     ) -> CheckpointDirector {
-        CheckpointDirector { latest, due, scales_wal_limit, ..CheckpointDirector::default() }
+        CheckpointDirector {
+            checkpoint_bytes,
+            scales_wal_limit,
+            memory,
+            stage: Stage::Idle,
+            waiting: Vec::new(),
+            next: Vec::new(),
+            latest,
+            shrink_at_ms: 0,
+            defragmentation: None,
+            defragmented: None,
+            compacted: Revision::default(),
+            keeps_pinned: false,
+            is_behind: false,
+            grown: Growth::default(),
+            frozen: Growth::default(),
+            writing_since_ms: None,
+            is_early: false,
+            is_older: false,
+            write_limit: None,
+            stopping: 0,
+            stop_ms: None,
+        }
     }
 
     /// Whether some shards may be frozen and others not, so that no keys can move between them.
@@ -215,12 +254,30 @@ impl CheckpointDirector {
     /// Whether the keys have outgrown the memory. The next checkpoint may drop many of the newer
     /// versions, so those count only beyond half of the limit. Keys that the latest revision has
     /// deleted do not count, or deleting and compacting would not be enough for puts to resume.
-    fn is_index_full(&self, core: &Core) -> bool {
+    fn is_index_full(&self) -> bool {
         let needed = |checkpoint: &Checkpoint| {
             checkpoint.index_bytes().saturating_sub(checkpoint.last_deleted_bytes())
         };
-        let (limit, now) = (core.limits.index_bytes, self.latest.as_deref().map_or(0, needed));
+        let limit = self.memory.index_bytes_max;
+        let now = self.latest.as_deref().map_or(0, needed);
         now + (self.frozen.index_bytes + self.grown.index_bytes).saturating_sub(limit / 2) > limit
+    }
+
+    /// Why this member has no memory for further writes, if it has none.
+    pub fn full_memory(&self) -> Option<&'static str> {
+        if self.is_index_full() {
+            return Some("the index has reached its limit");
+        }
+        if self.memory.pressure == Pressure::Full {
+            return Some("the process has nearly reached its limit");
+        }
+        None
+    }
+
+    pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
+        self.memory = memory;
+        core.order.usage().set_short_of_memory(memory.pressure >= Pressure::High);
+        self.limit_writes(core, fx);
     }
 
     /// Frees the logs and the garbage on a full disk. `is_new` is set if the disk has just become
@@ -293,14 +350,18 @@ impl CheckpointDirector {
         }
         // Revokes pins also on a member whose own clients do not write.
         core.order.usage().make_space(0);
+        if self.memory.pressure >= Pressure::High {
+            core.order.pins().give_way();
+        }
         let compacted = core.order.pins().limit_collection(core.control.compacted);
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
         let is_memory_due = self.grown.memory_bytes >= self.due().memory_bytes;
         let due = is_memory_due || self.grown.log_bytes >= self.due().log_bytes;
         let build_percent = self.build_percent();
         let has_newer_formats = self.has_newer_formats(core, releases);
-        let (may_shrink, is_index_full) =
-            (core.now_ms() >= self.shrink_at_ms, self.is_index_full(core));
+        let may_shrink = core.now_ms() >= self.shrink_at_ms;
+        let is_full = self.full_memory().is_some();
+        let is_short = self.memory.pressure >= Pressure::Moderate;
         match &mut self.stage {
             Stage::Idle => {
                 let makes_room = may_shrink && self.begin_requested_defragmentation();
@@ -323,9 +384,10 @@ impl CheckpointDirector {
                     (makes_room, "a copy of a checkpoint needs room"),
                     (garbage, "half of the last one is garbage"),
                     (may_shrink && self.needs_cleaning(), "the segments have much garbage"),
+                    (may_shrink && is_short && more, "memory is short after a compaction"),
                     (
-                        may_shrink && is_index_full && (more || self.grown.index_bytes > 0),
-                        "the index is full",
+                        may_shrink && is_full && (more || self.grown.index_bytes > 0),
+                        "the memory is full",
                     ),
                     (
                         has_newer_formats && core.control.version.downgrade == Downgrade::Written,
@@ -564,22 +626,26 @@ impl CheckpointDirector {
     /// The growth at which the next checkpoint is due.
     fn due(&self) -> Growth {
         let scaled_bytes = if self.scales_wal_limit { self.latest_bytes() } else { 0 };
-        // The versions get their eighth of what the index leaves, which exists twice during a build.
-        let index_bytes = self.latest.as_ref().map_or(0, |it| it.index_bytes());
-        let memory_bytes = self.due.memory_bytes - (index_bytes / 4).min(self.due.memory_bytes / 2);
-        Growth { log_bytes: self.due.log_bytes.max(scaled_bytes), memory_bytes, ..self.due }
+        let pending_bytes = self.frozen.memory_bytes + self.grown.memory_bytes;
+        let affordable = self.memory.room_bytes.saturating_add(pending_bytes) / ROOM_PER_DUE_BYTE;
+        let most = self.memory.versions_bytes_max;
+        Growth {
+            log_bytes: self.checkpoint_bytes.max(scaled_bytes),
+            memory_bytes: affordable.clamp(most / DUE_SHRINKS_BY_MAX, most),
+            index_bytes: 0,
+        }
     }
 
-    /// Updates the write limit (see [`backpressure`](crate::engine::requests::backpressure)), and
-    /// whether puts are rejected.
+    /// Updates the write limit; see [`backpressure`](crate::engine::requests::backpressure).
     fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
-        let is_full = self.is_index_full(core);
-        if core.order.usage().set_index_full(is_full) != is_full {
-            fx.log_events.push(LogEvent::IndexFull { is_full });
-        }
         let is_building = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
         let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
-        let limit = limit.filter(|_| is_building);
+        let mut limit = limit.filter(|_| is_building);
+        if self.memory.pressure >= Pressure::Moderate {
+            let for_room =
+                write_limit::bytes_per_s_for_room(self.memory.room_bytes, core.core_count);
+            limit = Some(for_room.min(limit.unwrap_or(u64::MAX)));
+        }
         if limit != self.write_limit {
             let (before, on) = (std::mem::replace(&mut self.write_limit, limit), limit.is_some());
             if before.is_some() != on {

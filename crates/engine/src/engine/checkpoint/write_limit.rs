@@ -33,7 +33,13 @@ pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Op
     let log_left = log_max.saturating_sub(log_bytes);
     let log_left = log_left as f64 * memory_bytes as f64 / log_bytes.max(1) as f64;
     let left = memory_left.min(log_left as u64);
-    Some((left * 1000 / HEADROOM_MS / u64::from(cores)).max(WRITE_BYTES_MIN))
+    Some(bytes_per_s_for_room(left, cores))
+}
+
+/// Returns the per-core write limit while memory is short, whether or not a checkpoint is being
+/// built: the rate that would use up `room_bytes` in [`HEADROOM_MS`].
+pub fn bytes_per_s_for_room(room_bytes: u64, cores: u16) -> u64 {
+    (room_bytes.saturating_mul(1000) / HEADROOM_MS / u64::from(cores)).max(WRITE_BYTES_MIN)
 }
 
 /// Returns how far, in percent, a build must be by now to finish before writes are throttled. That

@@ -46,10 +46,17 @@ impl ProposedState {
         changes
     }
 
-    /// Clears all alarms of this kind.
-    pub fn clear_all(&mut self, core: &mut Core, records: &mut ControlRecords, kind: i32) {
-        let raised = self.alarms.logged().filter(|(alarm, _)| *alarm == kind);
-        for (alarm, member) in raised.collect::<Vec<_>>() {
+    /// Clears the alarms of this kind, for the members that `is_over` selects.
+    pub fn clear(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        kind: i32,
+        is_over: impl Fn(u64) -> bool,
+    ) {
+        let over =
+            self.alarms.logged().filter(|(alarm, member)| *alarm == kind && is_over(*member));
+        for (alarm, member) in over.collect::<Vec<_>>() {
             self.alarms.set(alarm, member, false);
             records.log(core, Control::Alarm { member, alarm, on: false }, OnEffect::Nothing);
         }

@@ -5,7 +5,7 @@
 //! freezing or swapping the shards. Whichever has to wait starts when the other finishes.
 
 mod corruption;
-mod full_disks;
+mod full_members;
 mod import;
 
 use std::collections::BTreeMap;
@@ -42,7 +42,8 @@ use crate::engine::{message::Origin, turn::Effects};
 use crate::request::{Command, ReplyBody};
 use crate::route::ClaimId;
 use corruption::CorruptionHandler;
-use full_disks::{FullDisks, OwnDisk};
+pub(super) use full_members::SpaceReport;
+use full_members::{OwnSpace, SpaceReports};
 use import::Imports;
 
 /// State that exists only on the leader. It is dropped as a whole when the epoch ends.
@@ -53,7 +54,7 @@ pub(super) struct Leadership {
     pub(super) frontier: FrontierSender,
     pub(super) rounds: ConfirmationRounds,
     pub(super) transfer: LeaderTransfer,
-    pub(super) disks: FullDisks,
+    pub(super) spaces: SpaceReports,
     pub(super) version: VersionChanges,
 }
 
@@ -71,7 +72,7 @@ pub(super) struct Coordinator {
     pub(super) moves: RangeMoves,
     pub(super) checkpoint: CheckpointDirector,
     pub(super) corruption: CorruptionHandler,
-    pub(super) disk: OwnDisk,
+    pub(super) own: OwnSpace,
     pub(super) silent_cores: StallDetector,
     pub(super) follower: Follower,
     pub(super) epoch_start: EpochStart,
@@ -100,7 +101,7 @@ impl Coordinator {
             moves: RangeMoves::new(core),
             checkpoint,
             corruption: CorruptionHandler::default(),
-            disk: OwnDisk::default(),
+            own: OwnSpace::default(),
             silent_cores: StallDetector::new(core.core_count),
             follower,
             epoch_start: EpochStart::default(),
@@ -115,7 +116,7 @@ impl Coordinator {
         self.epoch_start = EpochStart::default();
         self.leading.proposed.begin(core);
         self.leading.transfer.begin(core);
-        self.leading.disks.begin(core.now_ms());
+        self.leading.spaces.begin(core.now_ms());
         self.compaction.begin(core.control.compacted);
         self.leases.begin(core);
     }
@@ -398,11 +399,11 @@ impl Coordinator {
         self.moves.tick(core, fx);
         // Let other members win an election first.
         let lags = self.follower.is_lagging(core);
-        let is_unfit = self.disk.is_full || self.corruption.is_corrupt;
+        let is_unfit = self.own.space.is_disk_full || self.corruption.is_corrupt;
         let should_follow = lags || is_unfit || self.silent_cores.has_stalled_core();
         core.lanes[0].group.set_campaigns_late(should_follow);
         self.check_corruption(core, fx);
-        self.check_disks(core, fx);
+        self.check_space(core, fx);
         if !core.is_leading() {
             self.compaction.watch(core);
             return self.checkpoint.tick(core, &self.releases, fx);

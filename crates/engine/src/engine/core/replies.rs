@@ -27,6 +27,10 @@ pub const STOP_NOTICE: u64 = 1 << 61;
 /// limit their own clients, but this member does not rely on that.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 
+/// The limit for writes that need space, while memory is short. They are throttled then, and the
+/// followers that send them may have far more memory.
+const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
+
 pub fn is_forwarded(id: RequestId) -> bool {
     id.number & FORWARDED != 0
 }
@@ -110,8 +114,11 @@ impl Replies {
         requester: RemoteOrigin,
         number: u64,
         request: &Request,
+        is_short_of_memory: bool,
     ) -> Option<RequestId> {
-        if self.forwarded_bytes >= FORWARDED_BYTES_MAX {
+        let yields = is_short_of_memory && request.cost_bytes().is_some_and(|bytes| bytes > 0);
+        let bytes_max = if yields { FORWARDED_BYTES_WHEN_SHORT } else { FORWARDED_BYTES_MAX };
+        if self.forwarded_bytes >= bytes_max {
             return None;
         }
         let id = RequestId { number: FORWARDED | number, permit: requester.id.permit };

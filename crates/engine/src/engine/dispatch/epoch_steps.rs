@@ -66,8 +66,8 @@ impl Engine {
             self.run_local(fx);
         }
         if let Some(coordinator) = &mut self.coordinator {
-            let Leadership { transfer, disks, .. } = &mut coordinator.leading;
-            if transfer.proceed(&mut self.core, &|member| disks.is_full(member), fx) {
+            let Leadership { transfer, spaces, .. } = &mut coordinator.leading;
+            if transfer.proceed(&mut self.core, &|member| spaces.is_disk_full(member), fx) {
                 self.run_local(fx);
             }
         }

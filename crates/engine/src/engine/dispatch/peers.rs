@@ -2,6 +2,7 @@
 
 use cored_store::types::{CoreId, LaneId};
 
+use crate::engine::coordinator::SpaceReport;
 use crate::engine::core::{Core, LaneState, lane_election};
 use crate::engine::message::Message;
 use crate::engine::{
@@ -21,6 +22,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
             Some(requester.core).filter(|to| to.0 < core.core_count)
         }
         PeerMessage::Members(_)
+        | PeerMessage::Space { .. }
         | PeerMessage::Disk { .. }
         | PeerMessage::Reads(_)
         | PeerMessage::Frontier(_) => Some(CoreId(0)),
@@ -41,8 +43,13 @@ impl Engine {
         match message {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
+            PeerMessage::Space { is_disk_full, is_memory_full } => {
+                let report = SpaceReport { is_disk_full, is_memory_full };
+                self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
+            }
             PeerMessage::Disk { is_full } => {
-                self.coordinate(|it, core| it.on_disk_report(core, from, is_full, fx));
+                let report = SpaceReport { is_disk_full: is_full, is_memory_full: false };
+                self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
             }
             PeerMessage::Reads(load) => {
                 self.coordinate(|it, core| it.moves.loads.follower_reported(core, from, load));

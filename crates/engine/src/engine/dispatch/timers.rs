@@ -13,6 +13,10 @@ const IDLE_TICK_MS: u64 = 1000;
 /// follower notice that it has lost entries.
 const QUIET_TICKS: u64 = 9;
 
+/// While memory is short, a leader keeps only this fraction (1/n) of the usual entries for members
+/// that do not respond. Without any, even a short pause would cost them a copy of the checkpoint.
+const SHORT_OF_MEMORY_DIVISOR: u64 = 4;
+
 #[derive(Default)]
 pub struct Timers {
     raft_tick_ms: u64,
@@ -85,8 +89,13 @@ impl Engine {
         if ticks_all {
             timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
         }
-        let is_copied = core.order.is_copied(now_ms);
-        let most = if is_copied { self.copied_bytes_max } else { self.kept_bytes_max };
+        let most = if core.order.usage().is_short_of_memory() {
+            self.kept_bytes_max / SHORT_OF_MEMORY_DIVISOR
+        } else if core.order.is_copied(now_ms) {
+            self.copied_bytes_max
+        } else {
+            self.kept_bytes_max
+        };
         let (keeps_all, is_leading) = (core.order.entry_bytes() <= most, core.is_leading());
         for index in 0..core.lanes.len() {
             let state = &core.lanes[index];

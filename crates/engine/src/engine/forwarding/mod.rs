@@ -443,8 +443,9 @@ impl Forwarding {
             }
         };
         self.numbers += 1;
+        let is_short = core.order.usage().is_short_of_memory();
         let accepted = match accepts {
-            true => core.replies.expect_forwarded(from, requester, self.numbers, request),
+            true => core.replies.expect_forwarded(from, requester, self.numbers, request, is_short),
             false => None,
         };
         if accepted.is_none() {

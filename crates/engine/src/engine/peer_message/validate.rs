@@ -81,6 +81,7 @@ impl PeerMessage {
             // A forwarded request is validated like a client's, when it is decoded.
             PeerMessage::Forward { .. }
             | PeerMessage::Reply { .. }
+            | PeerMessage::Space { .. }
             | PeerMessage::Disk { .. }
             | PeerMessage::Token(_)
             | PeerMessage::Ping(_)

@@ -7,9 +7,18 @@ use crate::engine::message::checkpoint;
 /// Each put in `fill` uses 215 bytes.
 fn small() -> Node {
     let mut node = two();
-    let coordinator = node.engines[0].coordinator.as_mut().expect("the core of lane 0");
-    coordinator.checkpoint.due.memory_bytes = 2000;
+    measure(&mut node, Memory::ample(2000));
     node
+}
+
+fn measure(node: &mut Node, memory: Memory) {
+    node.turn(0, vec![Input::Memory(memory)]);
+    node.settle();
+}
+
+fn put(node: &mut Node) -> Result<(), Error> {
+    let put = pb::PutRequest { key: "key".into(), ..Default::default() };
+    node.call(1, Request::Put(put)).map(drop)
 }
 
 fn fill(node: &mut Node, puts: usize) {
@@ -42,14 +51,52 @@ fn small_values_are_charged_by_the_memory_of_their_versions() {
 }
 
 #[test]
+fn checkpoints_come_earlier_when_there_is_little_room() {
+    let mut node = two();
+    measure(&mut node, Memory::ample(8000));
+    fill(&mut node, 10);
+    assert!(node.build.is_none());
+    measure(&mut node, Memory { room_bytes: 6000, ..Memory::ample(8000) });
+    node.tick(100);
+    assert!(node.build.is_some());
+}
+
+#[test]
+fn writes_are_throttled_under_pressure_even_without_a_build() {
+    let mut node = two();
+    let ample = Memory::ample(u64::MAX);
+    measure(&mut node, Memory { pressure: Pressure::Moderate, room_bytes: 0, ..ample });
+    measure(&mut node, ample);
+    let changes = node.log_events.iter().filter_map(|event| match event {
+        LogEvent::Decision(Decision::Backpressure { on }) => Some(*on),
+        _ => None,
+    });
+    assert_eq!(changes.collect::<Vec<_>>(), [true, false]);
+}
+
+#[test]
+fn a_full_memory_raises_the_alarm_until_there_is_room_again() {
+    let mut node = two();
+    let ample = Memory::ample(u64::MAX);
+    measure(&mut node, Memory { pressure: Pressure::Full, room_bytes: 0, ..ample });
+    assert_eq!(put(&mut node), Err(Error::NoSpace));
+    let delete = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
+    node.call(0, Request::DeleteRange(delete)).expect("deletes are allowed");
+    measure(&mut node, ample);
+    assert_eq!(put(&mut node), Ok(()));
+}
+
+#[test]
 fn the_index_is_full_until_a_compaction_has_made_room() {
     let mut node = two();
-    node.engines[0].core.limits.index_bytes = 2000;
-    let is_full = |node: &Node| node.order.usage().is_index_full();
+    let index_of = |index_bytes_max| Memory { index_bytes_max, ..Memory::ample(u64::MAX) };
+    measure(&mut node, index_of(2000));
+    let is_full = |node: &Node| node.order.usage().is_memory_full();
     fill(&mut node, 5);
     assert!(!is_full(&node) && node.build.is_none());
     fill(&mut node, 30);
     assert!(is_full(&node));
+    assert_eq!(put(&mut node), Err(Error::NoSpace));
     node.finish_build();
     fill(&mut node, 0);
     assert!(is_full(&node) && node.build.is_none(), "another checkpoint would free nothing");
@@ -60,13 +107,13 @@ fn the_index_is_full_until_a_compaction_has_made_room() {
     let revision = node.order.watermark().0;
     node.call(0, Request::Compact { revision, physical: false }).expect("compacted");
     // The tombstones remain, and no put could move the revision past them.
-    node.engines[0].core.limits.index_bytes = 100;
+    measure(&mut node, index_of(100));
     fill(&mut node, 0);
     node.finish_build();
     node.tick(100);
-    assert!(!is_full(&node));
+    assert_eq!(put(&mut node), Ok(()));
     let changes = node.log_events.iter().filter_map(|event| match event {
-        LogEvent::IndexFull { is_full } => Some(*is_full),
+        LogEvent::OwnMemory { full } => Some(full.is_some()),
         _ => None,
     });
     assert_eq!(changes.collect::<Vec<_>>(), [true, false]);

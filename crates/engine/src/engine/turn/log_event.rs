@@ -18,8 +18,10 @@ pub enum LogEvent {
     Corrupt { fault: Corruption },
     /// The latest checkpoint is intact again.
     Repaired,
-    /// The keys have outgrown this member's memory, or fit again.
-    IndexFull { is_full: bool },
+    /// This member's memory is full, for the given reason, or has room again.
+    OwnMemory { full: Option<&'static str> },
+    /// Another member's memory is full, or has room again.
+    Memory { member: MemberLabel, is_full: bool },
     /// This member is transferring leadership because its disk is much slower than its peers'.
     SlowDisk { to: MemberLabel, is_stalled: bool },
     /// This member is campaigning because there is no leader.

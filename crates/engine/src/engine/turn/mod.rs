@@ -3,6 +3,7 @@
 
 mod build;
 mod log_event;
+mod memory;
 
 use std::sync::Arc;
 
@@ -23,6 +24,7 @@ use crate::request::{Error, Reply, Request, RequestId};
 
 pub use build::CheckpointBuild;
 pub use log_event::{Decision, LogEvent, MembershipChange, Step};
+pub use memory::{Memory, Pressure};
 
 #[derive(Debug)]
 pub struct Setup {
@@ -58,8 +60,8 @@ pub struct EngineSettings {
     /// checkpoint's blocks, so that a large index is not rewritten for every small log, and a
     /// small store checkpoints early to save disk space.
     pub scales_wal_limit: bool,
-    /// A checkpoint is also due when the versions written since the last one use this much memory.
-    pub memory_bytes_max: u64,
+    /// The memory at startup. [`Input::Memory`] updates it.
+    pub memory: Memory,
     /// Approximate chunk size for range moves.
     pub chunk_bytes: usize,
     /// The Raft tick interval, a tenth of the election timeout. Must be at least the
@@ -119,6 +121,8 @@ pub enum Input {
     Built(Option<Arc<Checkpoint>>),
     /// To the coordinator: the disk is full, or has space again.
     Full(bool),
+    /// To the coordinator: the use or the limit of the memory has changed.
+    Memory(Memory),
     /// Stop accepting requests, and finish the pending ones.
     Stop,
 }

@@ -1,0 +1,222 @@
+//! The coordinator's handling of members whose disk or memory is full.
+//!
+//! Each member reports both to the leader, which decides:
+//!
+//! ```text
+//! a quorum of voters has disk space   writes continue. A leader with a full disk transfers the leadership
+//! no quorum has disk space            the leader raises an alarm for each voter with a full disk
+//! any member's memory is full         the leader raises an alarm for that member
+//! ```
+//!
+//! An alarm rejects the writes that need space, and the leader clears it once its cause is gone.
+//!
+//! A member whose disk stays full keeps logging into its reserved space. Once that is used up, a
+//! log write fails and the process exits. It returns once the disk has space. One that has more
+//! keys than memory could not even start again, which is why it alone stops the writes.
+
+use std::collections::BTreeMap;
+
+use cored_store::redo::FULL_MEMBER;
+
+use super::{Coordinator, Leadership};
+use crate::engine::turn::{Effects, LogEvent, Memory};
+use crate::engine::{core::Core, peer_message::PeerMessage};
+
+/// Interval at which a member resends its report, because messages can be lost.
+const REPORT_INTERVAL_MS: u64 = 1_000;
+
+/// A voter that has not reported for this long counts as having no disk space: writes cannot rely
+/// on it for a quorum.
+const SILENT_MS: u64 = 30_000;
+
+/// A member that has not reported for this long no longer stops the writes with its memory.
+const MEMORY_SILENT_MS: u64 = 5_000;
+
+/// Delay before another leadership transfer is attempted. The target may be unable to lead.
+const TRANSFER_RETRY_MS: u64 = 10_000;
+
+/// What one member has run out of.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct SpaceReport {
+    pub is_disk_full: bool,
+    pub is_memory_full: bool,
+}
+
+#[derive(Default)]
+pub struct OwnSpace {
+    pub space: SpaceReport,
+    /// The last report, and the leader that it was sent to.
+    reported: Option<(SpaceReport, u64)>,
+    report_at_ms: u64,
+    transfer_at_ms: u64,
+}
+
+/// The leader's view of all members.
+#[derive(Default)]
+pub struct SpaceReports {
+    /// Each member's last report, and when it arrived.
+    reported: BTreeMap<u64, (SpaceReport, u64)>,
+    since_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Space {
+    Free,
+    Full,
+    /// The member has stopped reporting.
+    Silent,
+    /// The epoch has just started, and the member has not reported yet.
+    Unknown,
+}
+
+impl SpaceReports {
+    /// Called on becoming leader.
+    pub fn begin(&mut self, now_ms: u64) {
+        self.since_ms = now_ms;
+    }
+
+    pub fn is_disk_full(&self, member: u64) -> bool {
+        self.reported.get(&member).is_some_and(|(report, _)| report.is_disk_full)
+    }
+
+    fn disk(&self, member: u64, now_ms: u64) -> Space {
+        match self.reported.get(&member) {
+            Some((_, at_ms)) if now_ms >= at_ms + SILENT_MS => Space::Silent,
+            Some((report, _)) if report.is_disk_full => Space::Full,
+            Some(_) => Space::Free,
+            None if now_ms >= self.since_ms + SILENT_MS => Space::Silent,
+            None => Space::Unknown,
+        }
+    }
+
+    fn memory(&self, member: u64, now_ms: u64) -> Space {
+        match self.reported.get(&member) {
+            Some((_, at_ms)) if now_ms >= at_ms + MEMORY_SILENT_MS => Space::Silent,
+            Some((report, _)) if report.is_memory_full => Space::Full,
+            Some(_) => Space::Free,
+            None if now_ms >= self.since_ms + MEMORY_SILENT_MS => Space::Silent,
+            None => Space::Unknown,
+        }
+    }
+}
+
+impl OwnSpace {
+    fn report(&mut self, core: &Core, fx: &mut Effects) {
+        let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
+        let Some(leader) = leader else {
+            self.reported = None;
+            return;
+        };
+        if self.reported == Some((self.space, leader)) && core.now_ms() < self.report_at_ms {
+            return;
+        }
+        self.reported = Some((self.space, leader));
+        self.report_at_ms = core.now_ms() + REPORT_INTERVAL_MS;
+        let SpaceReport { is_disk_full, is_memory_full } = self.space;
+        fx.peers.push((leader, PeerMessage::Space { is_disk_full, is_memory_full }));
+    }
+}
+
+impl Coordinator {
+    pub fn disk_changed(&mut self, core: &mut Core, is_full: bool, fx: &mut Effects) {
+        let is_new = is_full && !self.own.space.is_disk_full;
+        self.own.space.is_disk_full = is_full;
+        if !core.is_stopping() {
+            if is_new {
+                self.checkpoint.disk_full(core, true, fx);
+            }
+            self.check_space(core, fx);
+        }
+    }
+
+    pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
+        if !core.is_stopping() {
+            self.checkpoint.memory_changed(core, memory, fx);
+            self.check_space(core, fx);
+        }
+    }
+
+    pub fn on_space_report(
+        &mut self,
+        core: &mut Core,
+        member: u64,
+        report: SpaceReport,
+        fx: &mut Effects,
+    ) {
+        if !core.is_leading() || !core.members.others().any(|other| other == member) {
+            return;
+        }
+        let before = self.leading.spaces.reported.insert(member, (report, core.now_ms()));
+        let (before, _) = before.unwrap_or_default();
+        if report.is_disk_full != before.is_disk_full {
+            let is_full = report.is_disk_full;
+            fx.log_events.push(LogEvent::Disk { member: core.named(member), is_full });
+        }
+        if report.is_memory_full != before.is_memory_full {
+            let is_full = report.is_memory_full;
+            fx.log_events.push(LogEvent::Memory { member: core.named(member), is_full });
+        }
+        if report != before {
+            self.check_space(core, fx);
+        }
+    }
+
+    /// Applies the policy in the module documentation. Called on every tick, and when a member's
+    /// state changes.
+    pub fn check_space(&mut self, core: &mut Core, fx: &mut Effects) {
+        if self.own.space.is_disk_full {
+            self.checkpoint.disk_full(core, false, fx);
+        }
+        let full = self.checkpoint.full_memory();
+        if self.own.space.is_memory_full != full.is_some() {
+            self.own.space.is_memory_full = full.is_some();
+            core.order.usage().set_memory_full(full.is_some());
+            fx.log_events.push(LogEvent::OwnMemory { full });
+        }
+        if !core.is_leading() {
+            return self.own.report(core, fx);
+        }
+        self.leading.spaces.reported.insert(core.members.id, (self.own.space, core.now_ms()));
+        self.update_alarms(core);
+        self.leave_full_disk(core);
+    }
+
+    fn update_alarms(&mut self, core: &mut Core) {
+        let Leadership { spaces, proposed, records, .. } = &mut self.leading;
+        let now_ms = core.now_ms();
+        for member in spaces.reported.keys() {
+            if spaces.memory(*member, now_ms) == Space::Full {
+                proposed.raise(core, records, *member, FULL_MEMBER);
+            }
+        }
+
+        let voters = core.members.voters.voters.clone();
+        let count = |wanted| voters.iter().filter(|it| spaces.disk(**it, now_ms) == wanted).count();
+        let free = count(Space::Free);
+        let quorum = core.members.quorum();
+        if free >= quorum {
+            let is_over =
+                |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
+            proposed.clear(core, records, FULL_MEMBER, is_over);
+        } else if free + count(Space::Unknown) < quorum {
+            for member in voters.iter().filter(|it| spaces.disk(**it, now_ms) == Space::Full) {
+                proposed.raise(core, records, *member, FULL_MEMBER);
+            }
+        }
+    }
+
+    /// Transfers the leadership if this member's disk is full, and another voter can take over.
+    fn leave_full_disk(&mut self, core: &mut Core) {
+        let now_ms = core.now_ms();
+        if !self.own.space.is_disk_full || now_ms < self.own.transfer_at_ms {
+            return;
+        }
+        let can_lead = |member: &u64| {
+            self.leading.spaces.disk(*member, now_ms) == Space::Free && core.has_caught_up(*member)
+        };
+        if core.members.voters.voters.iter().any(can_lead) {
+            self.own.transfer_at_ms = now_ms + TRANSFER_RETRY_MS;
+            core.order.leader().hand_to(None);
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Measures the memory that this process uses, and how much more it can get before the kernel kills
+//! it. The page cache counts as free, because the kernel reclaims it first.
+
+use std::path::{Path, PathBuf};
+
+use rustix::system::sysinfo;
+
+/// What the kernel and other processes use counts as this process's own up to this size. Beyond it,
+/// it lowers the limit. A small member on a crowded machine is thus short of memory only when
+/// little is free in absolute terms.
+const FOREIGN_BYTES_MAX: u64 = 256 << 20;
+
+/// One measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// The value of `used_bytes` at which the process is killed. Never 0.
+    pub limit_bytes: u64,
+    /// Includes the allocator's free blocks, the kernel's memory, and files on a tmpfs.
+    pub used_bytes: u64,
+}
+
+/// The file names and keys of one version of cgroups.
+#[derive(Debug)]
+struct Version {
+    root: &'static str,
+    limit: &'static str,
+    usage: &'static str,
+    /// The keys in `memory.stat` of what the kernel can reclaim, and of the files on a tmpfs.
+    reclaimable: &'static [&'static str],
+    tmpfs: &'static str,
+}
+
+const V1: Version = Version {
+    root: "/sys/fs/cgroup/memory",
+    limit: "memory.limit_in_bytes",
+    usage: "memory.usage_in_bytes",
+    reclaimable: &["total_active_file", "total_inactive_file"],
+    tmpfs: "total_shmem",
+};
+
+const V2: Version = Version {
+    root: "/sys/fs/cgroup",
+    limit: "memory.max",
+    usage: "memory.current",
+    reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
+    tmpfs: "shmem",
+};
+
+/// Reads the files in which the kernel reports memory.
+#[derive(Debug)]
+pub struct MemoryMeter {
+    /// The process's cgroups and their ancestors, innermost first.
+    groups: Vec<(PathBuf, &'static Version)>,
+    machine_bytes: u64,
+}
+
+impl MemoryMeter {
+    /// The meter of this process.
+    pub fn open() -> MemoryMeter {
+        let machine = sysinfo();
+        MemoryMeter::new(machine.totalram * u64::from(machine.mem_unit), &read)
+    }
+
+    /// Takes about 50 µs, and as much again for each cgroup with a limit.
+    pub fn measure(&self) -> MemoryUse {
+        self.measure_with(&read)
+    }
+
+    /// Missing directories are skipped: in a container, `/proc/self/cgroup` may show the host's
+    /// path while only the root directory is visible.
+    fn new(machine_bytes: u64, read: &dyn Fn(&Path) -> Option<String>) -> MemoryMeter {
+        let mut groups = Vec::new();
+        for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
+            let mut fields = line.splitn(3, ':').skip(1);
+            let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
+            let version = match controllers {
+                "" => &V2,
+                _ if controllers.split(',').any(|one| one == "memory") => &V1,
+                _ => continue,
+            };
+            for group in Path::new(path.trim_start_matches('/')).ancestors() {
+                let directory = Path::new(version.root).join(group);
+                if read(&directory.join(version.limit)).is_some() {
+                    groups.push((directory, version));
+                }
+            }
+        }
+        MemoryMeter { groups, machine_bytes }
+    }
+
+    /// The limit of a cgroup, unless it is no lower than the machine's memory.
+    fn group_limit_bytes(&self, text: Option<String>) -> Option<u64> {
+        // "max" does not parse.
+        let limit_bytes = text?.trim().parse().ok()?;
+        (limit_bytes < self.machine_bytes).then_some(limit_bytes)
+    }
+
+    fn lowest_limit_bytes(&self, read: &dyn Fn(&Path) -> Option<String>) -> u64 {
+        let texts = self.groups.iter().map(|(path, version)| read(&path.join(version.limit)));
+        let limits = texts.filter_map(|text| self.group_limit_bytes(text));
+        limits.min().unwrap_or(self.machine_bytes)
+    }
+
+    fn measure_with(&self, read: &dyn Fn(&Path) -> Option<String>) -> MemoryUse {
+        let status = read(Path::new("/proc/self/status")).unwrap_or_default();
+        let mut own_bytes = field(&status, "RssAnon:").unwrap_or(0) << 10;
+        let mut lowest_bytes = self.machine_bytes;
+        let mut free_bytes = self.machine_bytes.saturating_sub(own_bytes);
+        let machine = read(Path::new("/proc/meminfo")).unwrap_or_default();
+        if let Some(available_kib) = field(&machine, "MemAvailable:") {
+            free_bytes = free_bytes.min(available_kib << 10);
+        }
+        for (depth, (path, version)) in self.groups.iter().enumerate() {
+            let Some(limit_bytes) = self.group_limit_bytes(read(&path.join(version.limit))) else {
+                continue;
+            };
+            let stat = read(&path.join("memory.stat")).unwrap_or_default();
+            let reclaimable = version.reclaimable.iter().filter_map(|key| field(&stat, key));
+            let reclaimable_bytes: u64 = reclaimable.sum();
+            let usage = read(&path.join(version.usage)).unwrap_or_default();
+            let usage_bytes: u64 = usage.trim().parse().unwrap_or(0);
+            if depth == 0 {
+                own_bytes += field(&stat, version.tmpfs).unwrap_or(0);
+            }
+            // The kernel updates these files lazily, and the process's own count immediately.
+            let used_bytes = usage_bytes.saturating_sub(reclaimable_bytes).max(own_bytes);
+            free_bytes = free_bytes.min(limit_bytes.saturating_sub(used_bytes));
+            lowest_bytes = lowest_bytes.min(limit_bytes);
+        }
+        let limit_bytes = lowest_bytes.min(own_bytes + free_bytes + FOREIGN_BYTES_MAX).max(1);
+        MemoryUse { limit_bytes, used_bytes: limit_bytes.saturating_sub(free_bytes) }
+    }
+}
+
+/// The machine's memory, or the lowest limit of the process's cgroups (v1 or v2) if that is less.
+pub fn memory_bytes() -> u64 {
+    MemoryMeter::open().lowest_limit_bytes(&read)
+}
+
+fn read(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
+/// The number in the line that starts with the word `key`.
+fn field(text: &str, key: &str) -> Option<u64> {
+    for line in text.lines() {
+        let mut words = line.split_ascii_whitespace();
+        if words.next() == Some(key) {
+            return words.next()?.parse().ok();
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const MACHINE_MIB: u64 = 8192;
+
+    /// The limit and the use in MiB, for a process with 40 MiB of its own.
+    fn measure(cgroups: &str, available_mib: u64, files: &[(&str, String)]) -> (u64, u64) {
+        let read = |path: &Path| match path.to_str()? {
+            "/proc/self/cgroup" => Some(cgroups.to_owned()),
+            "/proc/self/status" => Some("Name:\tcored\nRssAnon:\t   40960 kB\n".to_owned()),
+            "/proc/meminfo" => Some(format!("MemAvailable: {} kB\n", available_mib << 10)),
+            path => files.iter().find(|(name, _)| *name == path).map(|(_, text)| text.clone()),
+        };
+        let found = MemoryMeter::new(MACHINE_MIB * MIB, &read).measure_with(&read);
+        (found.limit_bytes / MIB, found.used_bytes / MIB)
+    }
+
+    fn mib(count: u64) -> String {
+        format!("{}\n", count * MIB)
+    }
+
+    #[test]
+    fn the_page_cache_is_free_and_a_tmpfs_is_not() {
+        let stat = format!("active_file {0}inactive_file {0}shmem {1}", mib(100), mib(600));
+        let files = [
+            ("/sys/fs/cgroup/a/memory.max", mib(1024)),
+            ("/sys/fs/cgroup/a/memory.current", mib(850)),
+            ("/sys/fs/cgroup/a/memory.stat", stat),
+        ];
+        assert_eq!(measure("0::/a\n", 4096, &files), (1024, 650));
+    }
+
+    #[test]
+    fn a_container_sees_its_cgroup_at_the_root() {
+        let files = [
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", mib(128)),
+            ("/sys/fs/cgroup/memory/memory.usage_in_bytes", mib(100)),
+            ("/sys/fs/cgroup/memory/memory.stat", format!("total_inactive_file {}", mib(50))),
+        ];
+        let cgroups = "12:cpu:/\n4:hugetlb,memory:/docker/x\n0::/\n";
+        assert_eq!(measure(cgroups, 4096, &files), (128, 50));
+        assert_eq!(measure(cgroups, 4096, &files[..1]), (128, 40), "without statistics");
+    }
+
+    #[test]
+    fn the_cgroup_with_the_least_free_memory_decides() {
+        let files = [
+            ("/sys/fs/cgroup/a/b/memory.max", "max\n".to_owned()),
+            ("/sys/fs/cgroup/a/memory.max", mib(4096)),
+            ("/sys/fs/cgroup/a/memory.current", mib(4000)),
+        ];
+        assert_eq!(measure("0::/a/b\n", 4096, &files), (40 + 96 + 256, 40 + 256));
+    }
+
+    #[test]
+    fn other_processes_lower_the_limit() {
+        assert_eq!(measure("", 8100, &[]), (8192, 92));
+        assert_eq!(measure("", 1000, &[]), (40 + 1000 + 256, 40 + 256));
+    }
+
+    #[test]
+    fn this_process_has_memory() {
+        let found = MemoryMeter::open().measure();
+        assert!(0 < found.used_bytes && found.used_bytes <= found.limit_bytes, "{found:?}");
+        assert!(found.limit_bytes <= memory_bytes());
+    }
+}

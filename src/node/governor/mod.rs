@@ -1,0 +1,173 @@
+//! The memory governor: a thread that measures what the process really uses, and makes the member
+//! give memory back before the kernel would kill it. It does not know who uses the memory, so it
+//! also covers consumers that nothing accounts for. As the use rises, these act in order:
+//!
+//! ```text
+//! this thread   shrinks the cache, and returns free memory to the kernel
+//! the engine    creates checkpoints earlier, and throttles writes
+//! both          cancel what pins old state: backups, large reads, entries for absent members
+//! the engine    raises the alarm that rejects writes
+//! ```
+//!
+//! [`policy`] has the thresholds.
+
+mod policy;
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+
+use cored_engine::{Memory, Pressure};
+use cored_os::{Clock, MemoryMeter, MemoryUse};
+use cored_store::mvcc::ValueCache;
+use cored_store::mvcc::checkpoint::ValueSettings;
+
+use super::huge_pages;
+use crate::allocator;
+use crate::background::backups::Backups;
+use policy::{Policy, Sample};
+
+/// The cache shrinks by at most this much between two measurements, which takes up to 0.1 s.
+const SHRINK_BYTES_MAX: u64 = 64 << 20;
+
+/// Huge pages are partly unused, so they are allowed only with this much room.
+const HUGE_PAGES_ROOM_BYTES: u64 = 512 << 20;
+
+/// The governor's latest results, for the cores.
+#[derive(Clone)]
+pub(super) struct MemoryGauge(Arc<Published>);
+
+struct Published {
+    latest: Mutex<(MemoryUse, Memory)>,
+    /// Whether the engine must be told.
+    has_news: AtomicBool,
+}
+
+impl MemoryGauge {
+    pub(super) fn get(&self) -> (MemoryUse, Memory) {
+        *self.0.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the state if it has changed significantly since the last call.
+    pub(super) fn take_change(&self) -> Option<Memory> {
+        if !self.0.has_news.load(SeqCst) {
+            return None;
+        }
+        self.0.has_news.store(false, SeqCst);
+        Some(self.get().1)
+    }
+}
+
+/// The settings with which to load the index. The cache stays empty until the governor has started.
+pub(super) fn value_settings(configured_cache_bytes: Option<u64>) -> ValueSettings {
+    let default_bytes = policy::cache_bytes_max(cored_os::memory_bytes());
+    let settings = ValueSettings::new(configured_cache_bytes.unwrap_or(default_bytes));
+    settings.cache.set_capacity(0);
+    settings
+}
+
+pub(super) struct Governor {
+    meter: MemoryMeter,
+    clock: Clock,
+    policy: Policy,
+    cache: Arc<ValueCache>,
+    /// `--value-cache-bytes`, or `u64::MAX`.
+    cache_bytes_max: u64,
+    gauge: MemoryGauge,
+    /// What the engine was last told.
+    told: Memory,
+}
+
+impl Governor {
+    /// Takes the first measurement, and sizes the cache.
+    pub(super) fn new(cache: Arc<ValueCache>, configured_cache_bytes: Option<u64>) -> Governor {
+        allocator::release_free_memory();
+        let meter = MemoryMeter::open();
+        let clock = Clock::start();
+        let mut policy = Policy::new();
+        let sample = Sample { memory: meter.measure(), cache_bytes: cache.bytes() };
+        let told = policy.update(sample, clock.now_ms());
+        let latest = Mutex::new((sample.memory, told));
+        let gauge = MemoryGauge(Arc::new(Published { latest, has_news: AtomicBool::new(true) }));
+        let cache_bytes_max = configured_cache_bytes.unwrap_or(u64::MAX);
+        let governor = Governor { meter, clock, policy, cache, cache_bytes_max, gauge, told };
+        governor.size_cache(sample);
+        governor
+    }
+
+    pub(super) fn gauge(&self) -> MemoryGauge {
+        self.gauge.clone()
+    }
+
+    /// Spawns the thread. It calls `wake_engine` when there is a [change](MemoryGauge::take_change).
+    pub(super) fn start(
+        mut self,
+        backups: Backups,
+        wake_engine: impl Fn() + Send + 'static,
+    ) -> io::Result<()> {
+        let run = move || {
+            loop {
+                let sample = self.measure();
+                let memory = self.policy.update(sample, self.clock.now_ms());
+                if self.publish(sample, memory) {
+                    wake_engine();
+                }
+                huge_pages::set_affordable(memory.room_bytes >= HUGE_PAGES_ROOM_BYTES);
+                if memory.pressure >= Pressure::High {
+                    backups.cancel_outdated();
+                }
+                if !self.size_cache(sample) {
+                    thread::sleep(sample.interval());
+                }
+            }
+        };
+        thread::Builder::new().name("governor".to_owned()).spawn(run).map(drop)
+    }
+
+    fn measure(&self) -> Sample {
+        // The allocator keeps free memory for a second, which must not cost a client anything.
+        if self.told.pressure > Pressure::Low {
+            allocator::release_free_memory();
+        }
+        Sample { memory: self.meter.measure(), cache_bytes: self.cache.bytes() }
+    }
+
+    /// Returns whether it has shrunk so much that the next measurement should follow immediately.
+    fn size_cache(&self, sample: Sample) -> bool {
+        let least_bytes = sample.cache_bytes.saturating_sub(SHRINK_BYTES_MAX);
+        let capacity_bytes =
+            sample.cache_capacity_bytes().max(least_bytes).min(self.cache_bytes_max);
+        let before_bytes = self.cache.capacity_bytes();
+        // It takes the cache's locks, and a core that meets one has a miss.
+        if capacity_bytes.abs_diff(before_bytes) <= before_bytes / 64 {
+            return false;
+        }
+        self.cache.set_capacity(capacity_bytes);
+        let has_evicted = self.cache.bytes() < sample.cache_bytes;
+        if has_evicted {
+            allocator::release_free_memory();
+        }
+        has_evicted
+    }
+
+    /// Returns whether the engine must be told.
+    fn publish(&mut self, sample: Sample, memory: Memory) -> bool {
+        *self.gauge.0.latest.lock().unwrap_or_else(PoisonError::into_inner) =
+            (sample.memory, memory);
+        if !policy::is_news(self.told, memory) {
+            return false;
+        }
+        let MemoryUse { used_bytes, limit_bytes } = sample.memory;
+        let was_short = self.told.pressure >= Pressure::High;
+        let is_short = memory.pressure >= Pressure::High;
+        if is_short && !was_short {
+            tracing::warn!(used_bytes, limit_bytes, "memory is short");
+        } else if was_short && !is_short {
+            tracing::info!(used_bytes, limit_bytes, "memory is no longer short");
+        }
+        self.told = memory;
+        self.gauge.0.has_news.store(true, SeqCst);
+        true
+    }
+}

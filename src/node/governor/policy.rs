@@ -1,0 +1,194 @@
+//! Turns measurements into decisions. All thresholds are shares of the current limit:
+//!
+//! ```text
+//! below 55 %     the cache grows
+//! above 62 %     the cache shrinks. The levels below count only what it cannot give back
+//! 70 %           Moderate
+//! 75 %           High
+//! 80 %           Critical
+//! 85 % for 1 s   Full, until the use is below 80 %
+//! ```
+//!
+//! The rest is for deletions, compactions and their checkpoints, and for whatever is allocated
+//! before a decision takes effect.
+
+use std::time::Duration;
+
+use cored_disk::sizing;
+use cored_engine::{Memory, Pressure};
+use cored_os::MemoryUse;
+
+const CACHE_GROWS_PERCENT: u64 = 55;
+const CACHE_SHRINKS_PERCENT: u64 = 62;
+
+/// The cache keeps this fraction (1/n) of the limit, because watchers and updates read the values
+/// that were just written.
+const CACHE_MIN_SHARE: u64 = 64;
+
+const LEVELS: [(Pressure, u64); 3] =
+    [(Pressure::Moderate, 70), (Pressure::High, 75), (Pressure::Critical, CRITICAL_PERCENT)];
+const CRITICAL_PERCENT: u64 = 80;
+const FULL_PERCENT: u64 = 85;
+
+/// A level below `Full` lasts until the use is this far below its threshold.
+const HYSTERESIS_PERCENT: u64 = 2;
+
+/// The other remedies get this long before writes are rejected, so that one client's burst does not
+/// raise an alarm for all.
+const FULL_AFTER_MS: u64 = 1000;
+
+/// A checkpoint is due once new versions use this fraction (1/n) of the limit, even if there is room
+/// for more: it bounds the time of a recovery.
+const VERSIONS_SHARE: u64 = 8;
+
+/// The next measurement comes before the process could use up its free memory at this rate.
+const ALLOCATED_BYTES_PER_MS: u64 = 2 << 20;
+const INTERVAL_MIN_MS: u64 = 5;
+const INTERVAL_MAX_MS: u64 = 1000;
+
+/// One measurement, with the part of it that is cache.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub memory: MemoryUse,
+    pub cache_bytes: u64,
+}
+
+impl Sample {
+    fn percent(&self, percent: u64) -> u64 {
+        self.memory.limit_bytes / 100 * percent
+    }
+
+    fn cache_min_bytes(&self) -> u64 {
+        self.memory.limit_bytes / CACHE_MIN_SHARE
+    }
+
+    /// The use without what the cache can give back.
+    fn needed_bytes(&self) -> u64 {
+        let spare_bytes = self.cache_bytes.saturating_sub(self.cache_min_bytes());
+        self.memory.used_bytes.saturating_sub(spare_bytes)
+    }
+
+    pub(super) fn cache_capacity_bytes(&self) -> u64 {
+        let used_bytes = self.memory.used_bytes;
+        let unused_bytes = self.percent(CACHE_GROWS_PERCENT).saturating_sub(used_bytes);
+        let excess_bytes = used_bytes.saturating_sub(self.percent(CACHE_SHRINKS_PERCENT));
+        (self.cache_bytes + unused_bytes).saturating_sub(excess_bytes).max(self.cache_min_bytes())
+    }
+
+    /// The time until the next measurement.
+    pub(super) fn interval(&self) -> Duration {
+        let free_bytes = self.memory.limit_bytes - self.memory.used_bytes;
+        let interval_ms = free_bytes / ALLOCATED_BYTES_PER_MS;
+        Duration::from_millis(interval_ms.clamp(INTERVAL_MIN_MS, INTERVAL_MAX_MS))
+    }
+}
+
+/// The largest cache that a member with this limit gets.
+pub(super) fn cache_bytes_max(limit_bytes: u64) -> u64 {
+    limit_bytes / 100 * CACHE_SHRINKS_PERCENT
+}
+
+/// The pressure so far.
+pub(super) struct Policy {
+    pressure: Pressure,
+    /// Since when the use has been at least [`FULL_PERCENT`].
+    exhausted_since_ms: Option<u64>,
+}
+
+impl Policy {
+    pub(super) fn new() -> Policy {
+        Policy { pressure: Pressure::Low, exhausted_since_ms: None }
+    }
+
+    pub(super) fn update(&mut self, sample: Sample, now_ms: u64) -> Memory {
+        let room_bytes = sample.percent(FULL_PERCENT).saturating_sub(sample.needed_bytes());
+        if room_bytes == 0 {
+            self.exhausted_since_ms.get_or_insert(now_ms);
+        } else {
+            self.exhausted_since_ms = None;
+        }
+        self.pressure = self.next_pressure(sample, now_ms);
+        Memory {
+            pressure: self.pressure,
+            room_bytes,
+            versions_bytes_max: sample.memory.limit_bytes / VERSIONS_SHARE,
+            index_bytes_max: sizing::index_bytes_max(sample.memory.limit_bytes),
+        }
+    }
+
+    fn next_pressure(&self, sample: Sample, now_ms: u64) -> Pressure {
+        let reaches = |percent| sample.needed_bytes() >= sample.percent(percent);
+        let becomes_full = self.exhausted_since_ms.is_some_and(|ms| now_ms >= ms + FULL_AFTER_MS);
+        if becomes_full || self.pressure == Pressure::Full && reaches(CRITICAL_PERCENT) {
+            return Pressure::Full;
+        }
+        for (level, percent) in LEVELS.into_iter().rev() {
+            if reaches(percent) || self.pressure >= level && reaches(percent - HYSTERESIS_PERCENT) {
+                return level;
+            }
+        }
+        Pressure::Low
+    }
+}
+
+/// Whether the change is worth waking the engine for.
+pub(super) fn is_news(told: Memory, now: Memory) -> bool {
+    let differs = |old: u64, new: u64, parts: u64| old.abs_diff(new) > old.max(new) / parts;
+    told.pressure != now.pressure
+        || differs(told.room_bytes, now.room_bytes, 8)
+        || differs(told.index_bytes_max, now.index_bytes_max, 64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Pressure::{Critical, Full, High, Low, Moderate};
+
+    const MIB: u64 = 1 << 20;
+
+    /// With a limit of 1,000 MiB.
+    fn sample(used_mib: u64, cache_mib: u64) -> Sample {
+        let memory = MemoryUse { limit_bytes: 1000 * MIB, used_bytes: used_mib * MIB };
+        Sample { memory, cache_bytes: cache_mib * MIB }
+    }
+
+    /// The pressure after each measurement. They are 400 ms apart.
+    fn pressures<const N: usize>(used_mib: [u64; N]) -> [Pressure; N] {
+        let mut policy = Policy::new();
+        std::array::from_fn(|at| policy.update(sample(used_mib[at], 0), at as u64 * 400).pressure)
+    }
+
+    #[test]
+    fn the_cache_gets_what_nothing_else_needs() {
+        let capacity = |used, cache| sample(used, cache).cache_capacity_bytes() / MIB;
+        assert_eq!(capacity(50, 0), 500);
+        assert_eq!(capacity(600, 400), 400, "it neither grows nor shrinks");
+        assert_eq!(capacity(720, 400), 300);
+        assert_eq!(capacity(900, 100), 15);
+    }
+
+    #[test]
+    fn the_cache_yields_before_anything_else() {
+        let memory = Policy::new().update(sample(900, 400), 0);
+        assert_eq!((memory.pressure, memory.room_bytes / MIB), (Low, 334));
+    }
+
+    #[test]
+    fn a_level_lasts_until_the_use_is_clearly_lower() {
+        let found = pressures([690, 700, 690, 750, 800, 790, 770, 670]);
+        assert_eq!(found, [Low, Moderate, Moderate, High, Critical, Critical, High, Low]);
+    }
+
+    #[test]
+    fn only_lasting_exhaustion_makes_a_member_full() {
+        assert_eq!(pressures([900, 900, 840, 900, 900, 900]), [Critical; 6]);
+        let found = pressures([860, 860, 860, 860, 810, 790]);
+        assert_eq!(found, [Critical, Critical, Critical, Full, Full, Critical]);
+    }
+
+    #[test]
+    fn measurements_are_more_frequent_when_less_is_free() {
+        let intervals = [0, 800, 999].map(|used| sample(used, 0).interval().as_millis());
+        assert_eq!(intervals, [500, 100, 5]);
+    }
+}
