@@ -1,15 +1,16 @@
-//! A member with little memory is killed repeatedly while clients write as fast as they can, and
-//! every recovery must fit in the limit. The tests need permission to create a cgroup, which root
-//! usually has, and are skipped otherwise.
+//! Members with little memory: they are never killed for it, and every recovery fits in the limit.
+//! The tests need permission to create a cgroup, which root usually has, and are skipped otherwise.
 
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
 use crate::common;
 use crate::common::cgroup::Cgroup;
+use crate::common::cluster::Cluster;
 use crate::common::http::{b64, number};
-use crate::common::wait::Period;
+use crate::common::wait::{Period, wait_until};
 use crate::common::{Http, Process, Server};
 use serde_json::{Value, json};
 
@@ -120,5 +121,73 @@ fn a_member_with_a_full_index_survives_the_deletion_of_its_keys() {
         }
         defragment();
     }
-    server.put_large("key", "value");
+    wait_until("puts resume", || server.call("/v3/kv/put", &json!({ "key": b64("key") })).0 == 200);
+}
+
+#[test]
+fn a_full_member_follows_its_limit_and_says_what_it_needs_to_start() {
+    let Some(cgroup) = Cgroup::with_memory("raised", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let mut server = Server::start_with(|command| cgroup.add(command));
+    (0..).find(|run| write(server.place.client, *run) == 0);
+    let alarms = |server: &Server| server.call("/v3/maintenance/alarm", &json!({})).1;
+    assert_eq!(alarms(&server)["alarms"][0]["alarm"], "NOSPACE");
+    cgroup.set_memory(4 * MEMORY_BYTES);
+    wait_until("the alarm clears", || alarms(&server)["alarms"].is_null());
+    server.put("key", "value");
+
+    assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    server.stop();
+    let small = Cgroup::with_memory("lowered", 36 << 20).expect("as before");
+    let mut command = server.place.command();
+    small.add(&mut command);
+    let (status, text) = Process::spawn(&mut command).end();
+    assert_eq!(status.code(), Some(11), "{text}");
+    assert!(text.contains("the keys and their history need"), "{text}");
+}
+
+/// The leak is a file on a tmpfs, which counts towards a follower's cgroup and grows with every
+/// write. No part of the member accounts for it.
+#[test]
+fn a_leak_in_a_follower_stops_the_writes_before_it_is_killed() {
+    const VALUE_BYTES: usize = 256 << 10;
+    let (Some(cgroup), Ok(leak)) =
+        (Cgroup::with_memory("leak", MEMORY_BYTES), tempfile::NamedTempFile::new_in("/dev/shm"))
+    else {
+        return common::skip("permission to create a cgroup with a memory limit, and /dev/shm");
+    };
+    let mut cluster = Cluster::start();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let small = (leader + 1) % 3;
+    cluster.members[small].process.kill();
+    cluster.restart_with(small, |command| cgroup.add(command));
+    cluster.wait_ready(small);
+    cluster.wait_for_latest_version();
+
+    let put = json!({ "key": b64("key"), "value": b64("v".repeat(VALUE_BYTES)) });
+    let read = json!({ "key": b64("key"), "keys_only": true });
+    let rejection = loop {
+        let (status, response) = cluster.call(leader, "/v3/kv/put", &put);
+        if status != 200 {
+            break response;
+        }
+        // Only a write that the member has applied leaks.
+        cluster.call(small, "/v3/kv/range", &read);
+        let mut grow = Command::new("head");
+        grow.arg(format!("--bytes={}", 2 * VALUE_BYTES)).arg("/dev/zero");
+        grow.stdout(leak.as_file().try_clone().expect("a descriptor"));
+        cgroup.add(&mut grow);
+        assert!(grow.status().expect("it runs").success());
+    };
+    assert_eq!(rejection["message"], "etcdserver: mvcc: database space exceeded");
+    let alarms = cluster.call(leader, "/v3/maintenance/alarm", &json!({})).1;
+    assert_eq!(alarms["alarms"][0]["memberID"], cluster.id(small).to_string());
+    assert!(
+        cluster.status(small)["errors"].to_string().contains("the memory of this member is full")
+    );
+    assert_eq!(cluster.call(small, "/v3/kv/deleterange", &json!({ "key": b64("key") })).0, 200);
+
+    drop(leak);
+    wait_until("puts resume", || cluster.call(small, "/v3/kv/put", &put).0 == 200);
 }

@@ -537,8 +537,8 @@ pub const FLAGS: &[Flag] = &[
         "value-cache-bytes",
         "0",
         Form::Count,
-        "Memory for caching the values that are on disk. If unset, up to a quarter of the memory that\n\
-         the keys leave.",
+        "The most memory for caching the values that are on disk. If unset, whatever nothing else\n\
+         needs.",
     ),
     own(
         "io",

@@ -165,6 +165,15 @@ impl Restore {
         let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
         let later = moment.as_ref().map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
         let restored = restore::restore(&file, later, &config, &self.options)?;
+        // Only a warning, because the member often has another limit than this command.
+        let needed = cored_disk::sizing::memory_to_write(restored.index_bytes);
+        let limit = cored_os::memory_bytes();
+        if needed > limit {
+            eprintln!(
+                "Warning: the member needs {needed} bytes of memory to accept writes, and this \
+                 command has {limit}."
+            );
+        }
         let (data_dir, cluster, member) =
             (config.data_dir.display(), restored.cluster, restored.member);
         let at = moment.map_or(String::new(), |moment| format!("revision {}, ", moment.revision));

@@ -64,11 +64,12 @@ impl InitialState {
     }
 }
 
-/// The restored member's IDs.
+/// The restored member's IDs, and the size of its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoredIds {
     pub cluster: u64,
     pub member: u64,
+    pub index_bytes: u64,
 }
 
 /// Creates the `member` directory in `config.data_dir`, which must not contain member data. `fill`
@@ -130,6 +131,7 @@ fn write<E: From<Error>>(
     let place = (directory, CHECKPOINT_NUMBER);
     let mut blocks = Blocks(CheckpointWriter::new(&OsFileSystem, place, Throttle::new(hurry), 0));
     let contents = fill(&mut blocks)?;
+    let index_bytes = crate::sizing::index_bytes(&contents);
     blocks.0.finish().map_err(io_error).map_err(&failed)?;
     let identity = data_dir.identity().clone();
     let InitialState { at, compacted, mut control, .. } = initial;
@@ -159,7 +161,7 @@ fn write<E: From<Error>>(
     written.map_err(Error::directory(&path))?;
     data_dir.note_checkpoint();
     data_dir.write()?;
-    Ok(RestoredIds { cluster: identity.cluster, member: identity.member })
+    Ok(RestoredIds { cluster: identity.cluster, member: identity.member, index_bytes })
 }
 
 /// The files that are being written.

@@ -34,6 +34,13 @@ impl Cgroup {
         Some(group)
     }
 
+    /// Changes the limit of a group from [`Cgroup::with_memory`].
+    pub fn set_memory(&self, bytes: u64) {
+        let files = ["memory.limit_in_bytes", "memory.max"].map(|file| self.0.join(file));
+        let file = files.iter().find(|file| file.exists()).expect("it has a limit");
+        fs::write(file, bytes.to_string()).expect("the limit is changed");
+    }
+
     /// Starts the command's process in this group.
     pub fn add(&self, command: &mut Command) {
         let processes = File::options().write(true).open(self.0.join("cgroup.procs"));
