@@ -64,6 +64,7 @@ use cored_store::tenants::Tenants;
 use cored_store::types::{CoreId, LaneId, Position, Revision};
 use cored_store::watch::{Counts, Hub};
 
+use self::core::work::WorkQueue;
 use self::core::{Core, LaneState, Membership};
 use crate::control_state::ControlState;
 use crate::lane::{ELECTION_TICKS, Group};
@@ -86,7 +87,6 @@ use reads::queries::ShardsQueries;
 use reads::sharded::ShardedReads;
 use reports::Reports;
 use requests::backpressure::Backpressure;
-use requests::shard::ShardRequests;
 use watches::Watches;
 
 pub use checkpoint::director::STOP_MS;
@@ -110,7 +110,7 @@ pub struct Engine {
     coordinator: Option<Box<Coordinator>>,
     applier: Applier,
     forwarding: Forwarding,
-    requests: ShardRequests,
+    work: WorkQueue,
     transactions: CrossShardTransactions,
     reads: ShardedReads,
     watches: Watches,
@@ -177,7 +177,7 @@ impl Engine {
             coordinator,
             applier: Applier::new(&mut core, committed),
             forwarding: Forwarding::new(settings.session),
-            requests: ShardRequests::default(),
+            work: WorkQueue::default(),
             transactions: CrossShardTransactions::default(),
             reads: ShardedReads::default(),
             watches: Watches::new(Hub::new(core.id, settings.hub)),
@@ -209,7 +209,7 @@ impl Engine {
         let Engine { core, reads, .. } = self;
         match input {
             Input::Request(id, request) => self.request(id, request, fx),
-            Input::Abandoned(id) => self.requests.abandoned(core, id, fx),
+            Input::Abandoned(id) => self.abandon(id, fx),
             Input::Watch(stream, input) => self.watches.input(core, reads, stream, input, fx),
             Input::Mesh(from, message) => self.message(from, message.message, fx),
             Input::Peer(from, message) => self.peer_message(from, message, fx),
@@ -272,7 +272,7 @@ impl Engine {
         // watermark may already have reached it. Reads of keys that just moved here may also be
         // pending.
         let is_settled =
-            self.update_awaited() && self.requests.is_empty() && !self.core.loads.has_ready();
+            self.update_awaited() && self.work.is_empty() && !self.core.loads.has_ready();
         let has_entries = self.coordinator.as_ref().is_some_and(|it| it.follower.has_new_entries);
         if !is_settled || self.has_batch() || has_entries || self.core.replies.has_drained() {
             self.core.want_turn();
@@ -405,7 +405,7 @@ impl Engine {
             && self.core.waiting.replies() == 0
             && self.log.is_idle()
             && self.backpressure.is_empty()
-            && self.requests.is_empty()
+            && self.work.is_empty()
             && self.core.loads.is_empty()
             && self.forwarding.can_exit(&self.core)
             && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
@@ -517,9 +517,7 @@ impl Engine {
     /// Advances long-running work by one bounded step, so that turns stay short.
     fn continue_incremental_work(&mut self, fx: &mut Effects) {
         self.core.send_chunk(self.chunk_bytes, fx);
-        self.requests.renew_budget();
-        self.resume_loaded(fx);
-        self.requests.process_waiting(&mut self.core, fx);
+        self.drain_work(fx);
         checkpoint::steps::evict_entries(&mut self.core);
         checkpoint::steps::share_leased_keys(&mut self.core);
         members::report_caught_up(&mut self.core, fx);

@@ -27,6 +27,7 @@ mod members;
 mod pages;
 mod roles;
 mod tenants;
+mod turns;
 
 use cored_store::mvcc::ValueRead;
 use cored_store::mvcc::build::MemorySink;

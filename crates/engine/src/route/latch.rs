@@ -147,8 +147,13 @@ impl<W> Latches<W> {
         }
     }
 
+    /// Whether [`Latches::next_granted`] may return a waiter.
+    pub fn has_unchecked(&self) -> bool {
+        !self.unchecked.is_empty()
+    }
+
     /// Grants the next unblocked claim and returns its waiter. After each release, call this until
-    /// it returns `None`.
+    /// it returns `None`. Other calls may come in between.
     pub fn next_granted(&mut self) -> Option<(Option<ClaimId>, W)> {
         while let Some(number) = self.unchecked.pop_first() {
             let ClaimEntry { id, claim, kind, .. } = &self.claims[&number];

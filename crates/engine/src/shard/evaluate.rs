@@ -18,6 +18,9 @@ use super::{OutgoingEvents, Shard};
 use crate::order::Usage;
 use crate::request::{Error, ReplyBody, Request};
 
+/// Writing a key costs as much as visiting this many.
+pub const WRITE_KEYS: usize = 4;
+
 /// What evaluation needs besides the shard's keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
@@ -86,9 +89,14 @@ impl Shard {
         Ok(Some(Outcome { body: ReplyBody::Put(reply), at: Some(at), kept_bytes }))
     }
 
+    /// The work of the evaluations since the last call, in keys.
+    pub fn take_work_keys(&mut self) -> usize {
+        std::mem::take(&mut self.work_keys)
+    }
+
     /// Whether a request may delete more keys, counting all branches, than one turn can process
     /// (one chunk, R12). Reads at most one chunk of keys.
-    pub fn has_large_delete(&self, request: &Request) -> bool {
+    pub fn has_large_delete(&mut self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {
             !delete.range_end.is_empty() && {
@@ -96,11 +104,13 @@ impl Shard {
                 budget.list(&self.store, &keys, &mut |_| {}).is_some()
             }
         };
-        match request {
+        let is_large = match request {
             Request::DeleteRange(delete) => exceeds(delete),
             Request::Txn(txn) => any_delete(txn, &mut exceeds),
-            _ => false,
-        }
+            _ => return false,
+        };
+        self.work_keys += self.limits.chunk_writes - budget.keys_left();
+        is_large
     }
 
     /// Runs a transaction whose keys all belong to this shard. Otherwise like [`Shard::put`].
@@ -112,7 +122,9 @@ impl Shard {
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
     ) -> Result<Option<Outcome>, Error> {
-        let plan = txn::plan(&ShardState::new(self, context), request);
+        let meter = Meter::new(self.limits.turn_work_keys);
+        let plan = txn::plan_metered(&ShardState::new(self, context), request, &meter);
+        self.work_keys += meter.used();
         if self.store.has_missed() {
             return Ok(None);
         }
@@ -138,6 +150,7 @@ impl Shard {
             }));
         };
         txn::fill_headers(&mut executed.response, at.revision.prev());
+        self.work_keys += changed.len() * WRITE_KEYS;
         redo::begin_write(batch, at, changed.len());
         for (sub, write) in (0_u32..).zip(&changed) {
             self.sampler.record(&write.key);

@@ -9,7 +9,7 @@ mod evaluate;
 mod reads;
 
 pub use apply::OutgoingEvents;
-pub use evaluate::{Context, Outcome};
+pub use evaluate::{Context, Outcome, WRITE_KEYS};
 pub use reads::{Coverage, HistoryReply, RangeTooLarge, Rows, SLICE_BYTES, encode_kvs, page_rows};
 
 use std::sync::Arc;
@@ -37,6 +37,8 @@ pub struct Shard {
     sampler: Sampler,
     /// The lowest and highest key changed so far by the large revision being applied.
     large_keys: Option<(Vec<u8>, Vec<u8>)>,
+    /// See [`Shard::take_work_keys`].
+    work_keys: usize,
 }
 
 /// A bounded chunk of a range that is moving to another shard.

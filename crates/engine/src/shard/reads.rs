@@ -334,14 +334,25 @@ impl Shard {
 
     /// Reads what a cross-shard transaction needs from `owned`, the ranges it has latched on this
     /// shard.
-    pub fn read_for_txn(&self, reads: &mut TxnReads, owned: &[KeyRange], context: Context<'_>) {
+    ///
+    /// Returns the work, in keys.
+    pub fn read_for_txn(
+        &self,
+        reads: &mut TxnReads,
+        owned: &[KeyRange],
+        context: Context<'_>,
+    ) -> usize {
         let TxnReads { footprint, state, .. } = &mut *reads;
         state.compacted = state.compacted.max(context.compacted);
         state.current = state.current.max(context.current);
         state.highest = state.highest.max(self.highest());
         let leases = footprint.leases.iter();
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
+        let before = reads.work_keys();
         reads.visit_shard(&self.store, owned);
+        // A step that lists the keys to delete pauses after one chunk.
+        let listed = if reads.is_paused() { self.limits.chunk_writes } else { 0 };
+        reads.work_keys() - before + listed
     }
 }
 

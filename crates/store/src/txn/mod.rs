@@ -142,9 +142,17 @@ impl Plan {
 /// Chooses the branches and validates their operations. As in etcd, the error is that of the first
 /// invalid operation. [`TxnError::TooMuchWork`] means that it needs [several turns](reads).
 pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, TxnError> {
-    let meter = Meter::new(state.limits().turn_work_keys);
-    let plan = choose(txn, &|compare| holds(state, compare, &meter));
-    check(state, txn, &plan, &meter)?;
+    plan_metered(state, txn, &Meter::new(state.limits().turn_work_keys))
+}
+
+/// Like [`plan`], for a caller that wants to know the work.
+pub fn plan_metered(
+    state: &impl State,
+    txn: &pb::TxnRequest,
+    meter: &Meter,
+) -> Result<Plan, TxnError> {
+    let plan = choose(txn, &|compare| holds(state, compare, meter));
+    check(state, txn, &plan, meter)?;
     Ok(plan)
 }
 

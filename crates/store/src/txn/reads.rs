@@ -110,6 +110,10 @@ impl Budget {
         Budget { keys_left: limits.chunk_writes, bytes: 0 }
     }
 
+    pub fn keys_left(&self) -> usize {
+        self.keys_left
+    }
+
     /// Passes the live keys in `range` to `each`. If the budget runs out, returns the key to resume
     /// from.
     pub fn list(
@@ -158,6 +162,11 @@ impl TxnReads {
         }
         (self.plan, self.reads) = (Some(plan), reads);
         true
+    }
+
+    /// The work of all visits so far, in keys.
+    pub fn work_keys(&self) -> usize {
+        self.work_keys
     }
 
     /// Reads from the next shard, whose latched key ranges are `owned`, sorted and disjoint. While

@@ -10,6 +10,7 @@ pub mod pending;
 pub mod proposals;
 pub mod replies;
 pub mod wait_queue;
+pub mod work;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use lanes::Lanes;
 use loads::Loads;
 use replies::Replies;
 use wait_queue::WaitQueue;
+use work::TurnMeter;
 
 pub(super) use lane::LaneState;
 pub use membership::Membership;
@@ -90,6 +92,7 @@ pub(super) struct Core {
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
     pub(super) loads: Loads,
+    pub(super) meter: TurnMeter,
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
     pub(super) outgoing: OutgoingEvents,
@@ -138,6 +141,7 @@ impl Core {
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             loads: Loads::default(),
+            meter: TurnMeter::new(&limits),
             mailbox: Mailbox::default(),
             outgoing: OutgoingEvents::default(),
             tenants: Arc::default(),
@@ -192,6 +196,7 @@ impl Core {
         assert!(!self.is_changing_role, "no turn runs during a role change");
         self.turn_watermark = self.order.watermark();
         self.wants_turn = false;
+        self.meter.begin_turn();
     }
 
     /// The watermark at the start of this turn. Watchers receive events up to it (R11).

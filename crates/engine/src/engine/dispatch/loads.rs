@@ -3,39 +3,39 @@
 use crate::engine::core::loads::{LoadWaiter, ParkedOperation};
 use crate::engine::message::operations::{self, ClaimResult};
 use crate::engine::message::reads::{self, PartRead, ShardReadReply, ShardsReply};
+use crate::engine::requests::shard;
 use crate::engine::{Engine, core::Core, turn::Effects};
-use crate::request::{Error, ReadLimits, Request};
+use crate::request::{Error, ReadLimits};
 use crate::route::Claim;
 
 impl Engine {
-    /// Runs the operations that are ready again, within the turn's budget for reads.
-    pub(crate) fn resume_loaded(&mut self, fx: &mut Effects) {
-        let Engine { core, requests, queries, .. } = self;
-        while requests.has_budget()
+    /// Runs the operations that are ready again, within the turn's budget.
+    pub(super) fn resume_loaded(&mut self, fx: &mut Effects) {
+        let Engine { core, queries, .. } = self;
+        while core.meter.has_budget()
             && let Some(ParkedOperation { lane, waiter, held, .. }) = core.loads.next_ready()
         {
             let Some(held) = held else {
                 fail(core, waiter, fx);
                 continue;
             };
-            let is_short = matches!(
-                waiter,
-                LoadWaiter::Part(..) | LoadWaiter::Request(_, Request::Range(_) | Request::Put(_))
-            );
-            // Reads charge the budget themselves. A transaction may take most of a turn.
-            requests.spend(if is_short { 1 } else { ReadLimits::RANGE.keys / 4 }, 0);
+            core.meter.begin_step();
             core.lane(lane).shard.hold(held);
             match waiter {
                 LoadWaiter::Request(origin, request) => {
-                    requests.process(core, origin, lane, request, fx)
+                    shard::process(core, origin, lane, request, fx)
                 }
-                LoadWaiter::Part(from, part) => requests.process_read(core, from, part, fx),
+                LoadWaiter::Part(from, part) => shard::process_read(core, from, part, fx),
                 // The keys are already latched.
                 LoadWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
-                LoadWaiter::Digest(from, op, query) => queries.reply(core, from, op, query, fx),
+                LoadWaiter::Digest(from, op, query) => {
+                    core.meter.spend(ReadLimits::RANGE.keys / 4, 0);
+                    queries.reply(core, from, op, query, fx);
+                }
             }
             // The operation may have been deferred or sent elsewhere, without an attempt.
             core.lane(lane).shard.end_attempt();
+            core.meter.end_step();
         }
     }
 }

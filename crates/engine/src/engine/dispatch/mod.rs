@@ -9,6 +9,7 @@ mod peers;
 mod role_change;
 mod routing;
 mod timers;
+mod work;
 
 pub use role_change::RoleChange;
 pub use timers::Timers;
@@ -16,7 +17,7 @@ pub use timers::Timers;
 use cored_store::types::CoreId;
 
 use crate::engine::checkpoint::steps;
-use crate::engine::core::{WaitAction, lane::MoveRole};
+use crate::engine::core::{WaitAction, lane::MoveRole, work::Work};
 use crate::engine::message::reads::{self, ShardsQuery, ShardsReply};
 use crate::engine::message::{
     Message, Origin, checkpoint, confirmation, control, epoch, forwarding, members, moves,
@@ -81,7 +82,7 @@ fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx
     let core = &mut engine.core;
     match message {
         Message::Request { id, lane, request } => {
-            engine.requests.receive(core, Origin { core: from, id }, lane, request, fx);
+            engine.submit(Work::Request(Origin { core: from, id }, lane, request), fx);
         }
         Message::Command { id, command, cost_bytes } => {
             let origin = Origin { core: from, id };
@@ -100,6 +101,34 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
     use operations::Message;
     let core = &mut engine.core;
     match message {
+        Message::CrossShard { .. } | Message::Claim { .. } | Message::Claimed { .. } => {
+            engine.submit(Work::Operation(message), fx);
+        }
+        // These have a position, so the watermark waits for them. The step that logged them has paid.
+        Message::Apply { op, lane, records } => {
+            records.iter().for_each(|record| core.apply(lane, record));
+            core.report_applied(op);
+        }
+        Message::Applied { op } => match &mut engine.coordinator {
+            Some(it) if it.owns_operation(op) => it.on_applied(core, op, fx),
+            _ => engine.transactions.on_applied(core, op, fx),
+        },
+        Message::Release { op, lane } => {
+            let index = core.lane_index(lane);
+            let latches = &mut core.lanes[index].latches;
+            latches.release(op);
+            if latches.has_unchecked() {
+                engine.submit(Work::Unlatched(lane), fx);
+            }
+        }
+    }
+}
+
+/// Handles a message that [`on_operations`] has submitted as work.
+fn on_operation_step(engine: &mut Engine, message: operations::Message, fx: &mut Effects) {
+    use operations::Message;
+    let core = &mut engine.core;
+    match message {
         Message::CrossShard { origin, request } => {
             engine.transactions.begin(core, origin, request, fx);
         }
@@ -110,15 +139,9 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
             Some(it) if it.owns_operation(op) => it.claimed(core, op, result, fx),
             _ => engine.transactions.claimed(core, op, result, fx),
         },
-        Message::Apply { op, lane, records } => {
-            records.iter().for_each(|record| core.apply(lane, record));
-            core.report_applied(op);
+        Message::Apply { .. } | Message::Applied { .. } | Message::Release { .. } => {
+            unreachable!("these are never queued")
         }
-        Message::Applied { op } => match &mut engine.coordinator {
-            Some(it) if it.owns_operation(op) => it.on_applied(core, op, fx),
-            _ => engine.transactions.on_applied(core, op, fx),
-        },
-        Message::Release { op, lane } => core.release_latches(op, lane, fx),
     }
 }
 
@@ -126,7 +149,7 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
     use reads::Message;
     let core = &mut engine.core;
     match message {
-        Message::Read(part) => engine.requests.receive_read(core, from, part, fx),
+        Message::Read(part) => engine.submit(Work::Read(from, part), fx),
         Message::ReadReply { op, part, found } => {
             let result = engine.reads.receive(core, op, part, found, fx);
             engine.watches.read_done(core, &mut engine.reads, result, fx);

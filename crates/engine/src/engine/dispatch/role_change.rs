@@ -68,7 +68,7 @@ impl Engine {
         assert!(is_new || self.core.follows(), "a leader's only next role is following");
         probe_if("a lane is lost before its epoch starts", !is_new);
         if is_new {
-            self.requests.leave();
+            self.work.leave();
             self.core.loads.leave();
             self.reads.leave();
         }

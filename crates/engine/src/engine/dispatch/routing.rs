@@ -3,6 +3,7 @@
 use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::core::replies::{FollowerRequest, RequestStage};
+use crate::engine::core::work::Work;
 use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::requests::backpressure::STARTED_MAX;
@@ -74,6 +75,9 @@ impl Engine {
         self.reports.requests += 1;
         if let Some(key) = request.sole_key() {
             let lane = self.core.control.map.lane_of(key);
+            if self.core.core_of(lane) == self.core.id {
+                return self.submit_local(id, lane, request, fx);
+            }
             return self.send_to_shard(id, lane, request, fx);
         }
         let cost_bytes = request.cost_bytes();
@@ -90,7 +94,7 @@ impl Engine {
         let core = &mut self.core;
         match core.core_of(lane) {
             to if to == core.id => {
-                self.requests.receive(core, Origin { core: to, id }, lane, request, fx);
+                self.submit(Work::Request(Origin { core: to, id }, lane, request), fx);
             }
             to => core.post(to, Message::Request { id, lane, request }, fx),
         }

@@ -15,6 +15,9 @@ use crate::engine::{core::Core, turn::Effects};
 use crate::route::latch::{ClaimKind, Grant};
 use crate::route::{Claim, ClaimId};
 
+/// Latching and releasing a range costs as much as visiting this many keys.
+const LATCH_KEYS: usize = 8;
+
 impl Core {
     pub fn claim(
         &mut self,
@@ -26,6 +29,7 @@ impl Core {
         fx: &mut Effects,
     ) {
         let index = self.lane_index(lane);
+        self.meter.spend(claim.ranges.len() * LATCH_KEYS, 0);
         if self.locate(index, &claim.ranges) == KeyLocation::Arriving {
             let message = Message::Claim { op, lane, claim, kind, want };
             return self.lanes[index].awaiting_keys.push((op.core, message.into()));
@@ -53,7 +57,11 @@ impl Core {
         } else {
             match want {
                 Want::Latches => ClaimResult::Latches,
-                Want::KeysOf(leases) => ClaimResult::Keys(self.keys_of(index, &leases, claim)),
+                Want::KeysOf(leases) => {
+                    let keys = self.keys_of(index, &leases, claim);
+                    self.meter.spend(keys.iter().map(Vec::len).sum(), 0);
+                    ClaimResult::Keys(keys)
+                }
                 Want::Reads(mut reads) => {
                     let attempt = self.attempt(index, |core| {
                         let (shard, control) = (&core.lanes[index].shard, &core.control);
@@ -61,7 +69,8 @@ impl Core {
                             Core::context(control, &core.order, core.position(), shard.highest());
                         // This is the only reference, so nothing is copied.
                         let reads = Arc::make_mut(&mut reads);
-                        shard.read_for_txn(reads, &claim.ranges, context);
+                        let keys = shard.read_for_txn(reads, &claim.ranges, context);
+                        core.meter.spend(keys, 0);
                     });
                     match attempt {
                         Attempt::Missing((), missing) if reads.rejection().is_none() => {
@@ -102,12 +111,14 @@ impl Core {
         found
     }
 
-    /// Releases an operation's latches on a local shard, then resumes the writes and claims that
-    /// were waiting for them.
-    pub fn release_latches(&mut self, op: ClaimId, lane: LaneId, fx: &mut Effects) {
+    /// Resumes the writes and claims whose latches in a local shard were released, while the turn
+    /// has budget left. Returns whether it has resumed all.
+    pub fn resume_unlatched(&mut self, lane: LaneId, fx: &mut Effects) -> bool {
         let index = self.lane_index(lane);
-        self.lanes[index].latches.release(op);
-        while let Some((_, waiting)) = self.lanes[index].latches.next_granted() {
+        while self.meter.has_budget()
+            && let Some((_, waiting)) = self.lanes[index].latches.next_granted()
+        {
+            self.meter.spend_step();
             match waiting {
                 LatchWaiter::Request(origin, request) => {
                     // Its keys may have moved to another shard meanwhile, and may even be moving
@@ -121,6 +132,7 @@ impl Core {
                 LatchWaiter::Claim(op, claim, want) => self.grant(op, lane, &claim, want, fx),
             }
         }
+        !self.lanes[index].latches.has_unchecked()
     }
 
     pub fn apply(&mut self, lane: LaneId, record: &RecordToApply) {

@@ -18,6 +18,7 @@ use crate::engine::requests::writes::{as_txn, delete_reply};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
+use crate::shard::WRITE_KEYS;
 
 /// The transactions that this core runs, because one of its lanes will log them.
 #[derive(Default)]
@@ -78,6 +79,7 @@ impl CrossShardTransactions {
             other => unreachable!("{other:?} does not write to several shards"),
         };
         let footprint = Footprint::of(&txn);
+        core.meter.spend(footprint.ranges.len(), 0);
         let parts = parts_of(core, &footprint);
         let lowest = parts.iter().map(|(lane, _)| *lane).min().unwrap_or(LaneId(0));
         let to = core.core_of(lowest);
@@ -200,6 +202,7 @@ impl CrossShardTransactions {
                 .and_then(|()| growth.check(|bytes| core.order.usage().make_space(bytes)))
                 .map_err(Error::from),
         };
+        core.meter.spend(meter.used(), 0);
         if let Err(error) = checked {
             self.end(core, op, fx);
             return core.respond_at(seen, origin, Err(error));
@@ -217,6 +220,9 @@ impl CrossShardTransactions {
         let body = wrap(ReplyBody::Txn(executed.response));
         core.respond_at(revision, origin, Ok(Reply { revision, body }));
         core.charge_kept(lane_index, growth.kept_bytes);
+        // A larger revision is logged in later turns, one chunk in each.
+        let written_keys = state.writes.writes().take(core.limits.chunk_writes).count();
+        core.meter.spend(written_keys * WRITE_KEYS, 0);
         claims.log(core, lane, vec![(at, state.writes)], fx);
         self.logged.insert(op);
     }

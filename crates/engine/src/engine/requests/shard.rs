@@ -1,9 +1,5 @@
-//! Executes requests and reads on this core's shards.
-//!
-//! Range reads and the reads of watchers are queued. Each turn processes a bounded amount of them
-//! in arrival order, so that turns stay short.
+//! Executes requests and reads on this core's shards, and charges the turn's meter for the reads.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
@@ -14,292 +10,168 @@ use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 use super::writes::{KeyLocation, ranges_of};
 use crate::engine::core::lane::LatchWaiter;
 use crate::engine::core::loads::{Attempt, LoadWaiter};
+use crate::engine::core::work::TurnMeter;
 use crate::engine::message::Origin;
 use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
 use crate::engine::{core::Core, turn::Effects};
 use crate::order::Pin;
-use crate::request::{
-    Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, RequestId, Slice,
-};
+use crate::request::{Error, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody, Request, Slice};
 use crate::route::Claim;
 use crate::shard::{Coverage, RangeTooLarge, Rows};
-
-/// Copying this many bytes costs as much as reading one key.
-const BYTES_PER_KEY: usize = 512;
 
 /// Maximum history that one shard returns when a watcher registers. If there is more, the watcher
 /// reads it first and then registers again.
 const REGISTER_BYTES_MAX: usize = 1 << 20;
 
-/// The queued reads, and how much this turn has read.
-#[derive(Default)]
-pub struct ShardRequests {
-    waiting: VecDeque<WaitingRead>,
-    /// This turn's cost so far, in keys; see [`BYTES_PER_KEY`].
-    spent: usize,
+pub fn process(
+    core: &mut Core,
+    origin: Origin,
+    lane: LaneId,
+    mut request: Request,
+    fx: &mut Effects,
+) {
+    let index = core.lane_index(lane);
+    if !core.is_plain(index, &request) {
+        let ranges = ranges_of(&request);
+        let here = core.keep_if_here(index, origin, request, &ranges, fx);
+        let Some(here) = here else { return };
+        request = here;
+        let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
+        let latches = &mut core.lanes[index].latches;
+        // Reads ignore latches, because they see nothing above the watermark.
+        if !matches!(request, Request::Range(_) | Request::Slice(_)) && !latches.may_pass(&claim) {
+            probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
+            return latches.wait(claim, LatchWaiter::Request(origin, request));
+        }
+    }
+    let attempt = match &request {
+        Request::Range(range) => core.attempt(index, |core| read_range(core, index, origin, range)),
+        // Permissions were checked when the large range that this slice belongs to started.
+        Request::Slice(slice) => core.attempt(index, |core| read_slice(core, index, slice)),
+        _ => return core.evaluate(index, origin, request, fx),
+    };
+    let reply = match attempt {
+        Attempt::Done(reply) => reply,
+        // The slices will read the values.
+        Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => reply,
+        Attempt::Missing(_, missing) => {
+            return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
+        }
+    };
+    core.respond(origin, reply, fx);
 }
 
-enum WaitingRead {
-    Request(Origin, LaneId, Request),
-    /// A part of the given core's operation.
-    Part(CoreId, PartRead),
+/// Reads a range from one shard at the core's position, so that keys, users and the compaction
+/// belong together. It covers everything acknowledged before the request arrived (R4).
+fn read_range(
+    core: &mut Core,
+    index: usize,
+    origin: Origin,
+    request: &pb::RangeRequest,
+) -> Result<Reply, Error> {
+    core.control.auth.admit(origin.id.permit)?;
+    let watermark = core.revision();
+    let revision = read_revision(request, watermark, core.control.compacted)?;
+    let rows = core.lanes[index].shard.whole_range(request, revision);
+    spend_range(&mut core.meter, &rows);
+    match rows {
+        Ok(rows) => {
+            let reply = RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count };
+            Ok(Reply { revision: watermark, body: ReplyBody::Range(reply) })
+        }
+        Err(RangeTooLarge { count }) => {
+            pin_large_range(core, Arc::new(request.clone()), watermark, revision, count)
+        }
+    }
 }
 
-/// Whether a request reads a range and must therefore be queued.
-fn reads_range(request: &Request) -> bool {
-    match request {
-        Request::Range(range) => !range.range_end.is_empty(),
-        Request::Slice(_) => true,
-        _ => false,
+fn read_slice(core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Error> {
+    if core.order.pins().is_revoked(slice.at) {
+        return Err(TxnError::Compacted.into());
+    }
+    let sliced = core.lanes[index].shard.slice(slice);
+    core.meter.spend(sliced.keys, sliced.cost_bytes);
+    Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
+}
+
+pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
+    let PartRead { op, part, lane, range, read } = part;
+    let index = core.lane_index(lane);
+    let found = match core.locate(index, std::slice::from_ref(&range)) {
+        KeyLocation::Here => {
+            match core.attempt(index, |core| read_part(core, index, &range, &read)) {
+                Attempt::Done(found) => found,
+                Attempt::Missing(
+                    found @ (ShardReadReply::Rows(Err(_), _) | ShardReadReply::TooFar),
+                    _,
+                ) => found,
+                Attempt::Missing(_, missing) => {
+                    let part = PartRead { op, part, lane, range, read };
+                    return core.loads.park(lane, LoadWaiter::Part(from, part), missing);
+                }
+            }
+        }
+        KeyLocation::Arriving => {
+            probe("a read waits for keys that are moving");
+            let part = reads::Message::Read(PartRead { op, part, lane, range, read });
+            return core.lanes[index].awaiting_keys.push((from, part.into()));
+        }
+        KeyLocation::Elsewhere => ShardReadReply::WrongOwner,
+    };
+    core.send(from, reads::Message::ReadReply { op, part, found }, fx);
+}
+
+fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) -> ShardReadReply {
+    let (compacted, pins) = (core.control.compacted, core.order.pins());
+    let is_gone = |from: Revision, pin: &Option<Pin>| {
+        from < compacted && pin.as_ref().is_none_or(|pin| from < **pin || pins.is_revoked(**pin))
+    };
+    let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
+    match *read {
+        ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
+        ShardRead::Range { ref request, at, rows_max, limits } => {
+            let rows = shard.range(request, range, at, Coverage::Part { rows_max }, limits);
+            spend_range(&mut core.meter, &rows);
+            ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())
+        }
+        ShardRead::History { from, ref pin, .. } if is_gone(from.0, pin) => {
+            ShardReadReply::Compacted(compacted)
+        }
+        ShardRead::History { from, through, previous, max_bytes, .. } => {
+            let limits = ReadLimits { keys: events_max, bytes: max_bytes };
+            let history = shard.history(range, from, through, previous, limits);
+            // A read that stops early has used the turn's whole budget, even if it only skipped
+            // versions.
+            let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
+            core.meter.spend(keys.max(history.events.len()), 0);
+            ShardReadReply::History(history)
+        }
+        ShardRead::Register { from, ref pin, .. } if is_gone(from, pin) => {
+            ShardReadReply::Compacted(compacted)
+        }
+        ShardRead::Register { watcher, from, previous, .. } => {
+            let (from, through) = ((from, 0), shard.highest());
+            // It must cover all writes in flight, or the watcher would never become live.
+            let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
+            let history = shard.history(range, from, through, previous, limits);
+            core.meter.spend(history.events.len(), 0);
+            // Waiting for values would not help, because newer writes may need more by then.
+            if history.next.0 <= through || shard.store().has_missed() {
+                probe("a watcher is too far behind to register");
+                return ShardReadReply::TooFar;
+            }
+            shard.registry().add(watcher, range.clone(), previous);
+            ShardReadReply::History(history)
+        }
     }
 }
 
-impl ShardRequests {
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
-    }
-
-    pub fn receive(
-        &mut self,
-        core: &mut Core,
-        origin: Origin,
-        lane: LaneId,
-        request: Request,
-        fx: &mut Effects,
-    ) {
-        if reads_range(&request) {
-            return self.waiting.push_back(WaitingRead::Request(origin, lane, request));
-        }
-        self.process(core, origin, lane, request, fx);
-    }
-
-    pub fn receive_read(
-        &mut self,
-        core: &mut Core,
-        from: CoreId,
-        part: PartRead,
-        fx: &mut Effects,
-    ) {
-        // A registration is usually cheap, and should not wait until its revision is compacted.
-        if matches!(part.read, ShardRead::Register { .. }) && self.has_budget() {
-            self.process_read(core, from, part, fx);
-        } else {
-            self.waiting.push_back(WaitingRead::Part(from, part));
-        }
-    }
-
-    pub fn renew_budget(&mut self) {
-        self.spent = 0;
-    }
-
-    pub fn has_budget(&self) -> bool {
-        self.spent < ReadLimits::RANGE.keys
-    }
-
-    /// Processes queued reads until the turn's budget is spent.
-    pub fn process_waiting(&mut self, core: &mut Core, fx: &mut Effects) {
-        while self.has_budget()
-            && let Some(next) = self.waiting.pop_front()
-        {
-            match next {
-                WaitingRead::Request(origin, lane, request) => {
-                    self.process(core, origin, lane, request, fx);
-                }
-                WaitingRead::Part(from, part) => self.process_read(core, from, part, fx),
-            }
-        }
-        core.want_turn_if(!self.is_empty());
-    }
-
-    /// Removes a request from the queue, if it is still there, because its client is gone.
-    pub fn abandoned(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
-        let origin = Origin { core: core.id, id };
-        let requests = |next: &WaitingRead| matches!(next, WaitingRead::Request(requester, ..) if *requester == origin);
-        if let Some(place) = self.waiting.iter().position(requests) {
-            self.waiting.remove(place);
-            // Nobody reads this reply, but it frees the memory reserved for the real one.
-            core.respond(origin, Err(Error::TooManyRequests), fx);
-        }
-    }
-
-    /// Drops the reads that belong to the epoch that has ended.
-    pub fn leave(&mut self) {
-        self.waiting.retain(|next| matches!(next, WaitingRead::Part(..)));
-    }
-
-    pub fn process(
-        &mut self,
-        core: &mut Core,
-        origin: Origin,
-        lane: LaneId,
-        mut request: Request,
-        fx: &mut Effects,
-    ) {
-        let index = core.lane_index(lane);
-        if !core.is_plain(index, &request) {
-            let ranges = ranges_of(&request);
-            let here = core.keep_if_here(index, origin, request, &ranges, fx);
-            let Some(here) = here else { return };
-            request = here;
-            let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
-            let latches = &mut core.lanes[index].latches;
-            // Reads ignore latches, because they see nothing above the watermark.
-            if !matches!(request, Request::Range(_) | Request::Slice(_))
-                && !latches.may_pass(&claim)
-            {
-                probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
-                return latches.wait(claim, LatchWaiter::Request(origin, request));
-            }
-        }
-        let attempt = match &request {
-            Request::Range(range) => {
-                core.attempt(index, |core| self.range(core, index, origin, range))
-            }
-            // Permissions were checked when the large range that this slice belongs to started.
-            Request::Slice(slice) => core.attempt(index, |core| self.slice(core, index, slice)),
-            _ => return core.evaluate(index, origin, request, fx),
-        };
-        let reply = match attempt {
-            Attempt::Done(reply) => reply,
-            // The slices will read the values.
-            Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => reply,
-            Attempt::Missing(_, missing) => {
-                return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
-            }
-        };
-        core.respond(origin, reply, fx);
-    }
-
-    /// Reads a range from one shard at the core's position, so that keys, users and the compaction
-    /// belong together. It covers everything acknowledged before the request arrived (R4).
-    fn range(
-        &mut self,
-        core: &mut Core,
-        index: usize,
-        origin: Origin,
-        request: &pb::RangeRequest,
-    ) -> Result<Reply, Error> {
-        core.control.auth.admit(origin.id.permit)?;
-        let watermark = core.revision();
-        let revision = read_revision(request, watermark, core.control.compacted)?;
-        let rows = core.lanes[index].shard.whole_range(request, revision);
-        self.spend_range(&rows);
-        match rows {
-            Ok(rows) => {
-                let reply = RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count };
-                Ok(Reply { revision: watermark, body: ReplyBody::Range(reply) })
-            }
-            Err(RangeTooLarge { count }) => {
-                pin_large_range(core, Arc::new(request.clone()), watermark, revision, count)
-            }
-        }
-    }
-
-    fn slice(&mut self, core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Error> {
-        if core.order.pins().is_revoked(slice.at) {
-            return Err(TxnError::Compacted.into());
-        }
-        let sliced = core.lanes[index].shard.slice(slice);
-        self.spend(sliced.keys, sliced.cost_bytes);
-        Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
-    }
-
-    pub fn process_read(
-        &mut self,
-        core: &mut Core,
-        from: CoreId,
-        part: PartRead,
-        fx: &mut Effects,
-    ) {
-        let PartRead { op, part, lane, range, read } = part;
-        let index = core.lane_index(lane);
-        let found = match core.locate(index, std::slice::from_ref(&range)) {
-            KeyLocation::Here => {
-                match core.attempt(index, |core| self.read(core, index, &range, &read)) {
-                    Attempt::Done(found) => found,
-                    Attempt::Missing(
-                        found @ (ShardReadReply::Rows(Err(_), _) | ShardReadReply::TooFar),
-                        _,
-                    ) => found,
-                    Attempt::Missing(_, missing) => {
-                        let part = PartRead { op, part, lane, range, read };
-                        return core.loads.park(lane, LoadWaiter::Part(from, part), missing);
-                    }
-                }
-            }
-            KeyLocation::Arriving => {
-                probe("a read waits for keys that are moving");
-                let part = reads::Message::Read(PartRead { op, part, lane, range, read });
-                return core.lanes[index].awaiting_keys.push((from, part.into()));
-            }
-            KeyLocation::Elsewhere => ShardReadReply::WrongOwner,
-        };
-        core.send(from, reads::Message::ReadReply { op, part, found }, fx);
-    }
-
-    fn read(
-        &mut self,
-        core: &mut Core,
-        index: usize,
-        range: &KeyRange,
-        read: &ShardRead,
-    ) -> ShardReadReply {
-        let (compacted, pins) = (core.control.compacted, core.order.pins());
-        let is_gone = |from: Revision, pin: &Option<Pin>| {
-            from < compacted
-                && pin.as_ref().is_none_or(|pin| from < **pin || pins.is_revoked(**pin))
-        };
-        let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
-        match *read {
-            ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
-            ShardRead::Range { ref request, at, rows_max, limits } => {
-                let rows = shard.range(request, range, at, Coverage::Part { rows_max }, limits);
-                self.spend_range(&rows);
-                ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())
-            }
-            ShardRead::History { from, ref pin, .. } if is_gone(from.0, pin) => {
-                ShardReadReply::Compacted(compacted)
-            }
-            ShardRead::History { from, through, previous, max_bytes, .. } => {
-                let limits = ReadLimits { keys: events_max, bytes: max_bytes };
-                let history = shard.history(range, from, through, previous, limits);
-                // A read that stops early has used the turn's whole budget, even if it only skipped
-                // versions.
-                let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
-                self.spend(keys.max(history.events.len()), 0);
-                ShardReadReply::History(history)
-            }
-            ShardRead::Register { from, ref pin, .. } if is_gone(from, pin) => {
-                ShardReadReply::Compacted(compacted)
-            }
-            ShardRead::Register { watcher, from, previous, .. } => {
-                let (from, through) = ((from, 0), shard.highest());
-                // It must cover all writes in flight, or the watcher would never become live.
-                let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
-                let history = shard.history(range, from, through, previous, limits);
-                self.spend(history.events.len(), 0);
-                // Waiting for values would not help, because newer writes may need more by then.
-                if history.next.0 <= through || shard.store().has_missed() {
-                    probe("a watcher is too far behind to register");
-                    return ShardReadReply::TooFar;
-                }
-                shard.registry().add(watcher, range.clone(), previous);
-                ShardReadReply::History(history)
-            }
-        }
-    }
-
-    pub fn spend(&mut self, keys: usize, bytes: usize) {
-        self.spent += 1 + keys + bytes / BYTES_PER_KEY;
-    }
-
-    /// Charges the cost of a range read, using an estimate if the range was too large.
-    fn spend_range(&mut self, rows: &Result<Rows, RangeTooLarge>) {
-        match rows {
-            Ok(rows) => self.spend(rows.rows + rows.count_steps, rows.kvs.len()),
-            Err(RangeTooLarge { count: Some(_) }) => self.spend(ReadLimits::RANGE.keys / 4, 0),
-            Err(RangeTooLarge { count: None }) => self.spend(ReadLimits::RANGE.keys, 0),
-        }
+/// Charges the cost of a range read, using an estimate if the range was too large.
+fn spend_range(meter: &mut TurnMeter, rows: &Result<Rows, RangeTooLarge>) {
+    match rows {
+        Ok(rows) => meter.spend(rows.rows + rows.count_steps, rows.kvs.len()),
+        Err(RangeTooLarge { count: Some(_) }) => meter.spend(ReadLimits::RANGE.keys / 4, 0),
+        Err(RangeTooLarge { count: None }) => meter.spend(ReadLimits::RANGE.keys, 0),
     }
 }
 

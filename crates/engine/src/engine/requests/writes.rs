@@ -78,6 +78,7 @@ impl Core {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
         }
         if self.lanes[index].shard.has_large_delete(&request) {
+            self.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
         let (position, state) = (self.position(), &mut self.lanes[index]);
@@ -88,6 +89,7 @@ impl Core {
         let mut take = || order.take_write(core);
         let outgoing = &mut self.outgoing;
         let auth = &self.control.auth;
+        let logged_bytes = batch.len();
         let mut evaluate = || {
             if let Some(error) = self.control.rejection(&request) {
                 return Err(error);
@@ -103,6 +105,7 @@ impl Core {
             }
         };
         let outcome = evaluate().transpose();
+        self.meter.spend(shard.take_work_keys(), batch.len() - logged_bytes);
         let missing = state.shard.end_attempt();
         let (gate, response) = match outcome {
             None => {

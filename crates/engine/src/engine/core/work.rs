@@ -1,0 +1,187 @@
+//! A core's one queue of work, and the meter that limits how much of it a turn does.
+//!
+//! Work comes from this core's clients, from other cores, from followers, and from latches that
+//! were released. Whatever its source, a *step* of it starts only while the turn has budget left.
+//! A turn therefore does at most its budget and one more step, and each step has its own bound.
+//! The unit is the time to visit one key, as in [`cored_store::work`].
+//!
+//! The queue has one FIFO per [`Class`], and the classes get equal shares of the work. A flood of
+//! expensive transactions thus delays a put or a list by one step, and not by the whole flood.
+
+use std::collections::VecDeque;
+
+use cored_store::limits::Limits;
+use cored_store::types::{CoreId, LaneId};
+
+use super::replies::is_forwarded;
+use crate::engine::message::reads::{PartRead, ShardRead};
+use crate::engine::message::{Origin, operations};
+use crate::request::{ReadLimits, Request};
+
+/// What a step costs apart from the keys that it visits.
+const STEP_KEYS: usize = 4;
+
+/// Copying this many bytes costs as much as reading one key.
+const BYTES_PER_KEY: usize = 512;
+
+pub enum Work {
+    Request(Origin, LaneId, Request),
+    /// A part of the given core's read.
+    Read(CoreId, PartRead),
+    /// A step of an operation that latches keys (R9).
+    Operation(operations::Message),
+    /// Resumes what has waited for a latch in this lane's shard.
+    Unlatched(LaneId),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Class {
+    /// Requests for one key, and registrations of watchers, whose revision may be compacted soon.
+    Short,
+    Read,
+    /// Operations that have begun. Others may wait for their latches.
+    Latched,
+    OwnWrite,
+    ForwardedWrite,
+}
+
+const CLASSES: usize = 5;
+
+impl Work {
+    pub fn class(&self) -> Class {
+        match self {
+            Work::Request(_, _, request) if request.sole_key().is_some() => Class::Short,
+            Work::Request(_, _, Request::Range(_) | Request::Slice(_)) => Class::Read,
+            Work::Request(origin, ..)
+            | Work::Operation(operations::Message::CrossShard { origin, .. }) => {
+                if is_forwarded(origin.id) { Class::ForwardedWrite } else { Class::OwnWrite }
+            }
+            Work::Read(_, PartRead { read: ShardRead::Register { .. }, .. }) => Class::Short,
+            Work::Read(..) => Class::Read,
+            Work::Operation(_) | Work::Unlatched(_) => Class::Latched,
+        }
+    }
+}
+
+/// Measures the work of one turn.
+pub struct TurnMeter {
+    budget_keys: usize,
+    spent_keys: usize,
+    /// What had been spent when the running step began.
+    step_from: Option<usize>,
+}
+
+impl TurnMeter {
+    pub fn new(limits: &Limits) -> TurnMeter {
+        let budget_keys = limits.turn_work_keys.min(ReadLimits::RANGE.keys);
+        TurnMeter { budget_keys, spent_keys: 0, step_from: None }
+    }
+
+    pub fn begin_turn(&mut self) {
+        self.spent_keys = 0;
+    }
+
+    pub fn has_budget(&self) -> bool {
+        self.spent_keys < self.budget_keys
+    }
+
+    pub fn begin_step(&mut self) {
+        assert!(self.has_budget(), "a step starts after the turn's budget is spent");
+        self.begin_timed_step();
+    }
+
+    /// Returns the cost of the step, in keys.
+    pub fn end_step(&mut self) -> usize {
+        self.spend_step();
+        self.spent_keys - self.step_from.take().expect("a step is running")
+    }
+
+    /// Begins a step that the drive loop limits by the clock, and that needs no budget.
+    #[inline]
+    pub fn begin_timed_step(&mut self) {
+        debug_assert!(self.step_from.is_none(), "steps are not nested");
+        self.step_from = Some(self.spent_keys);
+    }
+
+    /// Refunds the step. Otherwise enough of them would keep the queue from ever getting a budget.
+    #[inline]
+    pub fn end_timed_step(&mut self) {
+        self.spent_keys = self.step_from.take().expect("a step is running");
+    }
+
+    /// Charges `keys` that were visited and `bytes` that were copied.
+    #[inline]
+    pub fn spend(&mut self, keys: usize, bytes: usize) {
+        debug_assert!(self.step_from.is_some(), "work is done outside of the queue");
+        self.spent_keys += keys + bytes / BYTES_PER_KEY;
+    }
+
+    /// Charges the fixed cost of a step, for one that combines several.
+    pub fn spend_step(&mut self) {
+        self.spend(STEP_KEYS, 0);
+    }
+}
+
+/// The work that waits for a budget. Its producers bound it: the limits on the requests in flight,
+/// and one message at a time for each operation.
+#[derive(Default)]
+pub struct WorkQueue {
+    classes: [ClassQueue; CLASSES],
+    len: usize,
+    /// The `served_keys` of the class that was served last. A class that was idle continues from
+    /// there, and has saved nothing up.
+    current_keys: u64,
+}
+
+#[derive(Default)]
+struct ClassQueue {
+    waiting: VecDeque<Work>,
+    served_keys: u64,
+}
+
+impl WorkQueue {
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn push(&mut self, class: Class, work: Work) {
+        let queue = &mut self.classes[class as usize];
+        queue.served_keys = queue.served_keys.max(self.current_keys);
+        queue.waiting.push_back(work);
+        self.len += 1;
+    }
+
+    /// Takes the oldest work of the class that has been served least.
+    pub fn pop(&mut self) -> Option<Work> {
+        if self.is_empty() {
+            return None;
+        }
+        let active = self.classes.iter_mut().filter(|queue| !queue.waiting.is_empty());
+        let queue = active.min_by_key(|queue| queue.served_keys)?;
+        self.current_keys = queue.served_keys;
+        self.len -= 1;
+        queue.waiting.pop_front()
+    }
+
+    pub fn charge(&mut self, class: Class, keys: usize) {
+        self.classes[class as usize].served_keys += keys as u64;
+    }
+
+    /// Removes the range read of `origin`. Returns whether it was still queued.
+    pub fn remove_read(&mut self, origin: Origin) -> bool {
+        let reads = &mut self.classes[Class::Read as usize].waiting;
+        let is_it = |work: &Work| matches!(work, Work::Request(of, ..) if *of == origin);
+        let Some(place) = reads.iter().position(is_it) else { return false };
+        reads.remove(place);
+        self.len -= 1;
+        true
+    }
+
+    /// Drops the work that belongs to the role that has ended.
+    pub fn leave(&mut self) {
+        for queue in &mut self.classes {
+            queue.waiting.retain(|work| matches!(work, Work::Read(..)));
+        }
+        self.len = self.classes.iter().map(|queue| queue.waiting.len()).sum();
+    }
+}

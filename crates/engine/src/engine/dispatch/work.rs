@@ -1,0 +1,90 @@
+//! Runs the steps of the core's [queue of work](crate::engine::core::work).
+
+use cored_store::probe::probe;
+use cored_store::types::LaneId;
+
+use crate::engine::core::replies::is_forwarded;
+use crate::engine::core::work::{Class, Work};
+use crate::engine::message::Origin;
+use crate::engine::requests::shard;
+use crate::engine::{Engine, turn::Effects};
+use crate::request::{Error, Request, RequestId};
+
+impl Engine {
+    /// Like [`Engine::submit`], for a request for one key that has just arrived at the core that
+    /// owns it.
+    #[inline]
+    pub(super) fn submit_local(
+        &mut self,
+        id: RequestId,
+        lane: LaneId,
+        request: Request,
+        fx: &mut Effects,
+    ) {
+        let origin = Origin { core: self.core.id, id };
+        if is_forwarded(id) {
+            return self.submit(Work::Request(origin, lane, request), fx);
+        }
+        // The drive loop stops taking its own clients' requests when the turn's time is up.
+        self.core.meter.begin_timed_step();
+        shard::process(&mut self.core, origin, lane, request, fx);
+        self.core.meter.end_timed_step();
+    }
+
+    /// Does `work` now if nothing waits before it and the turn has budget left, or queues it. Reads
+    /// of ranges are always queued, so that the turn's writes come first.
+    pub(super) fn submit(&mut self, work: Work, fx: &mut Effects) {
+        let class = work.class();
+        if class != Class::Read && self.work.is_empty() && self.core.meter.has_budget() {
+            self.run_step(work, fx);
+        } else {
+            self.work.push(class, work);
+        }
+    }
+
+    /// Does queued work until the turn's budget is spent.
+    pub(crate) fn drain_work(&mut self, fx: &mut Effects) {
+        self.resume_loaded(fx);
+        while self.core.meter.has_budget()
+            && let Some(work) = self.work.pop()
+        {
+            let class = work.class();
+            let keys = self.run_step(work, fx);
+            self.work.charge(class, keys);
+            // An operation sends its next step to this core.
+            self.run_local(fx);
+        }
+        if !self.work.is_empty() {
+            probe("work waits for the next turn");
+            self.core.want_turn();
+        }
+    }
+
+    /// Returns the step's cost, in keys.
+    fn run_step(&mut self, work: Work, fx: &mut Effects) -> usize {
+        self.core.meter.begin_step();
+        match work {
+            Work::Request(origin, lane, request) => {
+                shard::process(&mut self.core, origin, lane, request, fx);
+            }
+            Work::Read(from, part) => shard::process_read(&mut self.core, from, part, fx),
+            Work::Operation(message) => super::on_operation_step(self, message, fx),
+            Work::Unlatched(lane) => {
+                if !self.core.resume_unlatched(lane, fx) {
+                    probe("the waiters for a latch take several turns");
+                    self.work.push(Class::Latched, Work::Unlatched(lane));
+                }
+            }
+        }
+        self.core.meter.end_step()
+    }
+
+    /// Removes a read from the queue, if it is still there, because its client is gone.
+    pub(crate) fn abandon(&mut self, id: RequestId, fx: &mut Effects) {
+        let origin = Origin { core: self.core.id, id };
+        if self.work.remove_read(origin) {
+            // Nobody reads this reply, but it frees the memory reserved for the real one.
+            self.core.respond(origin, Err(Error::TooManyRequests), fx);
+        }
+    }
+}
