@@ -97,6 +97,24 @@ fn clients_cannot_flood_the_log() {
 }
 
 #[test]
+fn a_connection_that_exceeds_the_flood_limit_is_logged() {
+    use std::io::Write as _;
+
+    if common::is_other_server() {
+        return;
+    }
+    let server = Server::start();
+    let mut socket = server.socket();
+    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("sent");
+    let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0].repeat(5000);
+    wait_until("the reason is logged", || {
+        // This fails once the connection is closed.
+        let _ = socket.write_all(&settings);
+        server.process.output.text().contains("ENHANCE_YOUR_CALM too many frames")
+    });
+}
+
+#[test]
 fn the_log_shows_who_leads_and_why() {
     if common::is_other_server() {
         return;

@@ -101,8 +101,8 @@ pub(super) async fn serve<C: Service>(
     // reset the connection, and the client could lose the last bytes.
     let must_discard = is_http2 && served.is_ok()
         || matches!(served, Err(CloseReason::Http2(_) | CloseReason::NoGrpc));
-    if let Err(error) = served {
-        tracing::debug!(%error, "connection closed abnormally");
+    if let Err(reason) = served {
+        reason.log(&origin);
     }
     let mut timeout = front.clock.sleep(FLUSH_TIMEOUT);
     poll_fn(|cx| match (socket.poll_close(must_discard, cx), ticket.stage(cx)) {
@@ -236,7 +236,7 @@ pub(super) enum CloseReason {
     Shutdown,
     #[error("the client receives responses too slowly")]
     Stalled,
-    #[error("the connection buffers more than its share of memory")]
+    #[error("its buffers exceed its share of memory")]
     Buffers,
     #[error("keepalive ping timed out")]
     PingTimeout,
@@ -244,8 +244,24 @@ pub(super) enum CloseReason {
     Http1(#[source] hyper::Error),
     #[error("this address only accepts gRPC")]
     NoGrpc,
-    #[error("HTTP/2 protocol error")]
-    Http2(#[source] cored_http2::ConnectionError),
+    #[error("HTTP/2 error: {0}")]
+    Http2(cored_http2::ConnectionError),
     #[error("the socket failed")]
     Socket(#[source] io::Error),
+}
+
+impl CloseReason {
+    /// Warns of each connection that a limit or a violation of HTTP/2 has closed.
+    fn log(&self, origin: &ConnectionInfo) {
+        use CloseReason::*;
+        let remote_addr = origin.client.map(|client| client.to_string());
+        match self {
+            Stalled | Buffers | PingTimeout | Http2(_) => {
+                tracing::warn!(remote_addr, reason = %self, "closing a connection");
+            }
+            Shutdown | Http1(_) | NoGrpc | Socket(_) => {
+                tracing::debug!(remote_addr, error = %self, "connection closed abnormally");
+            }
+        }
+    }
 }

@@ -1,5 +1,10 @@
-//! Rate limits for frames that cost the server work but serve no request, such as pings, resets and
-//! empty frames. The known HTTP/2 flood attacks are all built from these.
+//! Rate limits for frames that a correct client has no reason to repeat, such as settings, empty
+//! frames and protocol violations. Exceeding one closes the connection.
+//!
+//! Frames that grow with a client's load are never limited: window updates, cancellations, data that
+//! was in flight when its stream closed, and pings that follow a response. Each takes constant time,
+//! and causes about as much output as it has bytes. A server must divide its time between its
+//! clients anyway, and must count the work of a cancelled call until that has stopped.
 
 use std::time::{Duration, Instant};
 
@@ -63,7 +68,7 @@ impl FloodLimit {
         self.units = UNITS_MAX.min(self.units + units);
     }
 
-    /// Records a ping. Fails after too many early ones.
+    /// Records a ping. Fails after too many early ones, or too many that follow no response.
     pub(crate) fn ping(
         &mut self,
         interval_min: Duration,
@@ -79,6 +84,6 @@ impl FloodLimit {
         if elapsed.is_some_and(|elapsed| elapsed < interval) {
             self.early_pings += 1;
         }
-        if self.early_pings > EARLY_PINGS_MAX { Err(FloodLimitExceeded) } else { Ok(()) }
+        if self.early_pings > EARLY_PINGS_MAX { Err(FloodLimitExceeded) } else { self.spend(1) }
     }
 }

@@ -79,6 +79,7 @@ pub(crate) enum Fault {
     Connection(Reason),
     Stream(u32, Reason),
     TooManyPings,
+    Flood,
 }
 
 #[derive(Clone, Copy, Debug)]

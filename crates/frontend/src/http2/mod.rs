@@ -280,10 +280,6 @@ impl<C: Service> Driver<'_, C> {
         drop(connection);
         self.track_backlog(waiting_bytes);
         if checks_buffers && !self.buffered.resize(bytes.saturating_sub(UNCHARGED_BUFFER_BYTES)) {
-            tracing::warn!(
-                remote_addr = self.origin.client.map(|client| client.to_string()),
-                "closing a connection: its buffers exceed its share of memory"
-            );
             return Err(CloseReason::Buffers);
         }
         Ok(waiting_bytes < WAITING_BYTES_MAX)
@@ -370,7 +366,12 @@ impl<C: Service> Driver<'_, C> {
             Poll::Ready(None) => return Ok(ReadOutcome::End),
             Poll::Ready(Some(received)) => received.map_err(CloseReason::Http2)?,
         }
-        inbox.reset.drain(..).for_each(|stream| drop(self.wire.parked.take(stream)));
+        if !inbox.reset.is_empty() {
+            inbox.reset.drain(..).for_each(|stream| drop(self.wire.parked.take(stream)));
+            // A call that is cancelled already must not use up the connection's streams.
+            let connection = self.wire.connection.borrow();
+            inbox.opened.retain(|request| connection.is_open(request.stream));
+        }
         for request in inbox.opened.drain(..) {
             // A call keeps its headers, and copies some of them.
             let timeout_bytes = request.timeout.as_ref().map_or(0, |timeout| timeout.len());

@@ -174,8 +174,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
         self.progress();
-        // Tiny updates force us to send tiny frames, so they count against the flood limit.
-        if more < 256 { self.spend(1) } else { Ok(()) }
+        Ok(())
     }
 
     pub(super) fn priority(&mut self, id: u32, payload: &[u8]) -> Result<(), Fault> {
@@ -214,7 +213,7 @@ impl<D: Buf> Connection<D> {
             let (is_idle, interval_min) = (self.streams.is_empty(), self.limits.ping_interval_min);
             self.flood_limit.ping(interval_min, is_idle).map_err(|_| Fault::TooManyPings)?;
         }
-        self.spend(1)
+        Ok(())
     }
 
     /// Sends a keepalive ping. Any incoming data counts as the reply.

@@ -141,6 +141,9 @@ const OUT_BYTES_MAX: usize = 128 << 10;
 
 const ENDED_MAX: usize = 128;
 
+/// The debug data of the GOAWAY frame for a peer that exceeds the flood limit.
+const FLOOD: &str = "too many frames that are invalid or serve no request";
+
 impl<D: Buf> Connection<D> {
     pub fn server(limits: PeerLimits) -> Connection<D> {
         Connection::new(Side::Server, limits)
@@ -283,12 +286,12 @@ impl<D: Buf> Connection<D> {
                 }
                 Err(Fault::Stream(stream, reason)) => {
                     self.reset(stream, reason);
-                    // Charge the flood limit: provoking a reset is as cheap as sending one.
                     if self.spend(2).is_err() {
-                        return Err(self.end(Reason::ENHANCE_YOUR_CALM, ""));
+                        return Err(self.end(Reason::ENHANCE_YOUR_CALM, FLOOD));
                     }
                 }
                 Err(Fault::Connection(reason)) => return Err(self.end(reason, "")),
+                Err(Fault::Flood) => return Err(self.end(Reason::ENHANCE_YOUR_CALM, FLOOD)),
                 // grpc-go's debug string, which its clients recognize.
                 Err(Fault::TooManyPings) => {
                     return Err(self.end(Reason::ENHANCE_YOUR_CALM, "too_many_pings"));
@@ -331,7 +334,7 @@ impl<D: Buf> Connection<D> {
         if self.side == Side::Client {
             return Ok(());
         }
-        self.flood_limit.spend(units).map_err(|_| Fault::Connection(Reason::ENHANCE_YOUR_CALM))
+        self.flood_limit.spend(units).map_err(|_| Fault::Flood)
     }
 
     pub fn is_open(&self, stream: u32) -> bool {

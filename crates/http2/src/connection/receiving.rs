@@ -10,7 +10,8 @@ use crate::frame::{self, Fault, FrameHead, Reason, number};
 use crate::head::{HeadRole, MalformedHead, TIMEOUT_HEADER};
 use crate::stream::{Stream, StreamReset};
 
-/// Header lists larger than this count against the flood limit.
+/// Header lists that take more than this from the HPACK table count against the flood limit. That
+/// is the size of the table, so they repeat its entries.
 const LARGE_HEAD_BYTES: usize = 4 << 10;
 
 /// A larger block is decoded every time.
@@ -45,8 +46,10 @@ impl<D: Buf> Connection<D> {
         payload: &[u8],
         inbox: &mut Inbox,
     ) -> Result<(), Fault> {
-        // Charge the flood limit per frame: empty frames would never reach the size limit.
-        self.spend(10)?;
+        if payload.is_empty() {
+            // These would never reach the size limit.
+            self.spend(10)?;
+        }
         let Some(mut block) = self.block.take().filter(|block| block.first.stream == head.stream)
         else {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
@@ -171,10 +174,10 @@ impl<D: Buf> Connection<D> {
             }
         };
         let is_reusable = is_stable && timeout.is_none() && block.len() <= CACHED_BLOCK_BYTES_MAX;
-        if size > LARGE_HEAD_BYTES {
-            // A few received bytes can expand to large HPACK table entries, which we copy for each
-            // request. Charge the flood limit by the decoded size.
-            self.spend((size / LARGE_HEAD_BYTES * 4) as u32)?;
+        // Huffman coding expands a block by less than a factor of two.
+        let expanded_bytes = size.saturating_sub(2 * block.len());
+        if expanded_bytes > LARGE_HEAD_BYTES {
+            self.spend((expanded_bytes / LARGE_HEAD_BYTES * 4) as u32)?;
         }
         if is_reusable || size <= LARGE_HEAD_BYTES {
             self.received_heads.keep(place, &head, is_reusable.then_some(block));
@@ -190,11 +193,7 @@ impl<D: Buf> Connection<D> {
         let data = head.unpadded(payload)?;
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_received) else {
             self.read(payload.len());
-            return match self.is_idle(id) {
-                true => Err(Fault::Connection(Reason::PROTOCOL_ERROR)),
-                false if self.ended.contains(&id) => self.spend(1),
-                false => Err(Fault::Stream(id, Reason::STREAM_CLOSED)),
-            };
+            return self.late_data(id);
         };
         if !stream.credit.receive(payload.len()) {
             self.read(payload.len());
@@ -230,6 +229,22 @@ impl<D: Buf> Connection<D> {
         Ok(())
     }
 
+    /// Handles a DATA frame for a stream that expects none.
+    fn late_data(&mut self, id: u32) -> Result<(), Fault> {
+        if self.is_idle(id) {
+            return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
+        }
+        if self.ended.contains(&id) {
+            return Ok(());
+        }
+        if self.is_open(id) {
+            return Err(Fault::Stream(id, Reason::STREAM_CLOSED));
+        }
+        // The peer may be correct: `ended` has only the latest streams.
+        self.reset(id, Reason::STREAM_CLOSED);
+        Ok(())
+    }
+
     fn receive_end(&mut self, id: u32) -> Result<(), Fault> {
         let Some(stream) = self.streams.get_mut(&id) else { return Ok(()) };
         if stream.missing.is_some_and(|missing| missing > 0) {
@@ -248,13 +263,8 @@ impl<D: Buf> Connection<D> {
         if self.is_idle(id) {
             return Err(Fault::Connection(Reason::PROTOCOL_ERROR));
         }
-        // Resetting a stream whose response has started is free: that is how a watch normally
-        // finishes, and a client may cancel any number of them together. A reset before the
-        // response wastes our work, so it counts against the flood limit.
-        let cost =
-            self.streams.get(&id).map_or(1, |stream| if stream.is_responded { 0 } else { 2 });
         self.close(id, Reason(number(payload)));
-        self.spend(cost)
+        Ok(())
     }
 
     pub fn reset(&mut self, id: u32, reason: Reason) {

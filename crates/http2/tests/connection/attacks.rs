@@ -1,5 +1,5 @@
 //! Known HTTP/2 attacks. Each sends frames that cost the server more than the client. The server
-//! must close the connection early and keep its memory bounded.
+//! must close the connection early and keep its memory bounded, but never that of a correct client.
 
 use std::time::{Duration, Instant};
 
@@ -65,12 +65,56 @@ fn assert_attack_is_stopped(mut attack: impl FnMut(&mut Server, u32) -> Vec<u8>)
     panic!("the attack was never stopped; the server sent {} bytes", server.sent);
 }
 
-/// CVE-2023-44487: requests that are reset immediately.
+/// A reset frees its stream, so CVE-2023-44487 ("Rapid Reset") gains nothing over other requests.
 #[test]
-fn rapid_reset() {
-    assert_attack_is_stopped(|_, id| {
-        [frame(1, 5, id, HEAD), frame(3, 0, id, &[0, 0, 0, 8])].concat()
-    });
+fn a_client_may_cancel_any_number_of_calls() {
+    let mut server = Server::new();
+    for id in (1..100_000).step_by(2) {
+        let cancel = frame(3, 0, id, &[0, 0, 0, 8]);
+        server.receive(&[frame(1, 5, id, HEAD), cancel.clone()].concat()).expect("it is free");
+        server.receive(&cancel).expect("a reset can cross the end of the response");
+        assert_eq!(server.connection.open_streams(), 0);
+    }
+}
+
+#[test]
+fn data_may_be_in_flight_on_any_number_of_rejected_calls() {
+    let mut server = Server::new();
+    let head = Head::repeated().with(":status", "200").into();
+    for id in (1..50_000).step_by(2) {
+        server.receive(&frame(1, 4, id, HEAD)).expect("a request");
+        server.connection.respond(id, &head, None, End::Last);
+    }
+    for id in (1..50_000).step_by(2) {
+        server.receive(&frame(0, 1, id, b"late")).expect("the client could not know");
+    }
+}
+
+/// HAProxy returns each frame's bytes in updates of their own, and grpc-go follows it with a ping.
+#[test]
+fn a_client_may_react_to_every_frame() {
+    let mut server = Server::new();
+    server.receive(&frame(1, 4, 1, HEAD)).expect("a request");
+    server.connection.respond(1, &Head::default().with(":status", "200").into(), None, End::Open);
+    let more = [0, 0, 0, 40];
+    let reaction = [frame(8, 0, 1, &more), frame(8, 0, 0, &more), frame(6, 0, 0, &[0; 8])].concat();
+    for _ in 0..50_000 {
+        server.connection.send(1, Some(Bytes::from_static(&[7; 40])), End::Open);
+        server.receive(&reaction).expect("it is free");
+    }
+}
+
+#[test]
+fn a_client_may_send_large_headers_with_every_call() {
+    let mut server = Server::new();
+    let head = Head::repeated().with(":status", "200").into();
+    let block = [HEAD, b"\0\x01a\x7f\xa1\x9b\x01", &[b'v'; 20_000]].concat();
+    let (first, rest) = block.split_at(16_384);
+    for id in (1..3_000).step_by(2) {
+        server.receive(&[frame(1, 1, id, first), frame(9, 4, id, rest)].concat()).expect("valid");
+        assert_eq!(server.inbox.opened.drain(..).count(), 1);
+        server.connection.respond(id, &head, None, End::Last);
+    }
 }
 
 /// CVE-2025-8671 ("MadeYouReset"): requests that the server must reset.
@@ -136,17 +180,17 @@ fn continuation() {
 
 /// CVE-2019-9511: the client reads a response one byte at a time.
 #[test]
-fn windows_of_one_byte() {
+fn windows_of_one_byte_cause_less_output_than_input() {
+    let mut server = Server::new();
+    let request = [frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]), frame(1, 5, 1, HEAD)].concat();
+    server.receive(&request).expect("a request");
     let head = Head::default().with(":status", "200").into();
-    assert_attack_is_stopped(|server, id| match id {
-        1 => [frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]), frame(1, 5, 1, HEAD)].concat(),
-        3 => {
-            let response = Bytes::from(vec![7; 1 << 20]);
-            server.connection.respond(1, &head, Some(response), End::Last);
-            Vec::new()
-        }
-        _ => frame(8, 0, 1, &[0, 0, 0, 1]),
-    });
+    server.connection.respond(1, &head, Some(Bytes::from(vec![7; 1 << 20])), End::Last);
+    let update = frame(8, 0, 1, &[0, 0, 0, 1]);
+    for _ in 0..20_000 {
+        server.receive(&update).expect("a proxy with a slow client does the same");
+    }
+    assert!(server.sent < 20_000 * update.len(), "{} bytes", server.sent);
 }
 
 /// CVE-2016-6581 ("HPACK bomb"): many references to one large table entry.
