@@ -51,6 +51,11 @@ impl FloodLimit {
         self.since.get_or_insert(now);
     }
 
+    /// When the frames that are being processed arrived.
+    pub(crate) fn now(&self) -> Option<Instant> {
+        self.now
+    }
+
     pub(crate) fn spend(&mut self, units: u32) -> Result<(), FloodLimitExceeded> {
         if self.units < units {
             let elapsed =

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::Buf;
 
@@ -29,23 +30,51 @@ const BDP_PING: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
 /// grpc-go enlarges its windows only if it receives 43 KiB or more before that ping's acknowledgement.
 const BDP_SAMPLE_BYTES: usize = 32 << 10;
 
-/// Delays the acknowledgement of a [`BDP_PING`] until enough data has been sent to matter. A client
-/// sends the next one with the first data after it, so at a low rate every response would cost the
-/// server another wake-up, read and write. The ping has no timeout.
+/// A client is *near* if its round trip is at most this long.
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(2);
+
+/// Delays the acknowledgement of a near client's [`BDP_PING`] until enough data has been sent to
+/// matter. A client sends the next one with the first data after it, so at a low rate every response
+/// would cost the server another wake-up, read and write. The ping has no timeout.
+///
+/// The client takes the delay for a slow link, and may not enlarge its windows for the next dozen
+/// round trips. So only a client whose round trips are known to be short has to wait.
 #[derive(Clone, Copy, Default)]
 pub(super) struct BdpPing {
+    is_near: bool,
+    /// When the client's first bytes arrived. Our SETTINGS frame is the response.
+    pub(super) opened: Option<Instant>,
+    last_ping: Option<Instant>,
     is_pending: bool,
     /// Since the last acknowledgement.
     sent_bytes: usize,
 }
 
 impl BdpPing {
+    /// Notes a frame that the client cannot send before it has received what we sent at `since`.
+    fn note_round_trip(&mut self, since: Option<Instant>, now: Option<Instant>) {
+        if let Some((since, now)) = since.zip(now) {
+            self.is_near |= now - since <= NEAR_ROUND_TRIP;
+        }
+    }
+
+    fn receive(&mut self, now: Option<Instant>, out: &mut Vec<u8>) {
+        self.note_round_trip(self.last_ping, now);
+        self.last_ping = now;
+        if !self.is_near || self.is_pending {
+            return acknowledge_ping(&BDP_PING, out);
+        }
+        self.is_pending = true;
+        self.note_sent(0, out);
+    }
+
     /// Call this after a whole frame has been written to `out`.
     #[inline]
     pub(super) fn note_sent(&mut self, bytes: usize, out: &mut Vec<u8>) {
         self.sent_bytes += bytes;
         if self.is_pending && self.sent_bytes >= BDP_SAMPLE_BYTES {
-            *self = BdpPing::default();
+            self.is_pending = false;
+            self.sent_bytes = 0;
             acknowledge_ping(&BDP_PING, out);
         }
     }
@@ -91,6 +120,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Connection(Reason::FRAME_SIZE_ERROR));
         }
         if is_ack {
+            self.bdp.note_round_trip(self.bdp.opened, self.flood_limit.now());
             return self.spend(1);
         }
         for &[a, b, ref value @ ..] in settings {
@@ -203,9 +233,8 @@ impl<D: Buf> Connection<D> {
             }
             return self.spend(1);
         }
-        if self.side == Side::Server && payload == BDP_PING && !self.bdp.is_pending {
-            self.bdp.is_pending = true;
-            self.bdp.note_sent(0, &mut self.out);
+        if self.side == Side::Server && payload == BDP_PING {
+            self.bdp.receive(self.flood_limit.now(), &mut self.out);
         } else {
             acknowledge_ping(payload, &mut self.out);
         }

@@ -220,6 +220,7 @@ impl<D: Buf> Connection<D> {
         inbox: &mut Inbox,
     ) -> Result<(), ConnectionError> {
         self.flood_limit.set_now(now);
+        self.bdp.opened.get_or_insert(now);
         while !self.partial.is_empty() && !bytes.is_empty() {
             // Copy only enough to complete the partial frame.
             let missing = self.next_len(&self.partial) - self.partial.len();

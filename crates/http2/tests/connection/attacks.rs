@@ -321,8 +321,28 @@ fn settings_resume_a_stalled_stream_and_must_not_overflow_its_window() {
 }
 
 #[test]
-fn a_bandwidth_ping_is_acknowledged_once_enough_data_has_been_sent() {
+fn a_distant_clients_bandwidth_ping_is_acknowledged_immediately() {
     let mut server = Server::new();
+    let round_trip = Duration::from_millis(20);
+    server.now += round_trip;
+    server.receive(&frame(4, 1, 0, &[])).expect("our settings are acknowledged");
+    server.receive(&frame(1, 4, 1, HEAD)).expect("a request");
+    let mut is_acknowledged = |after| {
+        let before = server.sent;
+        server.now += after;
+        server.receive(&frame(6, 0, 0, &[2, 4, 16, 16, 9, 14, 7, 7])).expect("a ping");
+        server.sent > before
+    };
+    assert!(is_acknowledged(Duration::ZERO));
+    assert!(is_acknowledged(round_trip));
+    assert!(is_acknowledged(Duration::from_secs(20)));
+    assert!(!is_acknowledged(Duration::from_millis(1)), "the client was only busy");
+}
+
+#[test]
+fn a_near_clients_bandwidth_ping_is_acknowledged_once_enough_data_has_been_sent() {
+    let mut server = Server::new();
+    server.receive(&frame(4, 1, 0, &[])).expect("our settings are acknowledged");
     let (bdp, other) = ([2, 4, 16, 16, 9, 14, 7, 7], [0; 8]);
     let ok = std::rc::Rc::new(Head::default().with(":status", "200"));
     let mut exchange = |input: &[u8], stream, response_bytes| {
