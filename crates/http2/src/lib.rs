@@ -2,11 +2,11 @@
 //! consumes bytes from the peer and produces bytes to send; the caller owns the socket.
 //!
 //! **Invariant.** [`PeerLimits`] and the flood limits bound the memory and work that a peer can
-//! cause. **It must not know** about sockets or executors, nor about gRPC beyond the name of
-//! one header; only `client` does.
+//! cause, and [`Connection::memory_bytes`] reports that memory. **It must not know** about
+//! sockets or executors, nor about gRPC beyond the name of one header; only `client` does.
 //!
 //! - `connection`: the state machine, split into receiving, sending and control frames
-//! - `stream`: per-stream state and flow control
+//! - `stream`, `table`: per-stream state and flow control
 //! - `frame`: frame layout
 //! - `head`, `hpack`: header lists and their compression
 //! - `flood_limit`: rate limits against frame floods
@@ -22,10 +22,12 @@ mod frame;
 mod head;
 mod hpack;
 mod stream;
+mod table;
 
 pub use connection::{Connection, ConnectionError, Inbox, NewRequest, PeerLimits, Suspended};
 pub use frame::Reason;
 pub use head::{Head, RequestHead, TIMEOUT_HEADER, percent_decoded};
 pub use stream::{End, StreamReset};
+pub use table::StreamTable;
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

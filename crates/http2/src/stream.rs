@@ -1,10 +1,7 @@
 //! Per-stream state and receive-side flow control.
 
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::task::Waker;
-
-use bytes::BytesMut;
 
 use crate::frame::Reason;
 use crate::head::Head;
@@ -41,11 +38,6 @@ impl Credit {
         Credit { window, used: 0, read: 0 }
     }
 
-    /// The received bytes that the application has not read.
-    pub(crate) fn unread(&self) -> usize {
-        self.used.saturating_sub(self.read) as usize
-    }
-
     /// Records received bytes. Returns whether they fit in the window.
     pub(crate) fn receive(&mut self, count: usize) -> bool {
         // A frame is at most 16 KiB.
@@ -69,7 +61,7 @@ pub(crate) struct Stream<D> {
     /// Client only: the response headers, until taken.
     pub(crate) head: Option<Rc<Head>>,
     /// Received data that has not been read yet.
-    pub(crate) body: BytesMut,
+    pub(crate) body: Vec<u8>,
     /// Client only: the trailers.
     pub(crate) trailers: Option<Rc<Head>>,
     /// Bytes still expected, if the peer sent `content-length`.
@@ -104,7 +96,7 @@ impl<D> Stream<D> {
     pub(crate) fn new(credit: u32, missing: Option<u64>) -> Stream<D> {
         Stream {
             head: None,
-            body: BytesMut::new(),
+            body: Vec::new(),
             trailers: None,
             missing,
             credit: Credit::new(credit),
@@ -120,6 +112,24 @@ impl<D> Stream<D> {
             is_queued: false,
             writer: None,
         }
+    }
+
+    /// Buffers received data. Returns by how much the buffer has grown.
+    #[inline]
+    pub(crate) fn append(&mut self, data: &[u8]) -> usize {
+        let before = self.body.capacity();
+        if before == 0 {
+            self.body = data.to_vec();
+            return data.len();
+        }
+        let len = self.body.len() + data.len();
+        if len > before {
+            // The body never exceeds the window.
+            let capacity = (2 * before).min(self.credit.window as usize).max(len);
+            self.body.reserve_exact(capacity - self.body.len());
+        }
+        self.body.extend_from_slice(data);
+        self.body.capacity() - before
     }
 
     pub(crate) fn set_reader(&mut self, waker: &Waker) {
@@ -142,7 +152,3 @@ impl<D> Stream<D> {
         }
     }
 }
-
-/// Open streams by ID. The hash seed is fixed, so that the same input always produces the same
-/// output. A client's choice of colliding IDs is limited, because stream IDs must increase.
-pub(crate) type Streams<D> = HashMap<u32, Stream<D>, foldhash::fast::FixedState>;

@@ -276,7 +276,7 @@ impl<C: Service> Driver<'_, C> {
         let owned = share(&self.origin.memory).set_streams(self.streams);
         self.spare_streams = self.front.streams.change(before, self.streams, owned) - self.streams;
         let waiting_bytes = connection.output().len() + self.socket.output_bytes();
-        let bytes = connection.unread_bytes() + waiting_bytes;
+        let bytes = connection.buffer_bytes() + self.socket.output_bytes();
         drop(connection);
         self.track_backlog(waiting_bytes);
         if checks_buffers && !self.buffered.resize(bytes.saturating_sub(UNCHARGED_BUFFER_BYTES)) {

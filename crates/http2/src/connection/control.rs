@@ -388,7 +388,7 @@ impl<D: Buf> Connection<D> {
             self.reset(id, Reason::CANCEL);
         }
         if let Some(stream) = self.streams.remove(&id) {
-            self.read(stream.body.len());
+            self.release_body(&stream.body);
         }
         if let Some(waker) = self.openers.pop() {
             waker.wake();

@@ -18,7 +18,8 @@ use crate::flood_limit::FloodLimit;
 use crate::frame::{self, Fault, FrameHead, HEAD_BYTES, PAYLOAD_MAX, Reason};
 use crate::head::Head;
 use crate::hpack::{Decoder, EncodedHeads, Encoder, HeadCache};
-use crate::stream::{Credit, Streams};
+use crate::stream::{Credit, Stream};
+use crate::table::StreamTable;
 use control::BdpPing;
 
 pub use suspend::Suspended;
@@ -101,7 +102,9 @@ pub struct Connection<D> {
     received_heads: HeadCache,
     encoder: Encoder,
     sent_heads: EncodedHeads,
-    streams: Streams<D>,
+    streams: StreamTable<Stream<D>>,
+    /// The total capacity of the streams' bodies.
+    body_bytes: usize,
     flood_limit: FloodLimit,
     bdp: BdpPing,
 
@@ -141,6 +144,9 @@ const OUT_BYTES_MAX: usize = 128 << 10;
 
 const ENDED_MAX: usize = 128;
 
+/// An upper bound on the memory of a stream ID in a `BTreeSet`.
+const STALLED_BYTES: usize = 16;
+
 /// The debug data of the GOAWAY frame for a peer that exceeds the flood limit.
 const FLOOD: &str = "too many frames that are invalid or serve no request";
 
@@ -164,7 +170,8 @@ impl<D: Buf> Connection<D> {
             received_heads: HeadCache::default(),
             encoder: Encoder::default(),
             sent_heads: EncodedHeads::default(),
-            streams: Streams::default(),
+            streams: StreamTable::default(),
+            body_bytes: 0,
             flood_limit: FloodLimit::default(),
             bdp: BdpPing::default(),
             last: 0,
@@ -188,9 +195,21 @@ impl<D: Buf> Connection<D> {
         connection
     }
 
-    /// The data that has arrived on all streams, and has been neither taken nor discarded.
-    pub fn unread_bytes(&self) -> usize {
-        self.credit.unread()
+    /// The capacity of the buffers: for incomplete frames, for data that has arrived and has been
+    /// neither taken nor discarded, and for the output.
+    pub fn buffer_bytes(&self) -> usize {
+        let block_bytes = self.block.as_ref().map_or(0, |block| block.bytes.capacity());
+        self.partial.capacity() + block_bytes + self.body_bytes + self.out.capacity()
+    }
+
+    /// What a server's connection has allocated, except for less than 2 KiB and the chunks that it
+    /// was given to send. What exceeds [`Connection::buffer_bytes`] is bounded by a constant, and
+    /// another one per open stream.
+    pub fn memory_bytes(&self) -> usize {
+        let queue_bytes =
+            self.queue.capacity() * size_of::<u32>() + self.stalled.len() * STALLED_BYTES;
+        let hpack_bytes = self.decoder.memory_bytes() + self.received_heads.memory_bytes();
+        self.buffer_bytes() + self.streams.memory_bytes() + queue_bytes + hpack_bytes
     }
 
     /// Processes bytes from the peer, which need not end on a frame boundary. `now` is their

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 
 use super::{Block, Connection, ENDED_MAX, Inbox, NewRequest, Side};
 use crate::frame::{self, Fault, FrameHead, Reason, number};
@@ -13,6 +13,9 @@ use crate::stream::{Stream, StreamReset};
 /// Header lists that take more than this from the HPACK table count against the flood limit. That
 /// is the size of the table, so they repeat its entries.
 const LARGE_HEAD_BYTES: usize = 4 << 10;
+
+/// A larger header list is not cached, so that an idle connection stays small.
+const CACHED_HEAD_BYTES_MAX: usize = 2 << 10;
 
 /// A larger block is decoded every time.
 const CACHED_BLOCK_BYTES_MAX: usize = 256;
@@ -105,7 +108,7 @@ impl<D: Buf> Connection<D> {
                 stream.head = Some(head);
                 stream.wake_reader();
             }
-        } else if is_last {
+        } else if is_last && self.side == Side::Client {
             stream.trailers = Some(head);
         }
         match (is_last, awaits_response) {
@@ -179,7 +182,7 @@ impl<D: Buf> Connection<D> {
         if expanded_bytes > LARGE_HEAD_BYTES {
             self.spend((expanded_bytes / LARGE_HEAD_BYTES * 4) as u32)?;
         }
-        if is_reusable || size <= LARGE_HEAD_BYTES {
+        if size <= CACHED_HEAD_BYTES_MAX {
             self.received_heads.keep(place, &head, is_reusable.then_some(block));
         }
         Ok(NewRequest { stream, head, timeout })
@@ -200,10 +203,7 @@ impl<D: Buf> Connection<D> {
             return Err(Fault::Stream(id, Reason::FLOW_CONTROL_ERROR));
         }
         let unread = if stream.is_ignored { 0 } else { data.len() };
-        match stream.body.capacity() {
-            0 => stream.body = BytesMut::from(&data[..unread]),
-            _ => stream.body.extend_from_slice(&data[..unread]),
-        }
+        self.body_bytes += stream.append(&data[..unread]);
         if let Some(missing) = &mut stream.missing {
             let left = missing.checked_sub(data.len() as u64);
             *missing = left.ok_or(Fault::Stream(id, Reason::PROTOCOL_ERROR))?;
@@ -304,13 +304,21 @@ impl<D: Buf> Connection<D> {
             stream.chunk = None;
             return;
         }
-        let unread = stream.body.len();
+        let body = std::mem::take(&mut stream.body);
         self.streams.remove(&id);
-        self.read(unread);
-        if self.queue.len() > 32 + 2 * self.streams.len() {
-            // Most entries of the queue refer to closed streams, so prune it.
+        self.release_body(&body);
+        if self.queue.capacity() > 256 + 4 * self.streams.len() {
+            // Most of the queue is empty, or refers to closed streams.
             self.queue.retain(|id| self.streams.contains_key(id));
+            self.queue.shrink_to_fit();
         }
+    }
+
+    /// Accounts for a body that was taken from its stream.
+    #[inline]
+    pub(super) fn release_body(&mut self, body: &Vec<u8>) {
+        self.body_bytes -= body.capacity();
+        self.read(body.len());
     }
 
     /// Returns `count` bytes to the connection's receive window.
@@ -321,15 +329,16 @@ impl<D: Buf> Connection<D> {
         }
     }
 
-    /// Takes the entire body, if it has been received completely.
+    /// Takes the entire body, if it has been received completely. It has no spare capacity.
     pub fn take_whole(&mut self, id: u32) -> Option<Bytes> {
         let stream = self.streams.get_mut(&id).filter(|stream| stream.is_received)?;
-        let data = std::mem::take(&mut stream.body).freeze();
-        self.read(data.len());
-        Some(data)
+        let data = std::mem::take(&mut stream.body);
+        self.release_body(&data);
+        Some(data.into_boxed_slice().into())
     }
 
-    /// Takes the buffered data; `None` at the end of the stream. Fails if the stream was reset.
+    /// Takes the buffered data, without spare capacity; `None` at the end of the stream. Fails if the
+    /// stream was reset.
     pub fn poll_data(
         &mut self,
         id: u32,
@@ -348,21 +357,21 @@ impl<D: Buf> Connection<D> {
                 }
             };
         }
-        let data = std::mem::replace(&mut stream.body, BytesMut::new()).freeze();
+        let data = std::mem::take(&mut stream.body);
         let more = stream.credit.read(data.len());
         if more > 0 && !stream.is_received {
             frame::put_number(&mut self.out, frame::WINDOW_UPDATE, id, more);
         }
-        self.read(data.len());
-        Poll::Ready(Ok(Some(data)))
+        self.release_body(&data);
+        Poll::Ready(Ok(Some(data.into_boxed_slice().into())))
     }
 
     /// Discards the stream's buffered and future data.
     pub fn ignore(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_ignored = true;
-        let unread = std::mem::take(&mut stream.body).len();
-        self.read(unread);
+        let body = std::mem::take(&mut stream.body);
+        self.release_body(&body);
     }
 
     /// Ready when the peer has reset the stream.

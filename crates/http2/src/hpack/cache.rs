@@ -7,11 +7,16 @@ use crate::head::{Head, HeadRole};
 
 const ENTRIES_MAX: usize = 4;
 
+/// An entry's memory without its fields. Most of it is for the block.
+const ENTRY_BYTES: usize = 384;
+
 #[derive(Debug, Default)]
 pub(crate) struct HeadCache {
     entries: Vec<Entry>,
     /// The next entry to replace.
     next: usize,
+    /// An upper bound on the memory of the entries.
+    memory_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -54,5 +59,11 @@ impl HeadCache {
             None => self.entries.push(entry),
         }
         self.next = (self.next + 1) % ENTRIES_MAX;
+        let entry_bytes = |entry: &Entry| ENTRY_BYTES + entry.head.len_bytes();
+        self.memory_bytes = self.entries.iter().map(entry_bytes).sum();
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 }

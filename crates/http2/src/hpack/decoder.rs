@@ -90,6 +90,11 @@ impl Decoder {
         Ok(is_stable)
     }
 
+    pub(crate) fn memory_bytes(&self) -> usize {
+        // An entry's size includes its spare capacity.
+        self.fields.capacity() * size_of::<Field>() + self.size
+    }
+
     #[inline]
     fn field(&self, index: usize) -> Result<(&[u8], &[u8]), DecodeError> {
         let index = index.checked_sub(1).ok_or(DecodeError)?;

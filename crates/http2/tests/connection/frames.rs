@@ -1,6 +1,6 @@
 //! Feeds a server valid and corrupt frames in random order, split into chunks of random size. It
-//! must not panic, must send complete frames within the client's window, and must produce the same
-//! output regardless of chunking.
+//! must not panic, must send complete frames within the client's window, must produce the same
+//! output regardless of chunking, and must report the memory that it holds.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cored_http2::{Connection, End, Head, Inbox, PREFACE, PeerLimits};
 
 use crate::choices::Choices;
+use crate::memory;
 
 const LIMITS: PeerLimits = PeerLimits {
     streams_max: 20,
@@ -18,14 +19,14 @@ const LIMITS: PeerLimits = PeerLimits {
     ping_interval_min: Duration::ZERO,
 };
 
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const WINDOW_UPDATE: u8 = 8;
-const CONTINUATION: u8 = 9;
+pub const DATA: u8 = 0;
+pub const HEADERS: u8 = 1;
+pub const RST_STREAM: u8 = 3;
+pub const SETTINGS: u8 = 4;
+pub const WINDOW_UPDATE: u8 = 8;
+pub const CONTINUATION: u8 = 9;
 
-fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+pub fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
     out.extend(&(payload.len() as u32).to_be_bytes()[1..]);
     out.extend([kind, flags]);
     out.extend(stream.to_be_bytes());
@@ -33,7 +34,7 @@ fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
 }
 
 /// `:method POST`, `:scheme http`, `:path /x`, `:authority` empty, and one indexed field.
-const HEAD: &[u8] = b"\x83\x86\x04\x02/x\x01\0\x40\x01a\x01b";
+pub const HEAD: &[u8] = b"\x83\x86\x04\x02/x\x01\0\x40\x01a\x01b";
 
 /// Generates a client's byte stream.
 fn session(choices: &mut Choices<'_>) -> Vec<u8> {
@@ -149,7 +150,8 @@ fn check(session: &[u8], sent: &[u8]) {
     }
 }
 
-/// Serves a random session twice, whole and in chunks, and compares the output.
+/// Serves a random session twice, whole and in chunks, and compares the output. Then checks the
+/// memory of that session, and of a greedy one.
 pub fn run(choices: &mut Choices<'_>) {
     let session = session(choices);
     let response_bytes = [0, 50, 20_000, 300_000][choices.below(4)];
@@ -158,10 +160,12 @@ pub fn run(choices: &mut Choices<'_>) {
     let longest = [1, 40, 5_000][choices.below(3)];
     let chunks = serve(&session, || 1 + choices.below(longest), response_bytes);
     assert!(whole == chunks, "{} and {} bytes", whole.len(), chunks.len());
+    memory::check(&session, choices);
+    memory::check(&memory::greedy_session(choices), choices);
 }
 
 #[test]
-fn output_is_independent_of_input_chunking() {
+fn output_is_independent_of_input_chunking_and_memory_is_reported() {
     crate::choices::repeat(2_000, run);
 }
 
