@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::rc::Rc;
 use std::time::Instant;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use cored_http2::{End, Head};
 use cored_proto::{Kind, Method};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
@@ -13,6 +13,7 @@ use http_body::Body as HttpBody;
 
 pub use super::body::Chunk;
 use cored_api::methods::properties;
+use cored_api::shares::Charge;
 use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
@@ -21,6 +22,7 @@ use cored_api::{Call, Caller};
 use super::body::{Body, FRAME_HEAD_BYTES};
 use super::deadline;
 use super::http2::{Exchange, GrpcCall, fields};
+use super::receiving::RequestBuffer;
 use super::relay::{Frames, Relay};
 use super::{CallMeter, ConnectionInfo, Front, Service, gzip, receiving, spawn};
 
@@ -185,8 +187,16 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
     }
     let GrpcCall { meter, headers, due, exchange } = client;
     let (responses, output) = stream::pair();
-    let receive =
-        async move |len_max| if len_max == 0 { Ok(None) } else { messages.next(len_max).await };
+    let mut messages = Some(messages);
+    let receive = async move |len_max| {
+        let Some(reader) = messages.as_mut().filter(|_| len_max > 0) else { return Ok(None) };
+        let message = reader.next(len_max).await;
+        if method.kind() == Kind::ServerStream {
+            // The call has only one request, so discard whatever follows.
+            messages = None;
+        }
+        message
+    };
     let handler = Box::pin(calls.stream(call, receive, responses));
     let timer = due.map(|due| front.clock.sleep_until(due));
     let relay = Box::new(Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer));
@@ -327,8 +337,9 @@ pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String 
     out
 }
 
-/// Reads messages from a request body that arrives in chunks of any size. A message contained in
-/// one chunk is not copied.
+/// Reads messages from a request body that arrives in chunks of any size. Each message has an
+/// allocation of its own size, so a charge for its length covers it. One that is a whole chunk is not
+/// copied.
 pub struct Messages<B> {
     body: B,
     len_max: usize,
@@ -336,16 +347,25 @@ pub struct Messages<B> {
     is_gzip: bool,
     /// The unconsumed part of the last chunk.
     chunk: Bytes,
+    /// The size of that chunk, which is allocated until all of it is consumed.
+    chunk_bytes: usize,
+    /// Covers the chunk between two of its messages.
+    chunk_held: Option<Charge>,
     /// The start of a message that spans chunks, including its frame header.
-    partial: BytesMut,
-    /// The budget share that covers `partial`.
-    held: PartialRequest,
+    partial: RequestBuffer,
 }
 
 impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
     pub fn new(body: B, held: PartialRequest) -> Messages<B> {
-        let (chunk, partial) = (Bytes::new(), BytesMut::new());
-        Messages { body, len_max: 0, is_gzip: false, chunk, partial, held }
+        Messages {
+            body,
+            len_max: 0,
+            is_gzip: false,
+            chunk: Bytes::new(),
+            chunk_bytes: 0,
+            chunk_held: None,
+            partial: RequestBuffer::new(held),
+        }
     }
 
     /// Returns the next message, or `None` at the end. A frame that is malformed, truncated or larger
@@ -354,25 +374,41 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
         self.len_max = len_max;
         loop {
             if let Some((is_compressed, message)) = self.take()? {
+                self.keep_chunk()?;
                 if !is_compressed {
                     return Ok(Some(message));
                 }
-                let inflated = gzip::inflate(message, self.len_max, &mut self.held);
+                let inflated = gzip::inflate(message, self.len_max, &mut self.partial.held);
                 return Box::pin(inflated).await.map(Some);
             }
-            self.fill(self.partial.len() + self.chunk.len())?;
+            self.fill(self.partial.bytes.len() + self.chunk.len())?;
+            self.keep_chunk()?;
             let broken = Status::fixed(Code::Canceled, "context canceled");
-            match receiving::next_chunk(&mut self.body, &self.held, broken).await? {
-                Some(chunk) => self.chunk = chunk,
-                None if self.partial.is_empty() => return Ok(None),
+            match receiving::next_chunk(&mut self.body, &self.partial.held, broken).await? {
+                Some(chunk) => {
+                    self.chunk_bytes = chunk.len();
+                    self.chunk = chunk;
+                }
+                None if self.partial.bytes.is_empty() => return Ok(None),
                 None => return Err(Status::fixed(Code::Unknown, "unexpected EOF")),
             }
         }
     }
 
+    /// Frees the chunk if it is consumed, and otherwise charges it.
+    fn keep_chunk(&mut self) -> Result<(), Status> {
+        if self.chunk.is_empty() {
+            self.chunk = Bytes::new();
+            self.chunk_held = None;
+        } else if self.chunk_held.is_none() {
+            self.chunk_held = self.partial.held.hold(self.chunk_bytes)?;
+        }
+        Ok(())
+    }
+
     /// Returns `(is_compressed, message)` if the next message has fully arrived.
     fn take(&mut self) -> Result<Option<(bool, Bytes)>, Status> {
-        if self.partial.is_empty() {
+        if self.partial.bytes.is_empty() {
             let Some(&head) = self.chunk.first_chunk::<FRAME_HEAD_BYTES>() else {
                 return Ok(None);
             };
@@ -381,19 +417,22 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
                 return Ok(None);
             }
             self.chunk.advance(FRAME_HEAD_BYTES);
-            return Ok(Some((head[0] == 1, self.chunk.split_to(len))));
+            let mut message = self.chunk.split_to(len);
+            if FRAME_HEAD_BYTES + len < self.chunk_bytes {
+                message = Bytes::copy_from_slice(&message);
+            }
+            return Ok(Some((head[0] == 1, message)));
         }
         self.fill(FRAME_HEAD_BYTES)?;
-        let Some(head) = self.partial.first_chunk::<FRAME_HEAD_BYTES>() else {
+        let Some(head) = self.partial.bytes.first_chunk::<FRAME_HEAD_BYTES>() else {
             return Ok(None);
         };
         let (is_compressed, whole) = (head[0] == 1, FRAME_HEAD_BYTES + self.check(*head)?);
         self.fill(whole)?;
-        if self.partial.len() < whole {
+        if self.partial.bytes.len() < whole {
             return Ok(None);
         }
-        self.held.release();
-        let mut frame = std::mem::take(&mut self.partial).freeze();
+        let mut frame = self.partial.take().freeze();
         frame.advance(FRAME_HEAD_BYTES);
         Ok(Some((is_compressed, frame)))
     }
@@ -419,9 +458,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
 
     /// Moves bytes from `chunk` to `partial` until `partial` has `len` bytes or `chunk` is empty.
     fn fill(&mut self, len: usize) -> Result<(), Status> {
-        let count = len.saturating_sub(self.partial.len()).min(self.chunk.len());
-        self.held.add(count)?;
-        self.partial.extend_from_slice(&self.chunk.split_to(count));
-        Ok(())
+        let count = len.saturating_sub(self.partial.bytes.len()).min(self.chunk.len());
+        self.partial.append(&self.chunk.split_to(count), len)
     }
 }

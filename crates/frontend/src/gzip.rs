@@ -16,6 +16,10 @@ pub(super) const NAME: &str = "gzip";
 /// Input bytes processed between clock checks. Compressed input can expand a thousandfold.
 const STEP_BYTES: usize = 512;
 
+/// The memory of `flate2`'s encoder and decoder, mostly windows and hash tables.
+pub(super) const ENCODER_BYTES: usize = 352 << 10;
+const DECODER_BYTES: usize = 80 << 10;
+
 /// How long to run before yielding to other tasks.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
@@ -26,10 +30,10 @@ pub(super) async fn deflate(message: Bytes) -> Bytes {
         encoder.write_all(step).expect("a Vec grows");
         pause(&mut slice_start).await;
     }
-    encoder.finish().expect("a Vec grows").into()
+    encoder.finish().expect("a Vec grows").into_boxed_slice().into()
 }
 
-/// Decompresses a message, charging the output to `held` until it is complete.
+/// Decompresses a message, charging it and the output to `held` until that is complete.
 ///
 /// Fails with grpc-go's status if the message is corrupt or exceeds `len_max`. Decompression stops
 /// shortly past that limit.
@@ -39,14 +43,15 @@ pub(super) async fn inflate(
     held: &mut PartialRequest,
 ) -> Result<Bytes, Status> {
     let mut decoder = GzDecoder::new(Vec::new());
-    let (mut slice_start, mut len) = (Instant::now(), 0);
+    let mut slice_start = Instant::now();
+    held.add(DECODER_BYTES + message.len())?;
     for step in message.chunks(STEP_BYTES.min(1 + len_max / 128)) {
+        let before = decoder.get_ref().capacity();
         if decoder.write_all(step).is_err() {
             return Err(corrupt(decoder.header().is_some()));
         }
-        let before = std::mem::replace(&mut len, decoder.get_ref().len());
-        held.add(len - before)?;
-        if len > len_max {
+        held.add(decoder.get_ref().capacity() - before)?;
+        if decoder.get_ref().len() > len_max {
             return Err(too_large(len_max));
         }
         pause(&mut slice_start).await;
@@ -57,7 +62,7 @@ pub(super) async fn inflate(
         return Err(too_large(len_max));
     }
     held.release();
-    Ok(message.into())
+    Ok(message.into_boxed_slice().into())
 }
 
 async fn pause(slice_start: &mut Instant) {

@@ -18,7 +18,7 @@
 
 use std::rc::Rc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use cored_api::status::{Code, Status};
 use cored_api::{Call, LargeResponse, Response as Message, http::endpoints};
 use cored_proto::Method;
@@ -39,7 +39,7 @@ use prost::Message as _;
 
 use super::body::Body;
 use super::chunked::{ChunkedBody, Format};
-use super::receiving::{self, IncomingBody, UNEXPECTED_EOF};
+use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
 use super::{CallMeter, ConnectionInfo, Front, Service, cross_site, grpc, json};
 
 /// The path prefix. The key that follows may contain slashes and percent escapes.
@@ -262,13 +262,12 @@ async fn whole(
     body: &mut impl IncomingBody,
     bytes_max: usize,
 ) -> Result<Bytes, Status> {
-    let (mut held, mut buffer) = (origin.memory.partial_request(), BytesMut::new());
-    while let Some(chunk) = receiving::next_chunk(body, &held, UNEXPECTED_EOF).await? {
-        grpc::check_size(buffer.len() + chunk.len(), bytes_max)?;
-        held.add(chunk.len())?;
-        buffer.extend_from_slice(&chunk);
+    let mut buffer = RequestBuffer::new(origin.memory.partial_request());
+    while let Some(chunk) = receiving::next_chunk(body, &buffer.held, UNEXPECTED_EOF).await? {
+        grpc::check_size(buffer.bytes.len() + chunk.len(), bytes_max)?;
+        buffer.append(&chunk, bytes_max)?;
     }
-    Ok(buffer.freeze())
+    Ok(buffer.take().freeze())
 }
 
 /// Calls a method with the request that `receive` builds, which may have the given size.

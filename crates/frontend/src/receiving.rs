@@ -1,9 +1,10 @@
-//! Reads request bodies in chunks.
+//! Reads request bodies in chunks, and buffers them.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use cored_api::shares::Charge;
 use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use http_body::{Body, Frame};
@@ -17,6 +18,70 @@ pub(super) const UNEXPECTED_EOF: Status = Status::fixed(Code::InvalidArgument, "
 pub(super) trait IncomingBody: Body<Data = Bytes> + Unpin + 'static {}
 
 impl<B: Body<Data = Bytes> + Unpin + 'static> IncomingBody for B {}
+
+/// The received part of a request. Its whole allocation is charged, also while `bytes` is only a
+/// slice of that.
+pub(super) struct RequestBuffer {
+    /// Must grow only through [`RequestBuffer::append`].
+    pub(super) bytes: BytesMut,
+    allocated_bytes: usize,
+    pub(super) held: PartialRequest,
+    /// What `held` covers.
+    held_bytes: usize,
+    /// Replaces `held` between two messages.
+    rest: Option<Charge>,
+}
+
+impl RequestBuffer {
+    pub(super) fn new(held: PartialRequest) -> RequestBuffer {
+        RequestBuffer {
+            bytes: BytesMut::new(),
+            allocated_bytes: 0,
+            held,
+            held_bytes: 0,
+            rest: None,
+        }
+    }
+
+    /// Appends `more`, and allocates no spare capacity beyond `len_max`. Fails if that exceeds the
+    /// connection's share, or the request was evicted.
+    pub(super) fn append(&mut self, more: &[u8], len_max: usize) -> Result<(), Status> {
+        let len = self.bytes.len() + more.len();
+        let must_grow = len > self.bytes.capacity();
+        if must_grow {
+            self.allocated_bytes = (2 * self.bytes.len()).min(len_max).max(len);
+        }
+        self.rest = None;
+        self.held.add_buffered(more.len(), self.allocated_bytes.saturating_sub(self.held_bytes))?;
+        self.held_bytes = self.held_bytes.max(self.allocated_bytes);
+        if must_grow {
+            let mut grown = BytesMut::with_capacity(self.allocated_bytes);
+            grown.extend_from_slice(&self.bytes);
+            self.bytes = grown;
+        }
+        self.bytes.extend_from_slice(more);
+        Ok(())
+    }
+
+    /// Keeps the bytes that follow a message, until the call asks for the next one.
+    pub(super) fn keep_rest(&mut self) -> Result<(), Status> {
+        self.held.release();
+        self.held_bytes = 0;
+        if self.rest.is_none() {
+            self.rest = self.held.hold(self.allocated_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Takes all bytes, and releases their charge.
+    pub(super) fn take(&mut self) -> BytesMut {
+        self.held.release();
+        self.held_bytes = 0;
+        self.allocated_bytes = 0;
+        self.rest = None;
+        std::mem::take(&mut self.bytes)
+    }
+}
 
 /// Waits for the body's next non-empty chunk, ignoring trailers. Fails if the request that `held`
 /// covers is evicted, or with `broken` if reading the body fails.

@@ -52,6 +52,10 @@ impl Head {
         self.text.len() + size_of_val(&self.ends[..])
     }
 
+    pub fn field_count(&self) -> usize {
+        self.ends.len()
+    }
+
     /// Creates a header list that will be sent often enough to be worth indexing in the peer's
     /// HPACK table. It must not contain secrets: an attacker could infer the table's contents from
     /// the length of encrypted headers.

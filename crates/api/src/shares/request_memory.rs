@@ -34,6 +34,7 @@ pub(crate) struct PartialRequests {
 
 struct Entry {
     charge: Charge,
+    received_bytes: usize,
     /// When the request last grew by [`PROGRESS_BYTES`], and its size at that point.
     progress: (Instant, usize),
     /// Wakes the task that waits for the rest of the request.
@@ -76,26 +77,44 @@ impl PartialRequest {
 
     /// Charges `bytes` more. Fails if that exceeds the share, or this request was evicted.
     pub fn add(&mut self, bytes: usize) -> Result<(), Status> {
-        let Some((all, share)) = self.of.as_ref().filter(|_| bytes > 0) else { return Ok(()) };
+        self.add_buffered(bytes, bytes)
+    }
+
+    /// Like [`PartialRequest::add`], for `len` received bytes that made a buffer grow by `bytes`.
+    pub fn add_buffered(&mut self, len: usize, bytes: usize) -> Result<(), Status> {
+        let Some((all, share)) = self.of.as_ref().filter(|_| len > 0) else { return Ok(()) };
         let own = self.number.take();
         let mut entry = match own {
             Some(number) => all.entries.borrow_mut().remove(&number).ok_or(EXHAUSTED)?,
             None => Entry {
                 charge: share.accounts.requests.charge(),
+                received_bytes: 0,
                 progress: (Instant::now(), 0),
                 waker: None,
             },
         };
-        all.grow(&mut entry.charge, bytes)?;
+        if bytes > 0 {
+            all.grow(&mut entry.charge, bytes)?;
+        }
+        entry.received_bytes += len;
         // Keep the position in the eviction order unless the request has made progress.
-        let own = own.filter(|_| entry.charge.amount() < entry.progress.1 + PROGRESS_BYTES);
+        let own = own.filter(|_| entry.received_bytes < entry.progress.1 + PROGRESS_BYTES);
         let number = own.unwrap_or_else(|| {
-            entry.progress = (Instant::now(), entry.charge.amount());
+            entry.progress = (Instant::now(), entry.received_bytes);
             all.next.replace(all.next.get() + 1)
         });
         all.entries.borrow_mut().insert(number, entry);
         self.number = Some(number);
         Ok(())
+    }
+
+    /// Charges a buffer that stays while its call does something else, and so cannot be evicted.
+    pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
+        let Some((all, share)) = self.of.as_ref().filter(|_| bytes > UNCHARGED_BYTES) else {
+            return Ok(None);
+        };
+        let mut charge = share.accounts.requests.charge();
+        all.grow(&mut charge, bytes).map(|()| Some(charge))
     }
 
     /// Waits for `more`, the next part of the request. Fails if it is evicted in the meantime.

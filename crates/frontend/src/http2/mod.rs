@@ -41,6 +41,9 @@ const BYTES_PER_CALL: usize = 1 << 10;
 /// Parsing new headers, or rejecting them, counts like a message of this size.
 const PARSING_BYTES: usize = 4 * BYTES_PER_CALL;
 
+/// What a `HeaderMap` takes for each field, besides its name and value.
+const FIELD_BYTES: usize = 128;
+
 /// How many parsed request headers a connection keeps, and the largest.
 const KNOWN_HEADERS_MAX: usize = 4;
 const KNOWN_HEADERS_BYTES_MAX: usize = 4 << 10;
@@ -375,8 +378,9 @@ impl<C: Service> Driver<'_, C> {
         for request in inbox.opened.drain(..) {
             // A call keeps its headers, and copies some of them.
             let timeout_bytes = request.timeout.as_ref().map_or(0, |timeout| timeout.len());
-            let held =
-                self.origin.memory.hold_request(2 * request.head.len_bytes() + timeout_bytes);
+            let head_bytes =
+                2 * request.head.len_bytes() + FIELD_BYTES * request.head.field_count();
+            let held = self.origin.memory.hold_request(head_bytes + timeout_bytes);
             let is_rejected = held.is_err() || self.spare_streams == 0;
             let exchange = Exchange::new(self.wire, request.stream, held.ok().flatten());
             if is_rejected {

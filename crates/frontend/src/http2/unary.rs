@@ -120,6 +120,7 @@ impl GrpcCall {
             Response::Whole(message, held) => {
                 meter.finish(Code::Ok);
                 meter.messages_sent(1);
+                let held = held.start_sending(2 * message.len() + gzip::ENCODER_BYTES);
                 let message = gzip::deflate(message).await;
                 let held = held.start_sending(message.len());
                 let opening = headers.opening.extended().with("grpc-encoding", gzip::NAME);

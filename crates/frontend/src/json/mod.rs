@@ -15,7 +15,6 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use cored_api::shares::request_memory::PartialRequest;
 use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_api::stream;
@@ -30,7 +29,7 @@ use http::{Method as Verb, Response, StatusCode};
 use super::body::{Body, Chunk};
 use super::chunked::{ChunkedBody, Format};
 use super::clock::Sleep;
-use super::receiving::{self, IncomingBody, UNEXPECTED_EOF};
+use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};
 use super::relay::{Relay, StreamEncoder};
 use super::{CallMeter, ConnectionInfo, Front, Service, deadline, grpc};
 use encoding::Encoding;
@@ -108,6 +107,7 @@ async fn unary<C: Service, B: IncomingBody>(
         let receive = async |bytes_max| {
             // An empty body is an empty message.
             let message = values.message(forms, bytes_max).await?.unwrap_or_default();
+            values.have.take();
             call.message_received();
             Ok(message)
         };
@@ -122,7 +122,7 @@ async fn unary<C: Service, B: IncomingBody>(
         let mut json = BytesMut::with_capacity(2 * response.len() + 256);
         write::message(&response, forms.output, forms.encoding, &mut json)
             .map_err(encoding_status)?;
-        Ok::<_, Status>(Ok((json.freeze(), held)))
+        Ok::<_, Status>(Ok((json, held)))
     };
     let timeout = async {
         match due {
@@ -136,8 +136,8 @@ async fn unary<C: Service, B: IncomingBody>(
         Ok(Ok((json, held))) => {
             call.finish(Code::Ok);
             call.messages_sent(1);
-            let held = held.start_sending(json.len());
-            succeeded(Body::Whole(json, held))
+            let held = held.start_sending(json.capacity());
+            succeeded(Body::Whole(json.freeze(), held))
         }
         Ok(Err(large)) => {
             let json = ChunkedJson::new(forms.output, forms.encoding);
@@ -159,13 +159,18 @@ async fn streaming<C: Service, B: IncomingBody>(
     due: Option<Sleep>,
 ) -> Response<Body> {
     let (responses, replies) = stream::pair();
+    let has_one_request = call.method.kind() == Kind::ServerStream;
     // Invalid JSON fails the stream.
     let receive = async move |bytes_max| {
         if bytes_max == 0 {
             values.skip_rest().await;
             return Ok(None);
         }
-        values.message(forms, bytes_max).await.map_err(|status| Status {
+        let message = values.message(forms, bytes_max).await;
+        if has_one_request {
+            values.have.take();
+        }
+        message.map_err(|status| Status {
             message: format!("Failed to decode request: {}", status.message).into(),
             ..status
         })
@@ -214,17 +219,16 @@ fn encoding_status(failure: write::Failure) -> Status {
 struct ValueReader<B> {
     body: B,
     /// Received bytes not yet returned.
-    have: BytesMut,
+    have: RequestBuffer,
     splitter: Splitter,
-    held: PartialRequest,
     /// Whether the client may still be sending a value that is not malformed.
     is_unread: bool,
 }
 
 impl<B: IncomingBody> ValueReader<B> {
     fn new(body: B, origin: &ConnectionInfo) -> ValueReader<B> {
-        let (have, splitter) = Default::default();
-        ValueReader { body, have, splitter, held: origin.memory.partial_request(), is_unread: true }
+        let have = RequestBuffer::new(origin.memory.partial_request());
+        ValueReader { body, have, splitter: Splitter::default(), is_unread: true }
     }
 
     /// Returns the next value as an encoded message of at most `bytes_max`, or `None` at the end.
@@ -236,40 +240,39 @@ impl<B: IncomingBody> ValueReader<B> {
         self.is_unread = false;
         let Some(value) = self.next(bytes_max).await? else { return Ok(None) };
         let message = read::message(&value, forms.input, forms.encoding).map_err(invalid)?;
-        grpc::check_size(message.len(), bytes_max).map(|()| Some(message.into()))
+        grpc::check_size(message.len(), bytes_max)?;
+        // It was allocated for its JSON, but is charged by its length.
+        Ok(Some(message.into_boxed_slice().into()))
     }
 
     /// Returns the next value without surrounding whitespace, or `None` at the end.
     async fn next(&mut self, bytes_max: usize) -> Result<Option<BytesMut>, Status> {
         loop {
-            let value = self.splitter.next(&mut self.have).map_err(invalid)?;
-            if self.have.is_empty() {
-                self.have = BytesMut::new();
-                self.held.release();
+            let value = self.splitter.next(&mut self.have.bytes).map_err(invalid)?;
+            if self.have.bytes.is_empty() {
+                self.have.take();
             }
-            let len = value.as_ref().unwrap_or(&self.have).len();
+            let len = value.as_ref().unwrap_or(&self.have.bytes).len();
             if len > JSON_PER_MESSAGE * bytes_max {
-                split::validate_prefix(value.as_ref().unwrap_or(&self.have)).map_err(invalid)?;
+                split::validate_prefix(value.as_ref().unwrap_or(&self.have.bytes))
+                    .map_err(invalid)?;
                 self.is_unread = value.is_none() && bytes_max <= DISCARDED_AFTER_BYTES;
                 grpc::check_size(len, bytes_max)?;
             }
             if value.is_some() {
+                self.have.keep_rest()?;
                 return Ok(value);
             }
-            match receiving::next_chunk(&mut self.body, &self.held, UNEXPECTED_EOF).await? {
-                Some(chunk) => {
-                    self.held.add(chunk.len())?;
-                    self.have.extend_from_slice(&chunk);
-                }
-                None if self.have.is_empty() => return Ok(None),
+            match receiving::next_chunk(&mut self.body, &self.have.held, UNEXPECTED_EOF).await? {
+                Some(chunk) => self.have.append(&chunk, JSON_PER_MESSAGE * bytes_max)?,
+                None if self.have.bytes.is_empty() => return Ok(None),
                 None => return Err(UNEXPECTED_EOF),
             }
         }
     }
 
     async fn skip_rest(&mut self) {
-        self.have = BytesMut::new();
-        self.held.release();
+        self.have.take();
         receiving::discard(&mut self.body).await;
     }
 }

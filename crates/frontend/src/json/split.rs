@@ -25,7 +25,7 @@ impl Splitter {
     /// Removes the first value from `buffer`, or returns `None` if it is incomplete. Whitespace
     /// between values is dropped. The caller may only append to `buffer` between calls.
     pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<BytesMut>, String> {
-        buffer.advance(buffer.iter().take_while(|byte| b" \t\r\n".contains(byte)).count());
+        skip_whitespace(buffer);
         for (at, &byte) in buffer.iter().enumerate().skip(self.scanned_bytes) {
             match byte {
                 _ if self.in_escape => self.in_escape = false,
@@ -38,7 +38,9 @@ impl Splitter {
                 b'}' | b']' if self.depth > 1 => self.depth -= 1,
                 b'}' | b']' => {
                     *self = Splitter::default();
-                    return Ok(Some(buffer.split_to(at + 1)));
+                    let value = buffer.split_to(at + 1);
+                    skip_whitespace(buffer);
+                    return Ok(Some(value));
                 }
                 _ => {}
             }
@@ -52,6 +54,10 @@ impl Splitter {
         }
         Ok(None)
     }
+}
+
+fn skip_whitespace(buffer: &mut BytesMut) {
+    buffer.advance(buffer.iter().take_while(|byte| b" \t\r\n".contains(byte)).count());
 }
 
 /// Fails if no further input can turn `prefix` into valid JSON.

@@ -15,6 +15,7 @@ use http_body::{Body, Frame};
 
 use crate::body::Chunk;
 use crate::grpc::{Messages, is_grpc};
+use crate::receiving::RequestBuffer;
 
 /// A request body that arrives in the given chunks.
 struct ChunkedRequest(VecDeque<Bytes>);
@@ -159,4 +160,35 @@ fn grpc_content_types_are_recognized() {
     assert!(grpc.iter().all(|text| is_grpc(text.as_bytes())));
     let other = ["application/grpc-web", "application/json", "", "application/grp"];
     assert!(!other.iter().any(|text| is_grpc(text.as_bytes())));
+}
+
+#[test]
+fn a_chunk_is_charged_while_it_has_further_messages_and_no_message_keeps_it() {
+    let budget = account(100_000);
+    let chunk = Bytes::from(frames(&[b"first", &[7; 60_000], b"last"]));
+    let body = ChunkedRequest([chunk.clone()].into());
+    let mut messages = Messages::new(body, budget.partial_request());
+    let mut next = || block_on(messages.next(100_000)).expect("valid").expect("a message");
+    let _first = [next(), next()];
+    assert!(!is_free(&budget, 50_000));
+    let _last = next();
+    assert!(is_free(&budget, 100_000));
+    assert!(chunk.is_unique());
+}
+
+#[test]
+fn a_partial_message_is_charged_for_its_capacity_and_has_none_to_spare_at_the_end() {
+    let budget = account(1 << 20);
+    let held = || budget.share().expect("a connection").accounts.requests.held();
+    let mut buffer = RequestBuffer::new(budget.partial_request());
+    for _ in 0..100 {
+        buffer.append(&[7; 1000], 100_000).expect("it fits");
+        assert_eq!(held(), buffer.bytes.capacity());
+    }
+    assert_eq!(held(), 100_000);
+    buffer.bytes.advance(99_999);
+    buffer.keep_rest().expect("it fits");
+    assert_eq!(held(), 100_000, "one byte keeps the allocation");
+    buffer.take();
+    assert_eq!(held(), 0);
 }

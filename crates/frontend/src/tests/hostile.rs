@@ -181,6 +181,28 @@ fn unfinished_requests_do_not_block_others() {
 }
 
 #[test]
+fn a_stream_with_one_request_discards_what_follows_it() {
+    let server = TestServer::with(FrontLimits {
+        pools: Pools { requests: 100_000, ..FrontLimits::default().pools },
+        ..FrontLimits::default()
+    });
+    // The echo exceeds the client's window, so each call stays open.
+    let body = [&b"\0\0\0\x9c\x40"[..], &[7; 40_000], &[0; 8000]].concat();
+    client(&server, async |client| {
+        let mut open = Vec::new();
+        for _ in 0..20 {
+            let mut client = client.clone().ready().await.expect("open");
+            let head = request("/etcdserverpb.KV/RangeStream").body(()).expect("a request");
+            let (response, mut sender) = client.send_request(head, false).expect("open");
+            sender.send_data(body.clone().into(), false).expect("open");
+            let mut response = response.await.expect("headers").into_body();
+            response.data().await.expect("the request is not rejected").expect("data");
+            open.push((response, sender));
+        }
+    });
+}
+
+#[test]
 fn http1_connections_are_charged_for_large_headers() {
     let server = TestServer::with(FrontLimits {
         pools: Pools { buffers: 1 << 20, ..FrontLimits::default().pools },
