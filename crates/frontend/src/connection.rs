@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use cored_api::shares::Charge;
 use cored_api::shares::response_memory::Account;
 use cored_http2::{PREFACE, Suspended};
 use futures_lite::future::or;
@@ -21,6 +20,7 @@ use hyper::service::{HttpService, service_fn};
 use super::body::Body;
 use super::clock::Sleep;
 use super::connection_limit::Admission;
+use super::footprint::Footprint;
 use super::http2::Outcome;
 use super::listen::Connection;
 use super::listener::Protocols;
@@ -32,8 +32,9 @@ use super::{ConnectionInfo, Front, Service, http2, route, websocket};
 /// more by default, but no client needs it.
 pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// hyper's read buffer up to this size is covered by the limit on connections.
-const UNCHARGED_BUFFER_BYTES: usize = 16 << 10;
+/// This much of hyper's read buffer is covered by the limit on connections, besides what every
+/// connection may buffer.
+pub(super) const HYPER_BYTES: usize = 16 << 10;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -67,6 +68,7 @@ pub(super) async fn serve<C: Service>(
         has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
         client: super::listen::remote_address(&stream),
         memory: memory.clone(),
+        footprint: Footprint::new(super::share(&memory)),
         upgrade: Default::default(),
     });
     let socket = match Socket::new(Rc::clone(&front), stream, session, unread) {
@@ -103,6 +105,10 @@ pub(super) async fn serve<C: Service>(
         || matches!(served, Err(CloseReason::Http2(_) | CloseReason::NoGrpc));
     if let Err(reason) = served {
         reason.log(&origin);
+        if let CloseReason::Buffers = reason {
+            // No charge covers the output.
+            return;
+        }
     }
     let mut timeout = front.clock.sleep(FLUSH_TIMEOUT);
     poll_fn(|cx| match (socket.poll_close(must_discard, cx), ticket.stage(cx)) {
@@ -144,13 +150,11 @@ async fn serve_http1<C: Service>(
         Box::pin(async move { Ok::<_, Infallible>(route::serve(front, origin, request).await) })
     });
     let mut connection = http1_settings(front).serve_connection(socket.clone(), service);
-    let mut buffered = super::share(&origin.memory).accounts.buffers.charge();
-    let driven = drive(Pin::new(&mut connection), socket, ticket, &mut buffered);
+    let driven = drive(Pin::new(&mut connection), socket, ticket, &origin.footprint);
     or(driven, detect_stall(front, &origin.memory)).await?;
     let Some(upgrade) = origin.upgrade.take() else { return Ok(()) };
     let early = connection.into_parts().read_buf;
     let websocket = websocket::serve(front, origin, *upgrade, socket.clone(), early, ticket);
-    let websocket = async { websocket.await.map_err(CloseReason::Socket) };
     or(websocket, detect_stall(front, &origin.memory)).await
 }
 
@@ -199,7 +203,7 @@ async fn drive<S, C>(
     mut connection: Pin<&mut http1::Connection<Socket<Front<C>>, S>>,
     socket: &Socket<Front<C>>,
     ticket: &mut Ticket,
-    buffered: &mut Charge,
+    footprint: &Footprint,
 ) -> Result<(), CloseReason>
 where
     S: HttpService<Incoming, ResBody = Body>,
@@ -218,10 +222,8 @@ where
         }
         socket.reset_read_budget();
         let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
-        // The buffer is up to twice the room in it, and a call copies its headers.
-        if !buffered.resize(3 * socket.offered_bytes().saturating_sub(UNCHARGED_BUFFER_BYTES)) {
-            return Poll::Ready(Err(CloseReason::Buffers));
-        }
+        // The output is small enough for the limit on connections.
+        footprint.charge_buffers(socket.input_bytes().saturating_sub(HYPER_BYTES))?;
         match socket.poll_send(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(CloseReason::Socket(error))),
             _ => polled,

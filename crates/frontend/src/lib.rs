@@ -11,7 +11,7 @@
 //! ```text
 //! listener          a listening socket
 //! listen            accepts connections              placement   picks their cores
-//! connection_limit  limits the number of connections
+//! connection_limit  limits the number of connections footprint   the memory of one
 //! connection        protocol detection, HTTP/1.1     http2       HTTP/2
 //! socket            a buffered socket                clock       timers
 //! route             picks gRPC, gateway or endpoint  access      allowed hosts and origins
@@ -33,6 +33,7 @@ mod connection_limit;
 mod cross_site;
 mod deadline;
 mod endpoints;
+mod footprint;
 mod frames;
 pub mod grpc;
 mod gzip;
@@ -243,6 +244,7 @@ struct ConnectionInfo {
     /// The request that upgrades the connection to a WebSocket.
     upgrade: websocket::Slot,
     memory: Account,
+    footprint: footprint::Footprint,
 }
 
 /// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all

@@ -15,12 +15,13 @@ use cored_net::runtime::Stream;
 use cored_net::tls::Session;
 use hyper::rt::{ReadBufCursor, Write as _};
 
-/// Once this much is buffered, hyper's next write waits for a flush.
-const BUFFERED_MAX: usize = 128 << 10;
+/// Once this much is buffered, hyper's next write waits for a flush. The rest of a response stays
+/// in its body, where a reservation covers it.
+pub(super) const BUFFERED_MAX: usize = 32 << 10;
 
 /// Writes of at least this size bypass an empty buffer: copying would cost more than the system
 /// call.
-const DIRECT_MIN: usize = 64 << 10;
+const DIRECT_MIN: usize = BUFFERED_MAX;
 
 /// Maximum bytes read per poll of a connection before yielding, so that a client that sends
 /// continuously cannot monopolize the core.
@@ -30,7 +31,10 @@ const READ_MAX: usize = 64 << 10;
 const SPARE_MAX: usize = 64;
 
 /// Larger output buffers are not reused.
-const SPARE_BYTES_MAX: usize = 2 * BUFFERED_MAX;
+const SPARE_BYTES_MAX: usize = 256 << 10;
+
+/// Smaller output buffers are not trimmed.
+const TRIMMED_BYTES_MIN: usize = 4 << 10;
 
 /// Buffers shared by a core's sockets, so that idle connections hold none.
 #[derive(Debug)]
@@ -57,6 +61,15 @@ impl Buffers {
             spare.push(buffer);
         }
     }
+
+    /// Replaces a buffer that has to wait for its client, if most of it is unused or `sent`.
+    pub(super) fn trim(&self, buffer: &mut Vec<u8>, sent: &mut usize) {
+        if buffer.capacity() > TRIMMED_BYTES_MIN.max(2 * (buffer.len() - *sent)) {
+            let rest = buffer[*sent..].to_vec();
+            *sent = 0;
+            self.give(std::mem::replace(buffer, rest));
+        }
+    }
 }
 
 /// A socket handle. hyper and the connection's task each hold a clone.
@@ -77,6 +90,8 @@ struct State {
     /// Decrypted bytes that hyper has not read yet. Without TLS, only a connection's first bytes go
     /// here.
     unread: BytesMut,
+    /// Its capacity before hyper has read from it.
+    unread_capacity: usize,
     /// Output waiting to be encrypted.
     unsealed: Vec<u8>,
     /// Output ready for the socket, and how much of it has been sent.
@@ -115,6 +130,7 @@ impl<O: Owner> Socket<O> {
         let state = State {
             stream: Stream::new(stream)?,
             session,
+            unread_capacity: unread.capacity(),
             unread,
             unsealed: Vec::new(),
             out: Vec::new(),
@@ -232,8 +248,18 @@ impl<O: Owner> Socket<O> {
         write(self.state.borrow_mut().output_buffer(self.owner.buffers()));
     }
 
-    pub(super) fn offered_bytes(&self) -> usize {
-        self.state.borrow().offered_bytes
+    /// The capacity of all buffers.
+    #[inline]
+    pub(super) fn buffer_bytes(&self) -> usize {
+        let state = self.state.borrow();
+        state.input_bytes() + state.unsealed.capacity() + state.out.capacity()
+    }
+
+    /// The capacity of the buffers for input, including hyper's.
+    pub(super) fn input_bytes(&self) -> usize {
+        let state = self.state.borrow();
+        // hyper's is up to twice the room in it, and a call copies its headers.
+        state.input_bytes() + 3 * state.offered_bytes
     }
 
     pub(super) fn output_bytes(&self) -> usize {
@@ -245,8 +271,11 @@ impl State {
     fn poll_send(&mut self, cx: &mut Context<'_>, owner: &impl Owner) -> Poll<io::Result<()>> {
         loop {
             while self.sent < self.out.len() {
-                let rest = &self.out[self.sent..];
-                let count = ready!(self.stream.poll_write(cx, rest))?;
+                let Poll::Ready(count) = self.stream.poll_write(cx, &self.out[self.sent..])? else {
+                    owner.buffers().trim(&mut self.out, &mut self.sent);
+                    owner.buffers().trim(&mut self.unsealed, &mut 0);
+                    return Poll::Pending;
+                };
                 owner.sent(count);
                 self.sent += count;
             }
@@ -277,6 +306,7 @@ impl State {
             let Some(session) = &self.session else {
                 let count = ready!(self.poll_socket(cx, owner, &mut buffer[..limit]))?;
                 self.unread.extend_from_slice(&buffer[..count]);
+                self.unread_capacity = self.unread.capacity();
                 return Poll::Ready(Ok(count > 0));
             };
             if session.has_peer_closed() {
@@ -285,6 +315,7 @@ impl State {
             let count = ready!(self.poll_socket(cx, owner, &mut buffer))?;
             let session = self.session.as_mut().expect("just seen");
             session.open(&buffer[..count], &mut self.unread)?;
+            self.unread_capacity = self.unread.capacity();
             if count == 0 || !self.unread.is_empty() {
                 return Poll::Ready(Ok(count > 0));
             }
@@ -318,6 +349,12 @@ impl State {
             *gathering = buffers.take();
         }
         gathering
+    }
+
+    #[inline]
+    fn input_bytes(&self) -> usize {
+        let unread_bytes = if self.unread.is_empty() { 0 } else { self.unread_capacity };
+        unread_bytes + self.session.as_ref().map_or(0, |session| session.buffer_bytes())
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -370,13 +407,8 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
             self.owner.sent(count);
             return Poll::Ready(Ok(count));
         }
-        let count = bytes.len().min(BUFFERED_MAX);
+        let count = bytes.len().min(BUFFERED_MAX - state.buffered_bytes());
         state.output_buffer(self.owner.buffers()).extend_from_slice(&bytes[..count]);
-        if state.sent >= BUFFERED_MAX {
-            // With a slow reader the buffer may never drain, so discard what has been sent.
-            state.out.drain(..state.sent);
-            state.sent = 0;
-        }
         Poll::Ready(Ok(count))
     }
 
@@ -399,5 +431,23 @@ impl<O: Owner> hyper::rt::Write for Socket<O> {
             return state.stream.poll_close(cx);
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_few_unsent_bytes_do_not_keep_a_large_buffer() {
+        let buffers = Buffers::default();
+        let mut buffer = vec![7; 200_000];
+        let mut sent = 50_000;
+        buffers.trim(&mut buffer, &mut sent);
+        assert_eq!((buffer.len(), sent), (200_000, 50_000), "most of it is needed");
+        sent = 199_990;
+        buffers.trim(&mut buffer, &mut sent);
+        assert_eq!((buffer.capacity(), &buffer[sent..]), (10, &[7; 10][..]));
+        assert_eq!(buffers.take().capacity(), 200_000);
     }
 }

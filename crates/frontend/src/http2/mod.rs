@@ -12,7 +12,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use cored_api::shares::Charge;
 use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest, PeerLimits, Suspended};
@@ -46,7 +45,7 @@ const FIELD_BYTES: usize = 128;
 
 /// How many parsed request headers a connection keeps, and the largest.
 const KNOWN_HEADERS_MAX: usize = 4;
-const KNOWN_HEADERS_BYTES_MAX: usize = 4 << 10;
+const KNOWN_HEADERS_BYTES_MAX: usize = 2 << 10;
 
 /// A connection that is about to move is not read while its calls finish, for this long plus a
 /// [`TICK`] at most. If they take longer, the next attempt waits.
@@ -59,9 +58,6 @@ const CONNECTION_BYTES_MAX: u32 = 4 << 20;
 
 /// Stop reading from a client while this much output is pending for it.
 const WAITING_BYTES_MAX: usize = 1 << 20;
-
-/// Buffered bytes up to this size are covered by the limit on connections.
-const UNCHARGED_BUFFER_BYTES: usize = 32 << 10;
 
 const TOO_MANY_STREAMS: Status = Status::fixed(
     Code::ResourceExhausted,
@@ -154,7 +150,7 @@ pub(super) async fn serve<C: Service>(
         moving: None,
         stays_until: now,
         unread: None,
-        buffered: share(&origin.memory).accounts.buffers.charge(),
+        is_charge_due: false,
         streams: 0,
         spare_streams: 0,
         has_rejected: false,
@@ -187,8 +183,8 @@ struct Driver<'a, C> {
     stays_until: Instant,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
-    /// Covers the data that no call has read, and the output that the client has not.
-    buffered: Charge,
+    /// The buffers exceed their charge. The next poll charges what the calls have not read by then.
+    is_charge_due: bool,
     /// How many of the core's open streams belong to this connection.
     streams: usize,
     /// How many more streams this connection may open before its limit is recomputed.
@@ -258,7 +254,7 @@ impl<C: Service> Driver<'_, C> {
                 ReadOutcome::End => return Poll::Ready(Ok(Outcome::Closed)),
             }
         }
-        if self.calls_left == 0 {
+        if self.calls_left == 0 || self.is_charge_due {
             cx.waker().wake_by_ref();
         }
         self.wire.sender.set(waker.or_else(|| Some(cx.waker().clone())));
@@ -279,11 +275,14 @@ impl<C: Service> Driver<'_, C> {
         let owned = share(&self.origin.memory).set_streams(self.streams);
         self.spare_streams = self.front.streams.change(before, self.streams, owned) - self.streams;
         let waiting_bytes = connection.output().len() + self.socket.output_bytes();
-        let bytes = connection.buffer_bytes() + self.socket.output_bytes();
+        let bytes = connection.buffer_bytes() + self.socket.buffer_bytes();
         drop(connection);
         self.track_backlog(waiting_bytes);
-        if checks_buffers && !self.buffered.resize(bytes.saturating_sub(UNCHARGED_BUFFER_BYTES)) {
-            return Err(CloseReason::Buffers);
+        let footprint = &self.origin.footprint;
+        // A smaller charge always succeeds.
+        self.is_charge_due = !checks_buffers && !footprint.covers(bytes);
+        if !self.is_charge_due {
+            footprint.charge_buffers(bytes)?;
         }
         Ok(waiting_bytes < WAITING_BYTES_MAX)
     }
@@ -345,6 +344,7 @@ impl<C: Service> Driver<'_, C> {
     fn send(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         loop {
             if self.socket.poll_send(cx).map_err(CloseReason::Socket)?.is_pending() {
+                self.wire.buffers.trim(self.wire.connection.borrow_mut().output(), &mut 0);
                 return Ok(false);
             }
             let mut connection = self.wire.connection.borrow_mut();

@@ -11,16 +11,13 @@ use std::time::Instant;
 use cored_api::request_queue::Completions;
 use cored_api::status::{Code, Status};
 use cored_api::{ParkedCall, Progress, Response};
-use cored_http2::End;
+use cored_http2::{End, StreamTable};
 
 use super::Exchange;
 use crate::body::{Body, Chunk};
 use crate::chunked::ChunkedBody;
 use crate::grpc::{self, CallHeaders};
 use crate::{CallMeter, deadline, gzip, spawn};
-
-/// Capacity that a connection retains while it has no parked calls.
-const KEPT_CALLS: usize = 1024;
 
 /// One check fails at most this many calls, in a few milliseconds. The next one continues.
 const EXPIRED_MAX: usize = 1024;
@@ -37,7 +34,7 @@ pub(crate) struct GrpcCall {
 #[derive(Default)]
 pub(super) struct ParkedCalls {
     /// By stream ID. The limit on streams bounds them.
-    calls: RefCell<foldhash::HashMap<u32, (GrpcCall, ParkedCall)>>,
+    calls: RefCell<StreamTable<(GrpcCall, ParkedCall)>>,
     completions: Rc<Completions>,
     /// No call's deadline is earlier. It is not raised when a call ends, so that a deadline normally
     /// costs one comparison.
@@ -145,10 +142,6 @@ impl ParkedCalls {
     #[inline]
     pub(super) fn poll_finish(&self, cx: &Context<'_>) -> Poll<usize> {
         let Poll::Ready(stream) = self.completions.poll_next(cx) else {
-            let mut calls = self.calls.borrow_mut();
-            if calls.is_empty() && calls.capacity() > 2 * KEPT_CALLS {
-                calls.shrink_to(KEPT_CALLS);
-            }
             return Poll::Pending;
         };
         let Some((call, mut parked)) = self.take(stream) else { return Poll::Ready(0) };
@@ -170,8 +163,12 @@ impl ParkedCalls {
     /// Fails the calls whose deadline has passed. O(calls).
     pub(super) fn expire(&self, now: Instant) {
         let mut calls = self.calls.borrow_mut();
-        let expired = calls.extract_if(|_, (call, _)| call.due.is_some_and(|due| due <= now));
-        expired.take(EXPIRED_MAX).for_each(|(_, (call, _))| call.respond(Err(deadline::EXCEEDED)));
+        let expired = calls.iter().filter(|(_, (call, _))| call.due.is_some_and(|due| due <= now));
+        let expired: Vec<u32> = expired.map(|(stream, _)| *stream).take(EXPIRED_MAX).collect();
+        for stream in expired {
+            let (call, _) = calls.remove(&stream).expect("it was just found");
+            call.respond(Err(deadline::EXCEEDED));
+        }
         self.first_due.set(calls.values().filter_map(|(call, _)| call.due).min());
     }
 

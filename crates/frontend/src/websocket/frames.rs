@@ -72,7 +72,8 @@ impl Decoder {
                         return Ok(None);
                     }
                     input.advance(header_len);
-                    let mut content = input.split_to(len as usize);
+                    let mut content = BytesMut::from(&input[..len as usize]);
+                    input.advance(len as usize);
                     unmask(&mut content, &mut mask);
                     return Ok(Some((control, content.freeze())));
                 }

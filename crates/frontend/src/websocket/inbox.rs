@@ -88,6 +88,12 @@ impl<O: Owner> Inbox<O> {
         self.0.borrow_mut().ping.take()
     }
 
+    /// The capacity of the buffers.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        let state = self.0.borrow();
+        state.input.capacity() + state.payload.capacity()
+    }
+
     /// Whether anything arrived since the last call.
     pub(super) fn take_activity(&self) -> bool {
         std::mem::take(&mut self.0.borrow_mut().is_active)
@@ -123,6 +129,8 @@ impl<O: Owner> State<O> {
                 Err(_) => self.close_code = Some(CloseCode::Protocol),
             }
         }
+        // At most the start of a frame is left, which must not keep the buffer of a whole read.
+        self.input = BytesMut::from(&self.input[..]);
         self.input.len() < before || self.close_code.is_some()
     }
 }

@@ -36,14 +36,12 @@ use sha1::{Digest as _, Sha1};
 use tungstenite::protocol::frame::coding::{CloseCode, Control};
 
 use super::body::{Body, with_reservation};
+use super::connection::{CloseReason, HYPER_BYTES};
 use super::shutdown::{Stage, Ticket};
-use super::socket::Socket;
+use super::socket::{BUFFERED_MAX, Socket};
 use super::{ConnectionInfo, Front, Service, endpoints, json};
 use frames::Encoder;
 use inbox::Inbox;
-
-/// Responses are sent in chunks of about this size, each after the socket has accepted the last.
-const CHUNK_BYTES: usize = 64 << 10;
 
 /// How long to wait for the client's close frame after sending ours.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -132,7 +130,7 @@ pub(super) async fn serve<C: Service>(
     socket: Socket<Front<C>>,
     early: Bytes,
     ticket: &mut Ticket,
-) -> io::Result<()> {
+) -> Result<(), CloseReason> {
     let inbox = Inbox::new(socket.clone(), &early);
     let session = async {
         let Upgrade { path, parts } = upgrade;
@@ -159,9 +157,11 @@ pub(super) async fn serve<C: Service>(
             return Poll::Ready(Ok(()));
         }
         socket.reset_read_budget();
-        let polled = session.as_mut().poll(cx);
+        let polled = session.as_mut().poll(cx).map_err(CloseReason::Socket);
+        let input_bytes = socket.input_bytes() + inbox.buffer_bytes();
+        origin.footprint.charge_buffers(input_bytes.saturating_sub(HYPER_BYTES))?;
         // A client that does not read gets no further pongs, which bounds the send buffer.
-        while socket.poll_send(cx)?.is_ready()
+        while socket.poll_send(cx).map_err(CloseReason::Socket)?.is_ready()
             && let Some(ping) = inbox.take_ping()
         {
             socket.push(|out| frames::control(Control::Pong, &ping, out));
@@ -177,7 +177,7 @@ async fn send<C>(socket: &Socket<Front<C>>, mut body: Body) -> io::Result<()> {
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         let Ok(mut data) = frame.map_err(io::Error::other)?.into_data() else { continue };
         while data.has_remaining() {
-            let part = &data.chunk()[..data.chunk().len().min(CHUNK_BYTES)];
+            let part = &data.chunk()[..data.chunk().len().min(BUFFERED_MAX)];
             let is_end = part.len() == data.remaining() && body.is_end_stream();
             socket.push(|out| encoder.encode(part, is_end, out));
             data.advance(part.len());

@@ -12,6 +12,8 @@ pub struct Session {
     connection: Connection,
     common_name: Option<Arc<str>>,
     has_peer_closed: bool,
+    /// What `open` has received since it last returned data.
+    incomplete_bytes: usize,
 }
 
 impl Session {
@@ -19,7 +21,7 @@ impl Session {
         // No limit is needed: the caller bounds its writes, and `seal` drains the buffer
         // immediately.
         connection.set_buffer_limit(None);
-        Session { connection, common_name, has_peer_closed: false }
+        Session { connection, common_name, has_peer_closed: false, incomplete_bytes: 0 }
     }
 
     /// The client certificate's common name, or `None` without `--client-cert-auth`.
@@ -36,6 +38,12 @@ impl Session {
         self.has_peer_closed
     }
 
+    /// An upper bound on the memory for an incomplete record or handshake message. rustls accepts
+    /// 64 KiB of the latter at any time, in a buffer that grows by doubling.
+    pub fn buffer_bytes(&self) -> usize {
+        2 * self.incomplete_bytes
+    }
+
     /// Decrypts `sealed` and appends the result to `plain`. With an empty `sealed`, appends any
     /// data that arrived with the end of the handshake. Fails on a protocol violation.
     pub fn open(&mut self, mut sealed: &[u8], plain: &mut BytesMut) -> io::Result<()> {
@@ -48,13 +56,14 @@ impl Session {
                     return Ok(());
                 }
                 plain.extend_from_slice(chunk);
+                self.incomplete_bytes = 0;
                 let len = chunk.len();
                 reader.consume(len);
             }
             if sealed.is_empty() {
                 return Ok(());
             }
-            self.connection.read_tls(&mut sealed)?;
+            self.incomplete_bytes += self.connection.read_tls(&mut sealed)?;
             self.connection.process_new_packets().map_err(io::Error::other)?;
         }
     }
