@@ -19,7 +19,7 @@ use crate::status::Status;
 pub const WAITING_BYTES_MAX: usize = 256 << 10;
 
 /// Capacity that an empty queue retains.
-const KEPT_RUNS: usize = 32;
+pub(crate) const KEPT_RUNS: usize = 32;
 
 /// A run's size including its queue slot. The slot counts twice because a `VecDeque` grows by
 /// doubling.

@@ -5,7 +5,7 @@
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -24,6 +24,7 @@ use super::footprint::Footprint;
 use super::http2::Outcome;
 use super::listen::Connection;
 use super::listener::Protocols;
+use super::pressure::Verdict;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Owner, Socket};
 use super::{ConnectionInfo, Front, Service, http2, route, websocket};
@@ -68,46 +69,79 @@ pub(super) async fn serve<C: Service>(
         has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
         client: super::listen::remote_address(&stream),
         memory: memory.clone(),
-        footprint: Footprint::new(super::share(&memory)),
+        footprint: Rc::new(Footprint::new(super::share(&memory))),
         upgrade: Default::default(),
     });
     let socket = match Socket::new(Rc::clone(&front), stream, session, unread) {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
     };
+    // It is declared after the socket, and so dropped before it.
     let admission = admission.watch(socket.fd());
-    let head = front.clock.sleep(front.config.limits.head_timeout);
-    let is_http2 = match resumed {
-        Some(_) => true,
-        None => match speaks_http2(&socket, &mut ticket, head).await {
-            Some(is_http2) => is_http2,
-            None => return,
-        },
+    let registration = front.registry.register(&origin.footprint);
+    let destination = {
+        let mut served = pin!(serve_socket(&front, &origin, &socket, resumed, &mut ticket));
+        poll_fn(|cx| {
+            let verdict = registration.verdict(cx);
+            if verdict == Verdict::Close {
+                CloseReason::Pressure.log(&origin);
+                socket.abort();
+                return Poll::Ready(None);
+            }
+            let was_paused = socket.set_paused(verdict == Verdict::Pause);
+            if verdict == Verdict::Pause && !was_paused {
+                log_pause(&origin);
+            }
+            served.as_mut().poll(cx)
+        })
+        .await
     };
+    if let Some(Destination { core, http2 }) = destination {
+        hand_over(&front, core, socket, admission, offer, http2);
+    }
+}
+
+/// Where a connection continues, and its state if it has spoken HTTP/2.
+struct Destination {
+    core: usize,
+    http2: Option<Box<Suspended>>,
+}
+
+/// Serves a connection until it is closed, or must move to another core.
+async fn serve_socket<C: Service>(
+    front: &Rc<Front<C>>,
+    origin: &Rc<ConnectionInfo>,
+    socket: &Socket<Front<C>>,
+    resumed: Option<Box<Suspended>>,
+    ticket: &mut Ticket,
+) -> Option<Destination> {
+    let head = front.clock.sleep(front.config.limits.head_timeout);
+    let is_http2 = resumed.is_some() || speaks_http2(socket, ticket, head).await?;
     let served = if is_http2 {
-        let served = http2::serve(&front, &origin, &socket, resumed, &mut ticket);
-        match or(served, detect_stall(&front, &memory)).await {
+        let served = http2::serve(front, origin, socket, resumed, ticket);
+        match or(served, detect_stall(front, &origin.memory)).await {
             Ok(Outcome::Moves(core, state)) => {
-                return hand_over(&front, core, socket, admission, offer, Some(state));
+                return Some(Destination { core, http2: Some(state) });
             }
             served => served.map(drop),
         }
-    } else if offer == Protocols::Grpc {
+    } else if origin.offer == Protocols::Grpc {
         Err(CloseReason::NoGrpc)
     } else if let Some(core) = front.incoming.core_for_http1() {
-        return hand_over(&front, core, socket, admission, offer, None);
+        return Some(Destination { core, http2: None });
     } else {
-        serve_http1(&front, &origin, &socket, &mut ticket).await
+        serve_http1(front, origin, socket, ticket).await
     };
     // Keep discarding input while closing. Otherwise a late frame such as a ping would make the OS
     // reset the connection, and the client could lose the last bytes.
     let must_discard = is_http2 && served.is_ok()
         || matches!(served, Err(CloseReason::Http2(_) | CloseReason::NoGrpc));
     if let Err(reason) = served {
-        reason.log(&origin);
+        reason.log(origin);
         if let CloseReason::Buffers = reason {
             // No charge covers the output.
-            return;
+            socket.abort();
+            return None;
         }
     }
     let mut timeout = front.clock.sleep(FLUSH_TIMEOUT);
@@ -116,7 +150,16 @@ pub(super) async fn serve<C: Service>(
         _ => Pin::new(&mut timeout).poll(cx),
     })
     .await;
-    drop(admission);
+    None
+}
+
+fn log_pause(origin: &ConnectionInfo) {
+    tracing::warn!(
+        remote_addr = origin.client.map(|client| client.to_string()),
+        held_bytes = origin.footprint.bytes(),
+        reason = %CloseReason::Pressure,
+        "pausing a connection"
+    );
 }
 
 /// Passes a connection to another core.
@@ -224,7 +267,9 @@ where
         let polled = connection.as_mut().poll(cx).map_err(CloseReason::Http1);
         // The output is small enough for the limit on connections.
         footprint.charge_buffers(socket.input_bytes().saturating_sub(HYPER_BYTES))?;
-        match socket.poll_send(cx) {
+        let sent = socket.poll_send(cx);
+        footprint.report(1, socket.buffer_bytes());
+        match sent {
             Poll::Ready(Err(error)) => Poll::Ready(Err(CloseReason::Socket(error))),
             _ => polled,
         }
@@ -240,6 +285,8 @@ pub(super) enum CloseReason {
     Stalled,
     #[error("its buffers exceed its share of memory")]
     Buffers,
+    #[error("the member is short of memory, and this client holds the most")]
+    Pressure,
     #[error("keepalive ping timed out")]
     PingTimeout,
     #[error("HTTP/1.1 protocol error or client disconnect")]
@@ -258,8 +305,9 @@ impl CloseReason {
         use CloseReason::*;
         let remote_addr = origin.client.map(|client| client.to_string());
         match self {
-            Stalled | Buffers | PingTimeout | Http2(_) => {
-                tracing::warn!(remote_addr, reason = %self, "closing a connection");
+            Stalled | Buffers | Pressure | PingTimeout | Http2(_) => {
+                let held_bytes = origin.footprint.bytes();
+                tracing::warn!(remote_addr, held_bytes, reason = %self, "closing a connection");
             }
             Shutdown | Http1(_) | NoGrpc | Socket(_) => {
                 tracing::debug!(remote_addr, error = %self, "connection closed abnormally");

@@ -1,6 +1,6 @@
 //! The memory of one connection, whatever its protocol.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use cored_api::shares::{Charge, Share};
@@ -10,14 +10,36 @@ use super::connection::CloseReason;
 /// Buffers up to this size are covered by the limit on connections.
 const UNCHARGED_BUFFER_BYTES: usize = 32 << 10;
 
+/// What an idle connection and an idle stream take for their tasks and state, as measured.
+const CONNECTION_BYTES: usize = 14 << 10;
+const STREAM_BYTES: usize = 7 << 10;
+
 pub(super) struct Footprint {
+    pub(super) share: Rc<Share>,
+    /// All that the frontend holds for the connection, charged or not.
+    own_bytes: Cell<usize>,
     /// Covers the data that no call has read, and the output that the client has not.
     buffers: RefCell<Charge>,
 }
 
 impl Footprint {
     pub(super) fn new(share: &Rc<Share>) -> Footprint {
-        Footprint { buffers: RefCell::new(share.accounts.buffers.charge()) }
+        Footprint {
+            share: Rc::clone(share),
+            own_bytes: Cell::new(CONNECTION_BYTES),
+            buffers: RefCell::new(share.accounts.buffers.charge()),
+        }
+    }
+
+    /// The memory that closing the connection would free, except for its watchers.
+    pub(super) fn bytes(&self) -> usize {
+        self.own_bytes.get() + self.share.call_bytes()
+    }
+
+    /// Records the connection's open streams, and the `bytes` of all its buffers and tables.
+    #[inline]
+    pub(super) fn report(&self, streams: usize, bytes: usize) {
+        self.own_bytes.set(CONNECTION_BYTES + streams * STREAM_BYTES + bytes);
     }
 
     /// Whether the charge suffices for buffers with a capacity of `bytes`.

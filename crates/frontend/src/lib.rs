@@ -13,6 +13,7 @@
 //! listen            accepts connections              placement   picks their cores
 //! connection_limit  limits the number of connections footprint   the memory of one
 //! connection        protocol detection, HTTP/1.1     http2       HTTP/2
+//! pressure          pauses or closes those that hold the most memory
 //! socket            a buffered socket                clock       timers
 //! route             picks gRPC, gateway or endpoint  access      allowed hosts and origins
 //! grpc              frames, metadata and status      deadline    call timeouts
@@ -42,6 +43,7 @@ mod json;
 mod listen;
 mod listener;
 mod placement;
+mod pressure;
 mod raw;
 mod receiving;
 mod relay;
@@ -76,6 +78,7 @@ use cored_proto::Method;
 pub use access::Access;
 pub use listen::{Acceptor, Connection, Incoming};
 pub use listener::{Listener, Protocols, Security};
+pub use pressure::{ClientMemory, Relief};
 
 /// Limits on connections, requests and responses.
 #[derive(Clone, Debug)]
@@ -227,6 +230,7 @@ struct Front<C> {
     responses: Memory,
     streams: http2::Streams,
     incoming: Incoming,
+    registry: Rc<pressure::Registry>,
     heads: grpc::Heads,
     inbox: RefCell<cored_http2::Inbox>,
     /// When a socket was last read. Serves as the arrival time of the requests in that read.
@@ -244,7 +248,7 @@ struct ConnectionInfo {
     /// The request that upgrades the connection to a WebSocket.
     upgrade: websocket::Slot,
     memory: Account,
-    footprint: footprint::Footprint,
+    footprint: Rc<footprint::Footprint>,
 }
 
 /// Serves `incoming` on the current executor until the [`Acceptor`] stops. Then sends GOAWAY to all
@@ -256,6 +260,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     let FrontLimits { response_timeout, partial_pause_max, .. } = config.limits;
     let responses = Memory::new(Rc::clone(&shares), response_timeout, partial_pause_max);
     let streams = http2::Streams::new(config.limits.all_streams_max, Arc::clone(&incoming.streams));
+    let registry = Rc::new(pressure::Registry::new(incoming.client_memory()));
     let front = Rc::new(Front {
         config,
         calls,
@@ -267,6 +272,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
         responses,
         streams,
         incoming,
+        registry: Rc::clone(&registry),
         heads: grpc::Heads::default(),
         inbox: RefCell::default(),
         received: Cell::new(Instant::now()),
@@ -274,6 +280,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     let clock = front.clock.clone();
     runtime::spawn(async move { clock.run().await });
     runtime::spawn(async move { shares.run(runtime::pause).await });
+    runtime::spawn(async move { registry.run().await });
     while let Some(connection) = front.incoming.next().await {
         let memory = front.responses.account(listen::remote_address(&connection.stream));
         spawn(&memory.clone(), connection::serve(Rc::clone(&front), connection, memory));

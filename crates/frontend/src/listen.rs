@@ -24,6 +24,7 @@ use super::FrontLimits;
 use super::connection_limit::{Admission, ConnectionTracker};
 use super::listener::{Listener, Protocols, Security};
 use super::placement::Placement;
+use super::pressure::ClientMemory;
 
 /// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
 /// soon as a connection closes.
@@ -94,13 +95,15 @@ impl Acceptor {
             visits: Mutex::default(),
         });
         let (streams, shares) = (Arc::default(), Arc::default());
-        let incoming = |core| Incoming {
+        let incoming = |(core, memory)| Incoming {
             core,
+            memory,
             shared: Arc::clone(&shared),
             streams: Arc::clone(&streams),
             shares: Arc::clone(&shares),
         };
-        let incoming = (0..cores).map(incoming).collect();
+        let incoming =
+            ClientMemory::for_cores(cores).into_iter().enumerate().map(incoming).collect();
         // Connections in a handshake are never evicted, so they must not take all the slots.
         let max = limits.handshakes_max.min(limits.connections_max / 2);
         let timeout = limits.handshake_timeout;
@@ -243,6 +246,7 @@ fn reject(stream: &TcpStream, error: &io::Error) {
 pub struct Incoming {
     core: usize,
     shared: Arc<Shared>,
+    memory: ClientMemory,
     /// Open streams across all cores.
     pub(super) streams: Arc<AtomicUsize>,
     pub(super) shares: Arc<cored_api::shares::MemberShares>,
@@ -278,6 +282,11 @@ impl Incoming {
     pub fn yield_descriptors(&self) -> Box<dyn Fn()> {
         let open = Arc::clone(&self.shared.open);
         Box::new(move || open.yield_descriptors())
+    }
+
+    /// Returns the handle that pauses or closes this core's connections when memory is short.
+    pub fn client_memory(&self) -> ClientMemory {
+        self.memory.clone()
     }
 
     /// Returns the next connection, or `None` once the acceptor has stopped.

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use cored_net::runtime::Stream;
@@ -101,6 +102,8 @@ struct State {
     read: usize,
     /// The most room that hyper has offered for a read. Its buffer keeps that capacity.
     offered_bytes: usize,
+    /// Nothing is read from the stream while this is set.
+    is_paused: bool,
     closed: bool,
 }
 
@@ -137,6 +140,7 @@ impl<O: Owner> Socket<O> {
             sent: 0,
             read: 0,
             offered_bytes: 0,
+            is_paused: false,
             closed: false,
         };
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
@@ -173,6 +177,18 @@ impl<O: Owner> Socket<O> {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
         }
+    }
+
+    /// Stops or resumes reading, and returns the previous setting. It wakes nobody.
+    pub(super) fn set_paused(&self, is_paused: bool) -> bool {
+        std::mem::replace(&mut self.state.borrow_mut().is_paused, is_paused)
+    }
+
+    /// Makes the kernel discard the unsent output when the socket is dropped.
+    pub(super) fn abort(&self) {
+        let state = self.state.borrow();
+        // If this fails, the kernel frees it later.
+        let _ = socket2::SockRef::from(&state.stream).set_linger(Some(Duration::ZERO));
     }
 
     /// Resets the [`READ_MAX`] budget. Call at the start of each poll of the connection.
@@ -248,18 +264,16 @@ impl<O: Owner> Socket<O> {
         write(self.state.borrow_mut().output_buffer(self.owner.buffers()));
     }
 
-    /// The capacity of all buffers.
+    /// The capacity of all buffers, including hyper's.
     #[inline]
     pub(super) fn buffer_bytes(&self) -> usize {
         let state = self.state.borrow();
         state.input_bytes() + state.unsealed.capacity() + state.out.capacity()
     }
 
-    /// The capacity of the buffers for input, including hyper's.
+    /// The part of [`Socket::buffer_bytes`] that is for input.
     pub(super) fn input_bytes(&self) -> usize {
-        let state = self.state.borrow();
-        // hyper's is up to twice the room in it, and a call copies its headers.
-        state.input_bytes() + 3 * state.offered_bytes
+        self.state.borrow().input_bytes()
     }
 
     pub(super) fn output_bytes(&self) -> usize {
@@ -329,6 +343,9 @@ impl State {
         owner: &impl Owner,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
+        if self.is_paused {
+            return Poll::Pending;
+        }
         if self.read >= READ_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -354,7 +371,9 @@ impl State {
     #[inline]
     fn input_bytes(&self) -> usize {
         let unread_bytes = if self.unread.is_empty() { 0 } else { self.unread_capacity };
-        unread_bytes + self.session.as_ref().map_or(0, |session| session.buffer_bytes())
+        let tls_bytes = self.session.as_ref().map_or(0, |session| session.buffer_bytes());
+        // hyper's buffer is up to twice the room in it, and a call copies its headers.
+        unread_bytes + tls_bytes + 3 * self.offered_bytes
     }
 
     fn buffered_bytes(&self) -> usize {

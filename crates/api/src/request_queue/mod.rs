@@ -26,6 +26,7 @@ use prost::Message;
 use crate::shares::Ticket;
 use crate::shares::response_memory::{Account, Reservation};
 use renewals::{Batch, OpenBatch};
+use watch_stream::UnreadEvents;
 
 pub use in_flight::Completions;
 pub(crate) use in_flight::{InFlight, Replied};
@@ -105,6 +106,7 @@ enum State {
 #[derive(Debug, Default)]
 struct ResponseQueue {
     responses: VecDeque<MessageRun>,
+    unread: UnreadEvents,
     /// If set, the stream fails after `responses`.
     is_corrupt: bool,
     waker: Option<Waker>,
@@ -348,7 +350,8 @@ impl RequestQueue {
     pub fn watch(self: &Rc<RequestQueue>, account: &Account) -> WatchStream {
         let (client, owner) = account.share().map_or((0, 0), |it| (it.number(), it.owner_id()));
         let id = StreamId(self.number());
-        self.streams.borrow_mut().insert(id, ResponseQueue::default());
+        let unread = UnreadEvents::new(account);
+        self.streams.borrow_mut().insert(id, ResponseQueue { unread, ..ResponseQueue::default() });
         self.push(|inbox| inbox.watch.push((id, WatchInput::Open { client, owner })));
         WatchStream { queue: Rc::clone(self), id, sent_in: Cell::new(None) }
     }
@@ -423,6 +426,7 @@ impl RequestQueue {
     /// For the drive loop: queues encoded `WatchResponse`s for a stream.
     pub fn deliver_watch(&self, id: StreamId, responses: MessageRun) {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|it| !it.is_corrupt) {
+            queue.unread.add(responses.len_bytes());
             queue.responses.push_back(responses);
             queue.waker.take().into_iter().for_each(Waker::wake);
         }

@@ -10,8 +10,9 @@ use cored_store::auth::Principal;
 use cored_store::watch::{MessageRun, StreamId, WatchInput};
 
 use super::{RequestQueue, UNREPORTED_BYTES_MAX, WATCH_BATCH_MAX};
+use crate::shares::response_memory::Account;
 use crate::status::Status;
-use crate::stream::register;
+use crate::stream::{KEPT_RUNS, register};
 
 /// A client's watch stream. Dropping it cancels its watches.
 pub struct WatchStream {
@@ -71,6 +72,7 @@ impl WatchStream {
             None if self.queue.closed.get().is_some() => Poll::Ready(Err(Status::STOPPED)),
             None if queue.is_corrupt => Poll::Ready(Err(Status::CORRUPT)),
             None => {
+                queue.responses.shrink_to(KEPT_RUNS);
                 register(&mut queue.waker, cx);
                 Poll::Pending
             }
@@ -79,6 +81,9 @@ impl WatchStream {
 
     /// Reports to the engine that the client has received `bytes` of responses.
     pub fn received(&self, bytes: usize) {
+        if let Some(queue) = self.queue.streams.borrow_mut().get_mut(&self.id) {
+            queue.unread.remove(bytes);
+        }
         let input = (self.id, WatchInput::Sent { bytes });
         self.queue.unreported_bytes.update(|unreported| unreported + bytes);
         if self.queue.unreported_bytes.get() <= UNREPORTED_BYTES_MAX {
@@ -93,5 +98,39 @@ impl Drop for WatchStream {
         self.queue.streams.borrow_mut().remove(&self.id);
         let input = (self.id, WatchInput::Close);
         self.queue.push(|inbox| inbox.watch.push(input));
+    }
+}
+
+/// Counts the responses that a stream's client has not received as memory of its connection.
+#[derive(Debug, Default)]
+pub(super) struct UnreadEvents {
+    account: Account,
+    bytes: usize,
+}
+
+impl UnreadEvents {
+    pub(super) fn new(account: &Account) -> UnreadEvents {
+        UnreadEvents { account: account.clone(), bytes: 0 }
+    }
+
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.set(self.bytes + bytes);
+    }
+
+    fn remove(&mut self, bytes: usize) {
+        self.set(self.bytes.saturating_sub(bytes));
+    }
+
+    fn set(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if let Some(share) = self.account.share() {
+            share.event_bytes.update(|all| all + bytes - before);
+        }
+    }
+}
+
+impl Drop for UnreadEvents {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }

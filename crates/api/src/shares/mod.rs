@@ -111,6 +111,8 @@ pub struct Share {
     /// The time that its tasks have run; see [`Share::take_spent`].
     spent_ns: Cell<i64>,
     streams: Cell<usize>,
+    /// The watch responses that its client has not received. The watch hub limits them.
+    pub(crate) event_bytes: Cell<usize>,
 }
 
 /// A part of an owner's window, released on drop. `None` while it is the only active owner.
@@ -139,6 +141,7 @@ impl Shares {
             has_user: Cell::new(false),
             spent_ns: Cell::new(0),
             streams: Cell::new(0),
+            event_bytes: Cell::new(0),
         })
     }
 
@@ -184,7 +187,13 @@ impl Share {
         self.number
     }
 
-    pub(crate) fn owner_id(&self) -> u64 {
+    /// The requests, responses and watch events that the connection holds.
+    pub fn call_bytes(&self) -> usize {
+        self.accounts.requests.held() + self.accounts.responses.held() + self.event_bytes.get()
+    }
+
+    /// The same on all cores.
+    pub fn owner_id(&self) -> u64 {
         self.owner.borrow().id
     }
 

@@ -275,10 +275,13 @@ impl<C: Service> Driver<'_, C> {
         let owned = share(&self.origin.memory).set_streams(self.streams);
         self.spare_streams = self.front.streams.change(before, self.streams, owned) - self.streams;
         let waiting_bytes = connection.output().len() + self.socket.output_bytes();
-        let bytes = connection.buffer_bytes() + self.socket.buffer_bytes();
+        let footprint = &self.origin.footprint;
+        let socket_bytes = self.socket.buffer_bytes();
+        let bytes = connection.buffer_bytes() + socket_bytes;
+        let table_bytes = self.wire.parked.memory_bytes();
+        footprint.report(self.streams, connection.memory_bytes() + table_bytes + socket_bytes);
         drop(connection);
         self.track_backlog(waiting_bytes);
-        let footprint = &self.origin.footprint;
         // A smaller charge always succeeds.
         self.is_charge_due = !checks_buffers && !footprint.covers(bytes);
         if !self.is_charge_due {

@@ -137,6 +137,11 @@ impl ParkedCalls {
         self.calls.borrow().len()
     }
 
+    /// The memory of the table, without that of the calls.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.calls.borrow().memory_bytes()
+    }
+
     /// Finishes the next call whose reply has arrived. Returns the bytes of its response, as far as
     /// they have been encoded.
     #[inline]

@@ -12,7 +12,7 @@ use http::Request;
 
 use super::test_server::{TestServer, call, client, request, respond};
 use super::{ECHOED, PUT};
-use crate::FrontLimits;
+use crate::{FrontLimits, Relief};
 
 /// Checks that the server still serves a well-behaved client.
 fn still_serves(server: &TestServer) {
@@ -220,6 +220,31 @@ fn http1_connections_are_charged_for_large_headers() {
     still_serves(&server);
     wait_until("the connections are closed", || (1..30).contains(&server.open_connections()));
     drop(streams);
+}
+
+#[test]
+fn under_memory_pressure_the_largest_holder_is_paused_resumed_and_closed() {
+    let server = TestServer::open();
+    let received = || server.metrics[0].client_received_bytes.get();
+    let relieve = |relief| {
+        server.memory[0].relieve(relief);
+        // The core has run the request once it has served a later connection.
+        still_serves(&server);
+    };
+    let mut large = connect_from("127.0.0.2", server.address);
+    let head = "PUT /v3/kv/raw/k HTTP/1.1\r\nHost: x\r\nContent-Length: 2000000\r\n\r\n";
+    large.write_all(&[head.as_bytes(), &[7; 500_000]].concat()).expect("sent");
+    wait_until("the server has read it", || received() == 500_000 + head.len() as u64);
+    relieve(Relief { pause_bytes: usize::MAX, close_bytes: 0 });
+    let before = received();
+    large.write_all(&[7; 10_000]).expect("sent");
+    still_serves(&server);
+    assert!(received() < before + 10_000, "the connection is not read");
+    relieve(Relief::default());
+    wait_until("it is read again", || received() >= before + 10_000);
+    relieve(Relief { pause_bytes: 0, close_bytes: usize::MAX });
+    let error = large.read(&mut [0]).expect_err("it is closed");
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]

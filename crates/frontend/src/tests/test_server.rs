@@ -26,8 +26,8 @@ use http::{HeaderMap, Request};
 
 use super::raw;
 use crate::{
-    Acceptor, Access, Config, FrontLimits, Incoming, Listener, Meters, Protocols, Security,
-    Service, serve,
+    Acceptor, Access, ClientMemory, Config, FrontLimits, Incoming, Listener, Meters, Protocols,
+    Security, Service, serve,
 };
 
 /// A log of the calls that the service received, and of other test events.
@@ -169,6 +169,7 @@ pub(super) struct TestServer {
     pub(super) heard: EventLog,
     /// By core.
     pub(super) metrics: Vec<Arc<CoreMetrics>>,
+    pub(super) memory: Vec<ClientMemory>,
     acceptor: RefCell<Option<Acceptor>>,
     done: mpsc::Receiver<()>,
 }
@@ -191,6 +192,7 @@ impl TestServer {
         let (address, acceptor, incoming) = accept(tls, cores, Arc::clone(&keys), &limits);
         let heard = EventLog::default();
         let metrics: Vec<Arc<CoreMetrics>> = (0..cores).map(|_| Arc::default()).collect();
+        let memory = incoming.iter().map(Incoming::client_memory).collect();
         let (finished, done) = mpsc::channel();
         for (incoming, core) in incoming.into_iter().zip(metrics.clone()) {
             let of_echo = Arc::clone(&heard);
@@ -212,7 +214,15 @@ impl TestServer {
                 let _ = finished.send(());
             });
         }
-        TestServer { address, keys, heard, metrics, acceptor: RefCell::new(Some(acceptor)), done }
+        TestServer {
+            address,
+            keys,
+            heard,
+            metrics,
+            memory,
+            acceptor: RefCell::new(Some(acceptor)),
+            done,
+        }
     }
 
     pub(super) fn stop(&self) {

@@ -158,6 +158,7 @@ pub(super) async fn serve<C: Service>(
         }
         socket.reset_read_budget();
         let polled = session.as_mut().poll(cx).map_err(CloseReason::Socket);
+        origin.footprint.report(1, socket.buffer_bytes() + inbox.buffer_bytes());
         let input_bytes = socket.input_bytes() + inbox.buffer_bytes();
         origin.footprint.charge_buffers(input_bytes.saturating_sub(HYPER_BYTES))?;
         // A client that does not read gets no further pongs, which bounds the send buffer.

@@ -1,0 +1,239 @@
+//! Pauses or closes the connections that hold the most memory, on request. It does not know why
+//! memory is short.
+//!
+//! The connections of one owner (a user, or else an address) count together, on all cores. The next
+//! to be picked is always the largest connection of the owner that holds the most:
+//!
+//! ```text
+//! owner  connections, in MiB   picked as number
+//! a      9                     2
+//! b      4  4  3               1  3  5
+//! c      5                     4
+//! ```
+//!
+//! Each core publishes what its connections hold, ranks those of all cores, and acts on its own.
+
+use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use atomic_waker::AtomicWaker;
+
+use super::footprint::Footprint;
+
+/// An owner's smallest connections are never picked, up to this total. It suffices for a client with
+/// a few streams.
+const SPARED_BYTES: usize = 64 << 10;
+
+/// How much of the clients' memory to act on, for the whole member. The default resumes reading.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Relief {
+    /// Stop reading from the largest holders, until they hold this much together. All others are
+    /// read again. A paused connection still sends, but does not notice if its client disconnects.
+    pub pause_bytes: usize,
+    /// Close the largest holders, until they held this much together.
+    pub close_bytes: usize,
+}
+
+/// Controls the memory of one core's connections, from any thread.
+#[derive(Clone)]
+pub struct ClientMemory {
+    cores: Arc<[CoreSlot]>,
+    core: usize,
+}
+
+#[derive(Default)]
+struct CoreSlot {
+    /// The latest request that the core has not carried out.
+    request: Mutex<Option<Relief>>,
+    waker: AtomicWaker,
+    /// As of the last request. `None` if that was to resume.
+    holdings: Mutex<Option<Vec<Holding>>>,
+}
+
+/// What one connection holds.
+#[derive(Clone, Copy, Debug)]
+struct Holding {
+    owner: u64,
+    bytes: usize,
+    /// Unique on its core. Later connections have higher numbers.
+    number: u64,
+    core: usize,
+}
+
+/// What a connection has to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Verdict {
+    #[default]
+    Read,
+    Pause,
+    Close,
+}
+
+/// A core's connections.
+pub(super) struct Registry {
+    memory: ClientMemory,
+    entries: RefCell<BTreeMap<u64, Rc<Entry>>>,
+}
+
+struct Entry {
+    footprint: Rc<Footprint>,
+    verdict: Cell<Verdict>,
+    waker: Cell<Option<Waker>>,
+}
+
+/// Keeps a connection in the [`Registry`] until it is dropped.
+pub(super) struct Registration<'a> {
+    registry: &'a Registry,
+    entry: Rc<Entry>,
+}
+
+impl ClientMemory {
+    /// Returns one for each core.
+    pub(super) fn for_cores(count: usize) -> Vec<ClientMemory> {
+        let cores: Arc<[CoreSlot]> = (0..count).map(|_| CoreSlot::default()).collect();
+        (0..count).map(|core| ClientMemory { cores: Arc::clone(&cores), core }).collect()
+    }
+
+    /// Has the core carry out its part of `relief` soon. Pass the same amounts to all cores, and
+    /// repeat that while memory is short: a core that cannot compare its connections with those of
+    /// all others yet only publishes them the first time. Costs that core O(n log n) for the
+    /// member's n connections.
+    pub fn relieve(&self, relief: Relief) {
+        let slot = &self.cores[self.core];
+        *slot.request.lock().expect("never poisoned") = Some(relief);
+        slot.waker.wake();
+    }
+
+    /// Publishes this core's holdings. Returns those of all cores, unless some are missing and this
+    /// is the first request. A core that stalls thus delays the others only once.
+    fn exchange(&self, own: Option<Vec<Holding>>) -> Option<Vec<Holding>> {
+        let mut published = self.cores[self.core].holdings.lock().expect("never poisoned");
+        let is_first = std::mem::replace(&mut *published, own).is_none();
+        published.as_ref()?;
+        drop(published);
+        let mut all = Vec::new();
+        for slot in self.cores.iter() {
+            match &*slot.holdings.lock().expect("never poisoned") {
+                Some(holdings) => all.extend_from_slice(holdings),
+                None if is_first => return None,
+                None => {}
+            }
+        }
+        Some(all)
+    }
+}
+
+impl Registry {
+    pub(super) fn new(memory: ClientMemory) -> Registry {
+        Registry { memory, entries: RefCell::default() }
+    }
+
+    pub(super) fn register(&self, footprint: &Rc<Footprint>) -> Registration<'_> {
+        let entry = Rc::new(Entry {
+            footprint: Rc::clone(footprint),
+            verdict: Cell::default(),
+            waker: Cell::new(None),
+        });
+        self.entries.borrow_mut().insert(footprint.share.number(), Rc::clone(&entry));
+        Registration { registry: self, entry }
+    }
+
+    /// Carries out the requests, forever.
+    pub(super) async fn run(&self) {
+        let slot = &self.memory.cores[self.memory.core];
+        loop {
+            let request = poll_fn(|cx| {
+                slot.waker.register(cx.waker());
+                let request = slot.request.lock().expect("never poisoned").take();
+                request.map_or(Poll::Pending, Poll::Ready)
+            });
+            self.apply(request.await);
+        }
+    }
+
+    fn apply(&self, relief: Relief) {
+        let entries = self.entries.borrow();
+        let core = self.memory.core;
+        let mut own = None;
+        if relief != Relief::default() {
+            own = Some(entries.values().map(|entry| entry.holding(core)).collect());
+        }
+        let mut verdicts = BTreeMap::new();
+        let mut larger_bytes = 0;
+        for holding in rank(self.memory.exchange(own).unwrap_or_default()) {
+            let verdict = if larger_bytes < relief.close_bytes {
+                Verdict::Close
+            } else if larger_bytes < relief.pause_bytes {
+                Verdict::Pause
+            } else {
+                break;
+            };
+            larger_bytes += holding.bytes;
+            if holding.core == core {
+                verdicts.insert(holding.number, verdict);
+            }
+        }
+        for (number, entry) in entries.iter() {
+            entry.set(verdicts.get(number).copied().unwrap_or_default());
+        }
+    }
+}
+
+/// Returns the connections that may be picked, in the order in which they are.
+fn rank(mut holdings: Vec<Holding>) -> impl Iterator<Item = Holding> {
+    holdings.sort_unstable_by_key(|it| (it.owner, it.bytes, it.number, it.core));
+    let mut ranked = Vec::new();
+    for owned in holdings.chunk_by(|one, next| one.owner == next.owner) {
+        // What the owner still holds when this connection is its largest.
+        let mut owner_bytes = 0;
+        for holding in owned {
+            owner_bytes += holding.bytes;
+            if owner_bytes > SPARED_BYTES {
+                ranked.push((owner_bytes, *holding));
+            }
+        }
+    }
+    ranked.sort_by_key(|(owner_bytes, _)| Reverse(*owner_bytes));
+    ranked.into_iter().map(|(_, holding)| holding)
+}
+
+impl Entry {
+    fn holding(&self, core: usize) -> Holding {
+        let share = &self.footprint.share;
+        let bytes = self.footprint.bytes();
+        Holding { owner: share.owner_id(), bytes, number: share.number(), core }
+    }
+
+    /// [`Verdict::Close`] is final.
+    fn set(&self, verdict: Verdict) {
+        if self.verdict.get() != verdict && self.verdict.get() != Verdict::Close {
+            self.verdict.set(verdict);
+            self.waker.take().into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+impl Registration<'_> {
+    /// Returns the current verdict, and wakes the connection's task when it changes.
+    #[inline]
+    pub(super) fn verdict(&self, cx: &Context<'_>) -> Verdict {
+        // Only that task calls this, so a waker that is still here is the same.
+        let waker = self.entry.waker.take().unwrap_or_else(|| cx.waker().clone());
+        self.entry.waker.set(Some(waker));
+        self.entry.verdict.get()
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.registry.entries.borrow_mut().remove(&self.entry.footprint.share.number());
+    }
+}
+
+#[cfg(test)]
+mod tests;

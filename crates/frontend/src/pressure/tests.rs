@@ -1,0 +1,123 @@
+//! Which connections are picked.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cored_api::request_queue::{Identity, RequestQueue};
+use cored_api::shares::response_memory::{Account, Memory};
+use cored_api::shares::{MemberShares, Shares};
+use futures_lite::future::block_on;
+
+use super::Verdict::{Close, Pause, Read};
+use super::*;
+use crate::{FrontLimits, share};
+
+const MIB: usize = 1 << 20;
+
+struct Core {
+    registry: Registry,
+    memory: Memory,
+}
+
+fn cores<const N: usize>() -> [Core; N] {
+    let member = Arc::<MemberShares>::default();
+    let mut handles = ClientMemory::for_cores(N).into_iter();
+    std::array::from_fn(|_| {
+        let shares = Shares::new(Arc::clone(&member), FrontLimits::default().pools);
+        let registry = Registry::new(handles.next().expect("one per core"));
+        Core { registry, memory: Memory::new(shares, Duration::MAX, Duration::MAX) }
+    })
+}
+
+impl Core {
+    fn account(&self, host: u8) -> Account {
+        self.memory.account(Some(([10, 0, 0, host], 1).into()))
+    }
+
+    fn connect(&self, host: u8, buffer_bytes: usize) -> Registration<'_> {
+        let footprint = Rc::new(Footprint::new(share(&self.account(host))));
+        footprint.report(1, buffer_bytes);
+        self.registry.register(&footprint)
+    }
+}
+
+fn verdict(connection: &Registration<'_>) -> Verdict {
+    connection.verdict(&Context::from_waker(Waker::noop()))
+}
+
+fn close(close_bytes: usize) -> Relief {
+    Relief { close_bytes, pause_bytes: 0 }
+}
+
+#[test]
+fn the_largest_holders_are_picked_until_the_amount_is_reached() {
+    let [core] = cores();
+    let all = [(1, 9), (2, 4), (2, 4), (2, 3), (3, 5)];
+    let all = all.map(|(host, mib)| core.connect(host, mib * MIB));
+    let verdicts = || all.each_ref().map(verdict);
+    core.registry.apply(Relief { pause_bytes: 15 * MIB, close_bytes: 0 });
+    assert_eq!(verdicts(), [Pause, Pause, Pause, Read, Read]);
+    core.registry.apply(Relief { pause_bytes: 5 * MIB, close_bytes: 1 });
+    assert_eq!(verdicts(), [Pause, Read, Close, Read, Read]);
+    core.registry.apply(Relief::default());
+    assert_eq!(verdicts(), [Read, Read, Close, Read, Read]);
+}
+
+#[test]
+fn many_small_connections_of_one_address_count_together() {
+    let [core] = cores();
+    let honest = core.connect(1, MIB);
+    let many: Vec<_> = (0..2000).map(|_| core.connect(2, 0)).collect();
+    core.registry.apply(close(21 * MIB));
+    assert_eq!(verdict(&honest), Read);
+    assert_eq!(many.iter().filter(|it| verdict(it) == Close).count(), 1024);
+    assert_eq!(verdict(&many[0]), Read, "the latest ones are closed first");
+}
+
+#[test]
+fn a_small_client_is_never_picked_even_at_the_address_of_a_large_one() {
+    let [core] = cores();
+    let all = [core.connect(1, MIB), core.connect(1, 0), core.connect(2, 0)];
+    core.registry.apply(close(usize::MAX));
+    assert_eq!(all.each_ref().map(verdict), [Close, Read, Read]);
+}
+
+#[test]
+fn a_core_spares_its_connections_if_another_has_larger_holders() {
+    let [first, second] = cores();
+    let all = [first.connect(1, 3 * MIB), first.connect(2, MIB), second.connect(2, 2500 << 10)];
+    for _ in 0..2 {
+        first.registry.apply(close(MIB));
+        second.registry.apply(close(MIB));
+    }
+    assert_eq!(all.each_ref().map(verdict), [Read, Read, Close]);
+}
+
+#[test]
+fn a_stalled_core_delays_the_others_only_once() {
+    let [first, _stalled] = cores();
+    let connection = first.connect(1, MIB);
+    first.registry.apply(close(MIB));
+    assert_eq!(verdict(&connection), Read);
+    first.registry.apply(close(MIB));
+    assert_eq!(verdict(&connection), Close);
+}
+
+#[test]
+fn a_connection_holds_its_requests_responses_and_unread_events() {
+    let [core] = cores();
+    let account = core.account(1);
+    let footprint = Footprint::new(share(&account));
+    let idle = footprint.bytes();
+    let request = account.hold_request(100_000).expect("it fits");
+    let response = block_on(account.reserve(20_000));
+    let queue = RequestQueue::new(Identity::default());
+    let stream = queue.watch(&account);
+    let (id, _) = queue.take(true).watch.remove(0);
+    queue.deliver_watch(id, Bytes::from(vec![7; 3000]).into());
+    assert_eq!(footprint.bytes() - idle, 123_000);
+    stream.received(1000);
+    assert_eq!(footprint.bytes() - idle, 122_000);
+    drop((request, response, stream));
+    assert_eq!(footprint.bytes(), idle);
+}
