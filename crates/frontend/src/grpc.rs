@@ -129,7 +129,11 @@ pub(super) fn call<C: Service>(
     };
     let method = headers.method;
     let mut call = Call::new(method, Rc::clone(&headers.caller));
-    let early = exchange.take_whole().unwrap_or_default();
+    let early = match method.kind() {
+        Kind::ServerStream => exchange.take_arrived().map(first_frame),
+        _ => exchange.take_whole(),
+    };
+    let early = early.unwrap_or_default();
     let client =
         GrpcCall { meter: CallMeter::begin(&front.config, method), headers, due, exchange };
     if due == Some(arrived) {
@@ -154,7 +158,16 @@ fn call_with_message<C: Service>(
     message.advance(FRAME_HEAD_BYTES);
     let (method, len_bytes) = (call.method, message.len());
     let meters = Rc::clone(&front.config.meters);
+    // The call may have to wait before it receives the message, and charges it only then.
+    let held = match call.memory.hold_request(len_bytes) {
+        Ok(held) => held,
+        Err(status) => {
+            client.advance(Err(status));
+            return 0;
+        }
+    };
     let receive = async move |len_max| {
+        drop(held);
         check_size(len_bytes, len_max)?;
         meters.of(method).received.add(1);
         Ok(message)
@@ -171,7 +184,11 @@ fn call_with_message<C: Service>(
 /// Starts a call that reads its request body, beginning with `early`.
 fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall, early: Bytes) {
     let (method, memory) = (call.method, call.memory.clone());
-    let mut messages = Messages::new(client.exchange.body(early), memory.partial_request());
+    let mut messages = Messages::new(client.exchange.body(), memory.partial_request());
+    messages.set_chunk(early);
+    if let Err(status) = messages.keep_chunk() {
+        return client.advance(Err(status));
+    }
     messages.is_gzip = client.headers.is_gzip;
     let calls = Rc::clone(&front.calls);
     if method.kind() == Kind::Unary {
@@ -201,6 +218,16 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
     let timer = due.map(|due| front.clock.sleep_until(due));
     let relay = Box::new(Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer));
     spawn(&memory, async move { exchange.send(&headers.opening, Body::Stream(relay)).await });
+}
+
+/// Discards what follows the first frame of `body`.
+fn first_frame(body: Bytes) -> Bytes {
+    let Some(&[_, ref len @ ..]) = body.first_chunk::<FRAME_HEAD_BYTES>() else { return body };
+    let frame_bytes = FRAME_HEAD_BYTES + u32::from_be_bytes(*len) as usize;
+    if frame_bytes >= body.len() {
+        return body;
+    }
+    Bytes::copy_from_slice(&body[..frame_bytes])
 }
 
 /// Whether `body` consists of exactly one uncompressed frame.
@@ -349,7 +376,7 @@ pub struct Messages<B> {
     chunk: Bytes,
     /// The size of that chunk, which is allocated until all of it is consumed.
     chunk_bytes: usize,
-    /// Covers the chunk between two of its messages.
+    /// Covers the chunk until the call asks for its next message.
     chunk_held: Option<Charge>,
     /// The start of a message that spans chunks, including its frame header.
     partial: RequestBuffer,
@@ -385,14 +412,16 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
             self.keep_chunk()?;
             let broken = Status::fixed(Code::Canceled, "context canceled");
             match receiving::next_chunk(&mut self.body, &self.partial.held, broken).await? {
-                Some(chunk) => {
-                    self.chunk_bytes = chunk.len();
-                    self.chunk = chunk;
-                }
+                Some(chunk) => self.set_chunk(chunk),
                 None if self.partial.bytes.is_empty() => return Ok(None),
                 None => return Err(Status::fixed(Code::Unknown, "unexpected EOF")),
             }
         }
+    }
+
+    fn set_chunk(&mut self, chunk: Bytes) {
+        self.chunk_bytes = chunk.len();
+        self.chunk = chunk;
     }
 
     /// Frees the chunk if it is consumed, and otherwise charges it.

@@ -3,7 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use cored_api::shares::Charge;
@@ -29,8 +29,6 @@ pub(crate) struct Exchange {
 
 pub(crate) struct RequestBody {
     exchange: Exchange,
-    /// Data already taken from the stream.
-    first: Bytes,
 }
 
 impl Exchange {
@@ -43,9 +41,18 @@ impl Exchange {
         self.wire.with(|connection| connection.take_whole(self.id))
     }
 
-    /// The request body, starting with `first`.
-    pub(crate) fn body(&self, first: Bytes) -> RequestBody {
-        RequestBody { exchange: self.clone(), first }
+    /// Takes the part of the request body that has arrived.
+    pub(crate) fn take_arrived(&self) -> Option<Bytes> {
+        let mut cx = Context::from_waker(Waker::noop());
+        match self.wire.with(|connection| connection.poll_data(self.id, &mut cx)) {
+            Poll::Ready(Ok(data)) => data,
+            Poll::Ready(Err(_)) | Poll::Pending => None,
+        }
+    }
+
+    /// The part of the request body that has not been taken.
+    pub(crate) fn body(&self) -> RequestBody {
+        RequestBody { exchange: self.clone() }
     }
 
     /// Waits for `work` until the call's deadline. Returns `None` if the client resets the stream
@@ -119,7 +126,7 @@ impl Exchange {
         opened: NewRequest,
         reply: impl AsyncFnOnce(Request<RequestBody>) -> Response<Body>,
     ) {
-        let Some(request) = request(&opened, self.body(Bytes::new())) else {
+        let Some(request) = request(&opened, self.body()) else {
             return self.wire.with(|it| it.reset(self.id, Reason::PROTOCOL_ERROR));
         };
         let is_head = request.method() == Verb::HEAD;
@@ -175,13 +182,9 @@ impl HttpBody for RequestBody {
     type Error = StreamReset;
 
     fn poll_frame(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StreamReset>>> {
-        if !self.first.is_empty() {
-            let first = std::mem::take(&mut self.first);
-            return Poll::Ready(Some(Ok(Frame::data(first))));
-        }
         let Exchange { wire, id, .. } = &self.exchange;
         let data = ready!(wire.with(|connection| connection.poll_data(*id, cx)));
         Poll::Ready(data.transpose().map(|data| data.map(Frame::data)))

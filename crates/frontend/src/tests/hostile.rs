@@ -2,7 +2,7 @@
 //! unaffected.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use cored_api::shares::Pools;
@@ -178,6 +178,25 @@ fn unfinished_requests_do_not_block_others() {
         }
         assert!(ended.contains(&"8".into()), "no request was rejected: {ended:?}");
     });
+}
+
+#[test]
+fn a_request_is_charged_before_its_call_receives_it() {
+    let server = TestServer::with(FrontLimits {
+        pools: Pools { requests: 5000, ..FrontLimits::default().pools },
+        ..FrontLimits::default()
+    });
+    // This service charges nothing itself, and the message arrives in one frame with its headers.
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    bytes.extend(b"\0\0\x2a\x01\x04\0\0\0\x01\x83\x86\x04\x14/etcdserverpb.KV/Put");
+    bytes.extend(b"\x5f\x10application/grpc\0\x20\x05\0\x01\0\0\0\x01\0\0\0\x20\0");
+    bytes.extend([7; 0x2000]);
+    let mut stream = server.connect();
+    stream.write_all(&bytes).expect("sent");
+    stream.shutdown(Shutdown::Write).expect("a socket");
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("a response");
+    assert!(String::from_utf8_lossy(&response).contains("too many requests"));
 }
 
 #[test]
