@@ -10,12 +10,12 @@ use crate::frame::{self, Fault, FrameHead, Reason, number};
 use crate::head::{HeadRole, MalformedHead, TIMEOUT_HEADER};
 use crate::stream::{Stream, StreamReset};
 
-/// Header lists that take more than this from the HPACK table count against the flood limit. That
-/// is the size of the table, so they repeat its entries.
-const LARGE_HEAD_BYTES: usize = 4 << 10;
+/// Header lists that take more than this from the HPACK tables count against the flood limit. The
+/// dynamic table has 4 KiB, so they repeat its entries.
+const LARGE_HEAD_BYTES: usize = 5 << 10;
 
 /// A larger header list is not cached, so that an idle connection stays small.
-const CACHED_HEAD_BYTES_MAX: usize = 2 << 10;
+const CACHED_HEAD_BYTES_MAX: usize = 4 << 10;
 
 /// A larger block is decoded every time.
 const CACHED_BLOCK_BYTES_MAX: usize = 256;

@@ -26,7 +26,7 @@ const LIMITS: PeerLimits = PeerLimits {
 const UNREPORTED_BYTES_MAX: usize = 2 << 10;
 
 /// What it may hold besides its buffers, and for each open stream.
-const IDLE_BYTES_MAX: usize = 44 << 10;
+const IDLE_BYTES_MAX: usize = 52 << 10;
 const STREAM_BYTES_MAX: usize = 1 << 10;
 
 static RESPONSE: [u8; 300_000] = [7; 300_000];
