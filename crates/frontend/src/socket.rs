@@ -28,6 +28,10 @@ const DIRECT_MIN: usize = BUFFERED_MAX;
 /// continuously cannot monopolize the core.
 const READ_MAX: usize = 64 << 10;
 
+/// Maximum bytes that hyper gets per read. It doubles its buffer whenever a read fills that, and an
+/// idle connection would keep it.
+const HYPER_READ_MAX: usize = (16 << 10) - 1;
+
 /// Maximum empty output buffers kept for reuse.
 const SPARE_MAX: usize = 64;
 
@@ -391,7 +395,7 @@ impl<O: Owner> hyper::rt::Read for Socket<O> {
         state.offered_bytes = state.offered_bytes.max(into.remaining());
         if state.unread.is_empty() && state.session.is_none() {
             let mut buffer = self.owner.buffers().read.borrow_mut();
-            let limit = buffer.len().min(into.remaining());
+            let limit = HYPER_READ_MAX.min(into.remaining());
             let count = ready!(state.poll_socket(cx, &*self.owner, &mut buffer[..limit]))?;
             into.put_slice(&buffer[..count]);
             return Poll::Ready(Ok(()));
@@ -399,7 +403,7 @@ impl<O: Owner> hyper::rt::Read for Socket<O> {
         if state.unread.is_empty() {
             ready!(state.poll_receive(cx, &*self.owner, READ_MAX))?;
         }
-        let count = state.unread.len().min(into.remaining());
+        let count = state.unread.len().min(HYPER_READ_MAX).min(into.remaining());
         into.put_slice(&state.unread[..count]);
         state.unread.advance(count);
         if state.unread.is_empty() {

@@ -242,6 +242,23 @@ fn http1_connections_are_charged_for_large_headers() {
 }
 
 #[test]
+fn an_http1_connection_keeps_no_large_buffer_after_a_large_request() {
+    let server = TestServer::with(FrontLimits {
+        pools: Pools { buffers: 1 << 20, ..FrontLimits::default().pools },
+        ..FrontLimits::default()
+    });
+    let head = "POST /v3/lease/leases HTTP/1.1\r\nHost: x\r\nContent-Length: 300002\r\n\r\n";
+    let request = format!("{head}{}{{}}", " ".repeat(300_000));
+    let mut open = Vec::new();
+    for _ in 0..30 {
+        let mut stream = server.connect();
+        stream.write_all(request.as_bytes()).expect("sent");
+        stream.read_exact(&mut [0]).expect("the others have left enough memory");
+        open.push(stream);
+    }
+}
+
+#[test]
 fn under_memory_pressure_the_largest_holder_is_paused_resumed_and_closed() {
     let server = TestServer::open();
     let received = || server.metrics[0].client_received_bytes.get();
