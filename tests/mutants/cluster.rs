@@ -128,8 +128,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the leader does not check the permit of a forwarded request",
         rule: "R13",
         file: "crates/engine/src/engine/core/replies.rs",
-        replace: "permit: requester.id.permit }",
-        with: "permit: cored_store::auth::Permit::MEMBER }",
+        replace: "..requester.id }",
+        with: "permit: cored_store::auth::Permit::MEMBER, ..requester.id }",
     },
     Mutant {
         name: "a follower confirms a permit by its own users",

@@ -94,6 +94,11 @@ impl Release {
         number <= self.latest(formats)
     }
 
+    /// Whether a leader of this release enforces the [allowance](crate::txn::Allowance) of a request.
+    pub fn has_allowances(self) -> bool {
+        self >= V0_5
+    }
+
     /// The latest format that this release knows, or 0 if there is none.
     pub const fn latest(self, formats: Formats) -> u8 {
         let (mut at, mut latest) = (0, 0);

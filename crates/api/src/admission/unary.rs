@@ -98,7 +98,8 @@ impl Progress {
         let ParkedCall { mut unary, in_flight } = parked;
         let UnaryCall { api, call, request, timer, .. } = &mut *unary;
         let served = async {
-            let served = api.finish_kv(call, request, in_flight.reply().await).await;
+            let allowance = in_flight.allowance();
+            let served = api.finish_kv(call, request, allowance, in_flight.reply().await).await;
             api.or_elsewhere(call, request, served).await
         };
         let served = Timer::trace(timer, &api.queue, Box::pin(served).as_mut()).await;
@@ -163,7 +164,7 @@ impl UnaryCall {
         *timer = (!waits || call.method == Method::Authenticate).then(|| Timer::start(call));
         let served = match handler {
             Handler::Kv => {
-                let started = pin!(api.start_kv(call, request, &mut held[1]));
+                let started = pin!(api.start_kv(call, request, None, &mut held[1]));
                 match Timer::trace(timer, &api.queue, started).await {
                     Err(status) => Err(status),
                     started => return started,

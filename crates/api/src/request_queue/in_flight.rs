@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use cored_engine::request::{Error, Reply, ReplyBody, RequestId};
+use cored_store::txn::Allowance;
 
 use super::{RequestQueue, RequestTrace, Slot, State};
 use crate::shares::response_memory::Reservation;
@@ -57,6 +58,10 @@ pub(crate) struct InFlight {
 impl InFlight {
     pub(crate) fn number(&self) -> u64 {
         self.id.number
+    }
+
+    pub(crate) fn allowance(&self) -> Allowance {
+        self.id.allowance
     }
 
     /// Sets who is told about the reply. Returns false if that has already arrived.

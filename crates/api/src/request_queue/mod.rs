@@ -298,7 +298,7 @@ impl RequestQueue {
         held: Reservation,
     ) -> Result<(Reply<R::Reply>, Reservation), Error> {
         let request = request.into_request();
-        let ticket = held.enter(|| request.work()).await;
+        let ticket = held.enter(|| request.work(held.allowance)).await;
         let (reply, held) = self.submit(permit, request, held, ticket)?.reply().await?;
         Ok((reply.typed(), held))
     }
@@ -313,7 +313,7 @@ impl RequestQueue {
         ticket: Ticket,
     ) -> Result<InFlight, Error> {
         self.check_capacity()?;
-        let id = RequestId { number: self.number(), permit };
+        let id = RequestId { number: self.number(), permit, allowance: held.allowance };
         // One slice's timing says nothing about the whole large range.
         let is_traced = !matches!(request, Request::Slice(_));
         if is_traced {

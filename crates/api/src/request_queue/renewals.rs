@@ -97,7 +97,7 @@ impl RequestQueue {
             self.joined.update(|joined| joined + 1);
             return (batch, ids.len() - leases.len());
         }
-        let id = RequestId { number: self.number(), permit };
+        let id = RequestId::new(self.number(), permit);
         let batch = Rc::new(Batch { id, reply: OnceCell::new(), wakers: RefCell::default() });
         *open = (Rc::downgrade(&batch), self.inbox.borrow().requests.len());
         let state = State::Batched(Rc::downgrade(&batch));

@@ -18,6 +18,7 @@ use pb::watch_request::RequestUnion;
 use prost::Message;
 
 use crate::request_queue::{RequestQueue, WatchStream};
+use crate::services::attempts;
 use crate::shares::Charge;
 use crate::shares::response_memory::Reservation;
 use crate::status::{Code, Status};
@@ -139,10 +140,21 @@ impl Api {
         }
         validate::txn(&txn, self.settings.max_txn_ops)?;
         validate::size(len_bytes, self.settings.max_request_bytes)?;
-        // It reads at most two rows.
-        let bytes = cost::txn_response(&txn).min(ReadLimits::KEY.bytes)
-            + cost::write_reservation(len_bytes);
-        Ok(self.txn(&who, txn, caller.memory.reserve(bytes).await).await?.0)
+        let txn = Request::Txn(txn);
+        let mut allowance = self.first_allowance(caller, &txn, len_bytes);
+        loop {
+            let bytes = attempts::reservation_bytes(&txn, len_bytes, allowance);
+            let mut held = caller.memory.reserve(bytes).await;
+            held.allowance = allowance;
+            let permit = self.permit_write(&who, &txn).await?;
+            match self.call_txn(&who, permit, txn.clone(), held).await {
+                Ok((response, _)) => return Ok(response),
+                Err(status) if attempts::has_exceeded(allowance, &status) => {
+                    allowance = allowance.larger();
+                }
+                Err(status) => return Err(status),
+            }
+        }
     }
 
     /// Returns the first key of a range, the revision at which it was read, and its memory.

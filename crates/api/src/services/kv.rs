@@ -7,7 +7,7 @@ use cored_engine::request::{RangeReply, RangeResult, ReadLimits, Reply, ReplyBod
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::Permit;
 use cored_store::tenants::Kind;
-use cored_store::txn::cost;
+use cored_store::txn::{Allowance, cost};
 use cored_store::types::Revision;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
@@ -16,6 +16,7 @@ use crate::call::Call;
 use crate::ranges::large::{RangeSummary, Response, Rows, range_response};
 use crate::ranges::read_txn::is_pinned_read;
 use crate::request_queue::{InFlight, Replied};
+use crate::services::attempts;
 use crate::shares::Charge;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
@@ -41,20 +42,24 @@ pub(crate) enum Step {
 
 impl Api {
     /// Checks a Put, Range, DeleteRange or Txn in etcd's order, and submits it to the engine. Its
-    /// reply goes to [`Api::finish_kv`]. `decoded` receives the charge for a transaction's operations.
+    /// reply goes to [`Api::finish_kv`]. `retry` is set once a write has exceeded an allowance.
+    /// `decoded` receives the charge for a transaction's operations.
     ///
     /// The rare paths are boxed, to keep this future small.
     pub(crate) async fn start_kv(
         &self,
         call: &Call,
         message: &Bytes,
+        retry: Option<Allowance>,
         decoded: &mut Option<Charge>,
     ) -> Result<Step, Status> {
         let who = &call.who;
         let mut operations = 0;
         if call.method == Method::Txn {
             operations = validate::encoded_txn(message, self.settings.max_txn_ops)?;
-            *decoded = call.memory.hold_request(operations * OPERATION_BYTES)?;
+            if retry.is_none() {
+                *decoded = call.memory.hold_request(operations * OPERATION_BYTES)?;
+            }
         }
         let request = decode_kv(call.method, message)?;
         let growth_bytes = match &request {
@@ -69,12 +74,23 @@ impl Api {
             Box::pin(self.permit_latest(who, |auth, by| auth.check_txn(by, txn))).await?;
         }
         self.validate_kv(who, &request, message.len())?;
-        let held = call.memory.reserve(reservation_bytes(&request, message.len())).await;
-        let permit = match &request {
+        let (bytes, allowance) = match &request {
+            Request::Range(range) => (ReadLimits::of(range).bytes, Allowance::NONE),
             Request::Txn(txn) if is_pinned_read(txn) => {
+                let bytes = cost::txn_response(txn).max(ReadLimits::RANGE.bytes);
+                let held = call.memory.reserve(bytes).await;
                 let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, txn)).await?;
                 return Box::pin(self.read_txn(permit, txn, held)).await.map(Step::Done);
             }
+            write => {
+                let allowance =
+                    retry.unwrap_or_else(|| self.first_allowance(call, write, message.len()));
+                (attempts::reservation_bytes(write, message.len(), allowance), allowance)
+            }
+        };
+        let mut held = call.memory.reserve(bytes).await;
+        held.allowance = allowance;
+        let permit = match &request {
             // Without authentication everything is permitted, so the keys need no walk.
             _ if matches!(who, Credential::Anonymous) && self.queue.is_auth_disabled() => {
                 self.queue.auth()?.permit()
@@ -86,9 +102,10 @@ impl Api {
         };
         if growth_bytes > 0 && self.limit_of(who, Kind::WriteBytes).is_some() {
             let replied = Box::pin(self.call_limited(who, permit, request, held)).await?;
-            return Box::pin(self.finish_kv(call, message, replied)).await.map(Step::Done);
+            let finished = Box::pin(self.finish_kv(call, message, allowance, replied));
+            return finished.await.map(Step::Done);
         }
-        let ticket = held.enter(|| request.work()).await;
+        let ticket = held.enter(|| request.work(allowance)).await;
         Ok(Step::Submitted(self.queue.submit(permit, request, held, ticket)?))
     }
 
@@ -116,11 +133,12 @@ impl Api {
         })
     }
 
-    /// Turns the engine's reply into the response.
+    /// Turns the engine's reply to an attempt with `allowance` into the response.
     pub(crate) async fn finish_kv(
         &self,
         call: &Call,
         message: &Bytes,
+        allowance: Allowance,
         replied: Replied,
     ) -> Result<Response, Status> {
         let status = match replied {
@@ -133,12 +151,15 @@ impl Api {
             Ok((reply, held)) => return Ok(self.whole_response(reply, held)),
             Err(error) => self.write_error(error).await,
         };
+        if attempts::has_exceeded(allowance, &status) {
+            return Box::pin(self.attempt_kv(call, message, Some(allowance.larger()))).await;
+        }
         if status != Status::RESPONSE_TOO_LARGE {
             return Err(status);
         }
         let request = decode_kv(call.method, message)?;
-        let bytes = reservation_bytes(&request, message.len()).max(ReadLimits::RANGE.bytes);
-        let held = call.memory.reserve(bytes).await;
+        let bytes = attempts::reservation_bytes(&request, message.len(), Allowance::NONE);
+        let held = call.memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
         let deferred = match request {
             Request::Txn(txn) => self.txn_deferred(&call.who, txn, held).await,
             Request::DeleteRange(it) => self.delete_range_deferred(&call.who, it, held).await,
@@ -171,9 +192,21 @@ impl Api {
 
     /// [`Api::start_kv`] and [`Api::finish_kv`], for a call that has a task anyway.
     pub(crate) async fn serve_kv(&self, call: &Call, message: &Bytes) -> Result<Response, Status> {
+        self.attempt_kv(call, message, None).await
+    }
+
+    async fn attempt_kv(
+        &self,
+        call: &Call,
+        message: &Bytes,
+        retry: Option<Allowance>,
+    ) -> Result<Response, Status> {
         let mut decoded = None;
-        match self.start_kv(call, message, &mut decoded).await? {
-            Step::Submitted(request) => self.finish_kv(call, message, request.reply().await).await,
+        match self.start_kv(call, message, retry, &mut decoded).await? {
+            Step::Submitted(request) => {
+                let allowance = request.allowance();
+                self.finish_kv(call, message, allowance, request.reply().await).await
+            }
             Step::Done(response) => Ok(response),
         }
     }
@@ -293,23 +326,6 @@ fn decode_kv(method: Method, message: &Bytes) -> Result<Request, Status> {
         Method::Txn => decode(message).map(Request::Txn),
         other => Err(Status::unimplemented(other.name())),
     }
-}
-
-/// The memory to reserve for a request's response, and for the copies that a write makes on its way
-/// to the log. `len_bytes` is the size of the encoded request.
-#[inline]
-fn reservation_bytes(request: &Request, len_bytes: usize) -> usize {
-    let (response_bytes, kept_values) = match request {
-        Request::Range(range) => return ReadLimits::of(range).bytes,
-        Request::Txn(txn) if is_pinned_read(txn) => {
-            return cost::txn_response(txn).max(ReadLimits::RANGE.bytes);
-        }
-        Request::Txn(txn) => (cost::txn_response(txn), cost::kept_puts(txn).len()),
-        Request::Put(put) => (cost::put_response(put), put.ignore_value.into()),
-        Request::DeleteRange(delete) => (cost::delete_response(delete), 0),
-        _ => (0, 0),
-    };
-    response_bytes + cost::write_reservation(len_bytes) + cost::kept_reservation(kept_values)
 }
 
 /// Deferred rows are read after their write, so a corrupt one must not suggest that nothing changed.

@@ -2,6 +2,7 @@
 //! the engine, and encodes the response.
 
 pub mod alarm;
+mod attempts;
 pub(crate) mod auth;
 pub mod backup;
 mod cluster;

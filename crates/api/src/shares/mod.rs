@@ -246,14 +246,31 @@ impl Share {
         Arc::clone(&self.owner().keeps_values).acquire_owned().await.ok()
     }
 
-    /// Waits until the owner's window has room for `work`, which is counted in small requests.
-    pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
+    /// The part of the owner's window that `work` takes, or `None` if no window applies.
+    fn window_part(&self, work: impl FnOnce() -> usize) -> Option<u32> {
         let weight = match self.shares.others(&self.owner.borrow()) {
             Others::None => return None,
             Others::Idle => 1,
             Others::Active => IDLE_WINDOWS,
         };
-        let work = weight * work().min(WINDOW as usize) as u32;
+        Some(weight * work().min(WINDOW as usize) as u32)
+    }
+
+    /// Whether a request may take `bytes` and `work` that it probably does not need. Such requests
+    /// get an eighth of the memory for responses, and a quarter of their owner's window.
+    pub(crate) fn can_afford(&self, bytes: usize, work: impl FnOnce() -> usize) -> bool {
+        let pool = &self.shares.pools.responses;
+        if pool.held() + bytes > pool.size() / 8 {
+            return false;
+        }
+        let Some(part) = self.window_part(work) else { return true };
+        let left = self.owner.borrow().window.available_permits();
+        left >= (part + IDLE_WINDOWS * WINDOW / 4 * 3) as usize
+    }
+
+    /// Waits until the owner's window has room for `work`, which is counted in small requests.
+    pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
+        let work = self.window_part(work)?;
         let window = || Arc::clone(&self.owner.borrow().window);
         match window().try_acquire_many_owned(work) {
             Ok(ticket) => Some(ticket),

@@ -16,6 +16,7 @@ use std::ops::Bound::{self, Excluded, Unbounded};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use cored_store::txn::Allowance;
 use futures_channel::oneshot;
 
 use crate::shares::request_memory::{PartialRequest, PartialRequests, UNCHARGED_BYTES};
@@ -116,6 +117,8 @@ pub struct Reservation {
     /// The connection, also if nothing is reserved.
     account: Account,
     bytes: usize,
+    /// What the engine lets a write with this reservation produce.
+    pub(crate) allowance: Allowance,
     /// Set for backups and watch events, which always get the longer timeout, [`STALL_ROUNDS_MAX`].
     may_stall: bool,
     /// The round in which the response last made progress, or 0 before sending starts.

@@ -275,6 +275,7 @@ impl World {
             for (id, request) in inbox.requests {
                 self.model.requests.push(request.clone());
                 let admitted = self.model.auth.admit(id.permit).map_err(Error::from);
+                self.model.allowance = id.allowance;
                 let reply = admitted.and_then(|()| self.model.request(request));
                 self.queue.publish(|view| view.auth = Some(self.model.auth.clone()));
                 self.queue.deliver(id, reply);

@@ -34,6 +34,8 @@ pub struct Model {
     pub(super) responses: Vec<(StreamId, pb::WatchResponse)>,
     /// All requests, in order.
     pub requests: Vec<Request>,
+    /// That of the current request.
+    pub(super) allowance: txn::Allowance,
     /// If set, all requests fail with this error.
     pub rejects: Option<Error>,
     /// Whether the status reports a leader.
@@ -72,6 +74,7 @@ impl Model {
             watches: Vec::new(),
             responses: Vec::new(),
             requests: Vec::new(),
+            allowance: txn::Allowance::NONE,
             rejects: None,
             serves: true,
             is_paused: false,
@@ -282,7 +285,7 @@ impl Model {
     }
 
     fn txn(&mut self, txn: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        let plan = txn::plan(&self.state, txn)?;
+        let plan = txn::plan_within(&self.state, txn, self.allowance, &mut 0)?;
         let next = self.state.current.next();
         let before = self.state.current;
         let mut executed = txn::execute(&mut self.state, txn, &plan, &mut || next);

@@ -16,9 +16,11 @@
 mod raft;
 
 use cored_proto::etcdserverpb::alarm_request::AlarmAction;
+use cored_store::auth::Permit;
 use cored_store::format_version::{ERRORS, MESSAGES, REPLIES, REQUESTS, Release};
 use cored_store::redo::fields::{Field, Tagged};
 use cored_store::redo::{DecodeError, Reader};
+use cored_store::txn::Allowance;
 use cored_store::{fields, variants};
 
 use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
@@ -94,7 +96,6 @@ fields! {
     Frontier { epoch, at, commits, replicated }
     Load { operations, keys }
     RemoteOrigin { session, core, id }
-    RequestId { number, permit }
     Reply { revision, body }
     RangeReply { kvs, more, count }
     TimeToLiveReply { ttl_s, granted_s, keys }
@@ -102,6 +103,24 @@ fields! {
     StatusReply {
         db_bytes, db_in_use_bytes, raft_term, raft_index, raft_applied_index, leader, is_disk_full, has_newer_formats,
         alarms, members,
+    }
+}
+
+/// A request's allowance travels in these bits of its number, which no counter reaches. Release 0.4
+/// does not enforce it, but returns it with the reply.
+const ALLOWANCE_SHIFT: u32 = 55;
+
+impl Field for RequestId {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.number | u64::from(self.allowance.code()) << ALLOWANCE_SHIFT).put(out);
+        self.permit.put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<RequestId, DecodeError> {
+        let bits = u64::get(from)?;
+        let number = bits & !(u64::from(Allowance::CODE_MASK) << ALLOWANCE_SHIFT);
+        let allowance = Allowance::from_code((bits >> ALLOWANCE_SHIFT) as u8);
+        Ok(RequestId { number, permit: Permit::get(from)?, allowance })
     }
 }
 

@@ -246,12 +246,21 @@ impl Generator {
         }
     }
 
+    fn request_id(&mut self) -> RequestId {
+        let bits = self.number();
+        RequestId {
+            number: bits & !(u64::from(Allowance::CODE_MASK) << ALLOWANCE_SHIFT),
+            permit: Permit::from_number(self.number()),
+            allowance: Allowance::from_code((bits >> ALLOWANCE_SHIFT) as u8),
+        }
+    }
+
     fn message(&mut self) -> PeerMessage {
         let lane = LaneId(self.0.number() as u16);
         let requester = RemoteOrigin {
             session: self.0.number(),
             core: CoreId(self.0.number() as u16),
-            id: RequestId { number: self.number(), permit: Permit::from_number(self.number()) },
+            id: self.request_id(),
         };
         match self.0.below(13) {
             0 => PeerMessage::Raft(lane, self.raft()),

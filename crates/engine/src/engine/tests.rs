@@ -10,6 +10,7 @@ use cored_store::limits::Limits;
 use prost::Message as _;
 
 mod alarms;
+mod allowances;
 mod auth;
 mod auto_compact;
 mod balance;

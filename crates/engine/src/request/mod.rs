@@ -15,7 +15,7 @@ use cored_store::auth::{self, Permit};
 use cored_store::redo::Chunks;
 use cored_store::standby::SourceRecord;
 use cored_store::tenants::Limit;
-use cored_store::txn::{TxnError, cost};
+use cored_store::txn::{Allowance, TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
 
 pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
@@ -28,11 +28,17 @@ pub struct RequestId {
     pub number: u64,
     /// The auth revision at which the request was authorized. Checked again on execution.
     pub permit: Permit,
+    /// For a write: what its client's member has reserved.
+    pub allowance: Allowance,
 }
 
 impl RequestId {
+    pub fn new(number: u64, permit: Permit) -> RequestId {
+        RequestId { number, permit, allowance: Allowance::NONE }
+    }
+
     pub fn of_member(number: u64) -> RequestId {
-        RequestId { number, permit: Permit::MEMBER }
+        RequestId::new(number, Permit::MEMBER)
     }
 }
 
@@ -119,29 +125,40 @@ impl Request {
     }
 
     /// An estimate of the work for the cores and the disk, in small requests.
-    pub fn work(&self) -> usize {
+    pub fn work(&self, allowance: Allowance) -> usize {
         match self {
             Request::Put(put) => cost::put_work(put),
             Request::Range(range) => cost::scan_work(&range.range_end),
             Request::DeleteRange(delete) => cost::scan_work(&delete.range_end),
-            Request::Txn(txn) => cost::txn_work(txn).max(1),
+            Request::Txn(txn) => cost::txn_work(txn, allowance),
             Request::Slice(_) => cost::SCAN_WORK,
             _ => 1,
         }
     }
 
+    /// An estimate of the rows in the reply to a write, which few replies exceed.
+    #[inline]
+    pub fn rows_bytes(&self) -> usize {
+        match self {
+            Request::Put(put) => cost::put_response(put),
+            Request::DeleteRange(delete) => cost::delete_response(delete),
+            Request::Txn(txn) => cost::txn_response(txn),
+            _ => 0,
+        }
+    }
+
     /// The approximate memory for the request and its reply.
-    pub fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self, allowance: Allowance) -> usize {
         /// The size of a request without keys and values.
         const FIXED_BYTES: usize = 256;
         let more = match self {
-            Request::Put(put) => put.key.len() + put.value.len() + cost::put_response(put),
-            Request::DeleteRange(delete) => cost::delete_response(delete),
-            Request::Txn(txn) => cost::txn(txn) as usize + cost::txn_response(txn),
+            Request::Put(put) => put.key.len() + put.value.len(),
+            Request::Txn(txn) => cost::txn(txn) as usize,
             Request::LeaseTimeToLive { keys: true, .. } => ReadLimits::RANGE.bytes,
             _ => 0,
         };
-        FIXED_BYTES + more
+        let rows = if allowance.is_limited() { allowance.rows_bytes() } else { self.rows_bytes() };
+        FIXED_BYTES + more + rows
     }
 }
 

@@ -9,7 +9,7 @@ use cored_store::mvcc::VersionRef;
 use cored_store::redo::{self, Change, Write};
 use cored_store::txn::Growth;
 use cored_store::txn::reads::Budget;
-use cored_store::txn::{self, State, TxnError, cost};
+use cored_store::txn::{self, Allowance, State, TxnError, cost};
 use cored_store::types::{KeyRange, LeaseId, Position, Revision};
 use cored_store::work::Meter;
 use pb::request_op::Request as Op;
@@ -31,6 +31,7 @@ pub struct Context<'a> {
     /// The latest revision a client can know of: the watermark, or the highest revision applied
     /// here.
     pub current: Revision,
+    pub allowance: Allowance,
 }
 
 #[derive(Debug)]
@@ -70,6 +71,12 @@ impl Shard {
         if put.prev_kv || put.ignore_value || put.ignore_lease {
             let before = self.store.latest(&put.key);
             if let Some(before) = before.filter(|_| put.prev_kv || put.ignore_value) {
+                if put.prev_kv
+                    && context.allowance.is_limited()
+                    && txn::row_bytes(&before) > context.allowance.rows_bytes()
+                {
+                    return Err(TxnError::ResponseTooLarge);
+                }
                 let Some(kv) = self.store.read_loaded(before, |it| it.to_kv()) else {
                     return Ok(None);
                 };
@@ -122,9 +129,10 @@ impl Shard {
         batch: &mut Vec<u8>,
         outgoing: &mut OutgoingEvents,
     ) -> Result<Option<Outcome>, Error> {
-        let meter = Meter::new(self.limits.turn_work_keys);
-        let plan = txn::plan_metered(&ShardState::new(self, context), request, &meter);
-        self.work_keys += meter.used();
+        let mut work_keys = 0;
+        let state = ShardState::new(self, context);
+        let plan = txn::plan_within(&state, request, context.allowance, &mut work_keys);
+        self.work_keys += work_keys;
         if self.store.has_missed() {
             return Ok(None);
         }

@@ -24,6 +24,7 @@ fn txn(shard: &mut Shard, ops: [Op; 2]) {
     let success = ops.map(|op| pb::RequestOp { request: Some(op) }).to_vec();
     let txn = pb::TxnRequest { success, ..Default::default() };
     let context = Context {
+        allowance: cored_store::txn::Allowance::NONE,
         leases: &leases,
         usage: &Default::default(),
         compacted: Revision::ZERO,
@@ -95,6 +96,7 @@ fn repeated_reads_in_a_transaction_are_limited() {
     ];
     let leases = Table::default();
     let context = Context {
+        allowance: cored_store::txn::Allowance::NONE,
         leases: &leases,
         usage: &Default::default(),
         compacted: Revision::ZERO,
@@ -131,7 +133,13 @@ fn a_count_at_an_old_revision_is_charged_for_undoing_earlier_deletions() {
     let operations = (0..200).map(delete).chain(vec![Op::RequestRange(count); 200]);
     let success = operations.map(|op| pb::RequestOp { request: Some(op) }).collect();
     let (leases, usage, at) = (&Table::default(), &Default::default(), Revision(2));
-    let context = Context { leases, usage, compacted: Revision::ZERO, current: at };
+    let context = Context {
+        allowance: cored_store::txn::Allowance::NONE,
+        leases,
+        usage,
+        compacted: Revision::ZERO,
+        current: at,
+    };
     let (request, take) =
         (pb::TxnRequest { success, ..Default::default() }, &mut || at.next().into());
     let outcome = shard.txn(&request, context, take, &mut Vec::new(), &mut Default::default());
@@ -208,6 +216,7 @@ fn random_operation(random: &mut Random) -> Op {
 fn a_transaction_in_several_turns_has_the_same_writes_and_response_as_in_one() {
     let (leases, at) = (Table::default(), Revision(100));
     let context = Context {
+        allowance: cored_store::txn::Allowance::NONE,
         leases: &leases,
         usage: &Default::default(),
         compacted: Revision::ZERO,

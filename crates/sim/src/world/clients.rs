@@ -96,8 +96,8 @@ impl World {
         let auth = &self.members[place.0].cores[place.1].engine.control().auth;
         self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
-        self.record_request(place, RequestId { number: id, permit }, &request);
-        self.members[place.0].cores[place.1].request(RequestId { number: id, permit }, request);
+        self.record_request(place, RequestId::new(id, permit), &request);
+        self.members[place.0].cores[place.1].request(RequestId::new(id, permit), request);
         id
     }
 

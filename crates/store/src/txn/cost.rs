@@ -4,6 +4,8 @@
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
+use super::Allowance;
+
 /// Quota overhead per key, excluding key and value bytes.
 const KEY_BYTES: u64 = 256;
 
@@ -51,17 +53,22 @@ pub fn scan_work(range_end: &[u8]) -> usize {
     if range_end.is_empty() { 1 } else { SCAN_WORK }
 }
 
-/// The work of all compares and of both branches.
-pub fn txn_work(txn: &pb::TxnRequest) -> usize {
+/// The work of the compares or of the larger branch, whichever is more: a compare usually visits the
+/// key that an operation then finds in the cache. A small `allowance` keeps the scans short, so each
+/// counts as one key. It does not limit deletions.
+pub fn txn_work(txn: &pb::TxnRequest, allowance: Allowance) -> usize {
+    let read_work = |range_end: &[u8]| if allowance.is_small() { 1 } else { scan_work(range_end) };
     let work = |op: &pb::RequestOp| match &op.request {
         Some(Request::RequestPut(put)) => put_work(put),
-        Some(Request::RequestRange(range)) => scan_work(&range.range_end),
+        Some(Request::RequestRange(range)) => read_work(&range.range_end),
         Some(Request::RequestDeleteRange(delete)) => scan_work(&delete.range_end),
-        Some(Request::RequestTxn(nested)) => 1 + txn_work(nested),
+        Some(Request::RequestTxn(nested)) => 1 + txn_work(nested, allowance),
         None => 0,
     };
-    let compares = txn.compare.iter().map(|compare| scan_work(&compare.range_end));
-    compares.chain(txn.success.iter().chain(&txn.failure).map(work)).sum()
+    let compares: usize = txn.compare.iter().map(|compare| read_work(&compare.range_end)).sum();
+    let success: usize = txn.success.iter().map(work).sum();
+    let failure: usize = txn.failure.iter().map(work).sum();
+    compares.max(success).max(failure).max(1)
 }
 
 /// The puts of a transaction that keep their value, in both branches.

@@ -6,6 +6,7 @@
 //! rows gathered from several. Planning [meters](crate::work) every read that execution repeats,
 //! and [loads](State::load) every value that it needs.
 
+mod allowance;
 mod compare;
 pub mod cost;
 mod duplicates;
@@ -16,6 +17,7 @@ pub mod reads;
 mod select;
 mod write_set;
 
+pub use allowance::Allowance;
 pub use compare::{Verdict, Verdicts};
 pub use duplicates::has_duplicates;
 pub use footprint::{Footprint, leases_of, sole_key};
@@ -95,7 +97,7 @@ pub enum TxnError {
     Compacted,
     #[error("required revision is a future revision")]
     FutureRevision,
-    /// The response would exceed [`RESPONSE_BYTES_MAX`].
+    /// The response would exceed [`RESPONSE_BYTES_MAX`], or its [`Allowance`].
     #[error("response is too large")]
     ResponseTooLarge,
     /// It reads too much; see [`Limits::txn_work_keys`].
@@ -142,18 +144,22 @@ impl Plan {
 /// Chooses the branches and validates their operations. As in etcd, the error is that of the first
 /// invalid operation. [`TxnError::TooMuchWork`] means that it needs [several turns](reads).
 pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, TxnError> {
-    plan_metered(state, txn, &Meter::new(state.limits().turn_work_keys))
+    plan_within(state, txn, Allowance::NONE, &mut 0)
 }
 
-/// Like [`plan`], for a caller that wants to know the work.
-pub fn plan_metered(
+/// Like [`plan`], but also fails if the transaction exceeds `allowance`. Adds its work to
+/// `work_keys`, even if it fails.
+pub fn plan_within(
     state: &impl State,
     txn: &pb::TxnRequest,
-    meter: &Meter,
+    allowance: Allowance,
+    work_keys: &mut usize,
 ) -> Result<Plan, TxnError> {
-    let plan = choose(txn, &|compare| holds(state, compare, meter));
-    check(state, txn, &plan, meter)?;
-    Ok(plan)
+    let meter = Meter::new(state.limits().turn_work_keys.min(allowance.work_keys(txn)));
+    let plan = choose(txn, &|compare| holds(state, compare, &meter));
+    let checked = check(state, txn, &plan, &meter, allowance);
+    *work_keys += meter.used();
+    checked.map(|()| plan)
 }
 
 /// Chooses the branches. `holds` evaluates a compare.
@@ -169,10 +175,11 @@ pub fn check(
     txn: &pb::TxnRequest,
     plan: &Plan,
     meter: &Meter,
+    allowance: Allowance,
 ) -> Result<(), TxnError> {
     check_work(meter)?;
     check_operations(state, txn, &plan.path)?;
-    check_response(state, txn, &plan.path, meter)
+    check_response(state, txn, &plan.path, meter, allowance.rows_bytes())
 }
 
 fn check_work(meter: &Meter) -> Result<(), TxnError> {
@@ -352,6 +359,7 @@ fn check_response(
     txn: &pb::TxnRequest,
     path: &[bool],
     meter: &Meter,
+    bytes_max: usize,
 ) -> Result<(), TxnError> {
     let mut has_rows = false;
     for_each_operation(txn, &mut path.iter(), &mut |request| {
@@ -366,7 +374,7 @@ fn check_response(
     for_each_operation(txn, &mut path.iter(), &mut |request| {
         let mut add = |row: VersionRef<'_>| {
             bytes += row_bytes(&row);
-            let fits = bytes <= RESPONSE_BYTES_MAX;
+            let fits = bytes <= bytes_max;
             if fits {
                 state.load(row);
             }
@@ -412,7 +420,7 @@ fn check_response(
             }
             Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
         }
-        if bytes > RESPONSE_BYTES_MAX { Err(TxnError::ResponseTooLarge) } else { check_work(meter) }
+        if bytes > bytes_max { Err(TxnError::ResponseTooLarge) } else { check_work(meter) }
     })
 }
 

@@ -20,6 +20,7 @@ use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::redo::{self, Configuration, Control, Record};
 use cored_store::tenants::Tenants;
+use cored_store::txn::Allowance;
 use cored_store::types::{CoreId, LaneId, Position, Revision};
 
 use crate::control_state::ControlState;
@@ -395,6 +396,7 @@ impl Core {
             usage: order.usage(),
             compacted: control.compacted,
             current: at.revision.max(highest),
+            allowance: Allowance::NONE,
         }
     }
 

@@ -121,8 +121,8 @@ impl Replies {
         if self.forwarded_bytes >= bytes_max {
             return None;
         }
-        let id = RequestId { number: FORWARDED | number, permit: requester.id.permit };
-        let bytes = request.memory_bytes();
+        let id = RequestId { number: FORWARDED | number, ..requester.id };
+        let bytes = request.memory_bytes(id.allowance);
         self.forwarded_bytes += bytes;
         self.forwarded.insert(id, ForwardedRequest { from, requester, bytes });
         Some(id)

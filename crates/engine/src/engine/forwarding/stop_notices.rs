@@ -37,7 +37,7 @@ impl StopNotices {
         let mut open = BTreeMap::new();
         for (count, to) in (0..).zip(core.members.others()) {
             let permit = core.control.auth.permit();
-            let id = RequestId { number: STOP_NOTICE | count, permit };
+            let id = RequestId::new(STOP_NOTICE | count, permit);
             open.insert(id, StopNotice { to, missing: None });
             let requester = RemoteOrigin { session, core: core.id, id };
             fx.peers.push((to, PeerMessage::Forward { requester, request: Request::ReadIndex }));

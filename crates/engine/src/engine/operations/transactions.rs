@@ -91,7 +91,8 @@ impl CrossShardTransactions {
         let claims = Claims::new(core, Vec::new());
         let op = claims.op;
         let left = parts.clone().into_iter();
-        let reads = Arc::new(TxnReads::new(txn, footprint, core.limits));
+        let limits = origin.id.allowance.restrict(&txn, core.limits);
+        let reads = Arc::new(TxnReads::new(txn, footprint, limits));
         let queried_lane = lowest;
         let running =
             CrossShardTransaction { claims, parts, left, queried_lane, origin, request, reads };
@@ -198,7 +199,7 @@ impl CrossShardTransactions {
         let rejected = core.control.rejection(request).or(admitted.err().map(Error::from));
         let checked = match rejected {
             Some(error) => Err(error),
-            None => txn::check(&state, &txn, &plan, &meter)
+            None => txn::check(&state, &txn, &plan, &meter, origin.id.allowance)
                 .and_then(|()| growth.check(|bytes| core.order.usage().make_space(bytes)))
                 .map_err(Error::from),
         };

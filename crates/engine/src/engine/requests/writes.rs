@@ -83,7 +83,8 @@ impl Core {
         }
         let (position, state) = (self.position(), &mut self.lanes[index]);
         let (shard, batch) = (&mut state.shard, state.proposals.batch());
-        let context = Core::context(&self.control, &self.order, position, shard.highest());
+        let mut context = Core::context(&self.control, &self.order, position, shard.highest());
+        context.allowance = origin.id.allowance;
         let current = context.current;
         let (order, core) = (&self.order, self.id);
         let mut take = || order.take_write(core);
@@ -116,7 +117,9 @@ impl Core {
                     missing,
                 );
             }
-            Some(Err(Error::Rejected(TxnError::TooMuchWork))) => {
+            Some(Err(Error::Rejected(TxnError::TooMuchWork)))
+                if !origin.id.allowance.is_small() =>
+            {
                 return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
             }
             Some(Ok(Outcome { body, at: Some(at), kept_bytes })) => {

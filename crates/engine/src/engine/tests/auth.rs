@@ -17,7 +17,7 @@ impl Node {
     fn call_with(&mut self, core: usize, permit: Permit, request: Request) -> Result<Reply, Error> {
         let number = self.next;
         self.next += 1;
-        self.turn(core, vec![Input::Request(RequestId { number, permit }, request)]);
+        self.turn(core, vec![Input::Request(RequestId::new(number, permit), request)]);
         self.settle();
         self.replies.remove(&(core as u16, number)).expect("a reply")
     }

@@ -1,0 +1,63 @@
+//! A write that exceeds its allowance is rejected, and has no effect.
+
+use cored_store::txn::{Allowance, TxnError};
+use pb::request_op::Request as Op;
+
+use super::*;
+
+impl Node {
+    fn call_within(&mut self, allowance: Allowance, request: Request) -> Result<Revision, Error> {
+        let number = self.next;
+        self.next += 1;
+        let id = RequestId { allowance, ..RequestId::of_member(number) };
+        self.turn(0, vec![Input::Request(id, request)]);
+        self.settle();
+        self.replies.remove(&(0, number)).expect("a reply").map(|reply| reply.revision)
+    }
+}
+
+/// Puts `key`, and reads the first key that was created from `x` on. With two shards, `a` and `x`
+/// are in different ones.
+fn lock(key: &str) -> Request {
+    let first = pb::RangeRequest {
+        key: "x".into(),
+        range_end: "y".into(),
+        limit: 1,
+        sort_target: pb::range_request::SortTarget::Create as i32,
+        ..Default::default()
+    };
+    let success = vec![put_op(key, 0), pb::RequestOp { request: Some(Op::RequestRange(first)) }];
+    Request::Txn(pb::TxnRequest { success, ..Default::default() })
+}
+
+#[test]
+fn a_response_never_exceeds_its_allowance() {
+    let put = pb::PutRequest { key: "x".into(), prev_kv: true, ..Default::default() };
+    let delete = pb::DeleteRangeRequest { key: "x".into(), prev_kv: true, ..Default::default() };
+    for write in [Request::Put(put), Request::DeleteRange(delete), lock("z"), lock("a")] {
+        let mut node = two();
+        let before = node.put(0, "x", &"v".repeat(5000));
+        for allowance in [Allowance::small(4096), Allowance::of(4096)] {
+            let rejected = node.call_within(allowance, write.clone());
+            assert_eq!(rejected, Err(TxnError::ResponseTooLarge.into()), "{write:?}");
+        }
+        assert_eq!(node.call_within(Allowance::small(8192), write), Ok(Revision(before + 1)));
+    }
+}
+
+#[test]
+fn a_small_transaction_scans_few_keys() {
+    let small = Allowance::small(4096);
+    for key in ["z", "a"] {
+        let mut node = two();
+        let mut latest = 0;
+        for number in 0..1100 {
+            latest = node.put(0, &format!("x{number}"), "");
+            if number == 200 {
+                assert_eq!(node.call_within(small, lock(key)), Ok(Revision(latest + 1)));
+            }
+        }
+        assert_eq!(node.call_within(small, lock(key)), Err(TxnError::TooMuchWork.into()));
+        assert_eq!(node.call_within(small.larger(), lock(key)), Ok(Revision(latest + 1)));
+    }
+}
