@@ -448,6 +448,31 @@ fn unbounded_lists_wait_for_memory() {
     }
 }
 
+#[test]
+fn local_calls_do_not_wait_behind_blocked_ones() {
+    const RANGE: &str = "etcdserverpb.KV/Range";
+    let list = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+    let write =
+        pb::PutRequest { key: "a".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+    let local = pb::RangeRequest { serializable: true, ..list.clone() }.encode_to_vec();
+    for (path, blocked) in
+        [(RANGE, list.encode_to_vec()), ("etcdserverpb.KV/Put", write.encode_to_vec())]
+    {
+        let mut world = World::new();
+        world.model.is_paused = true;
+        let memory = TestMemory::new(64 << 20, Duration::MAX).account();
+        let caller = Caller { memory, ..Caller::default() };
+        for _ in 0..64 {
+            world.start_as(caller.clone(), path, blocked.clone().into());
+        }
+        let before = world.queue.in_flight();
+        assert!(before < 64, "the connection's share is used up");
+        world.start_as(caller.clone(), RANGE, local.clone().into());
+        world.start_as(caller, "etcdserverpb.Maintenance/Status", Bytes::new());
+        assert_eq!(world.queue.in_flight(), before + 2, "{path}");
+    }
+}
+
 fn watch_all(world: &mut World, caller: Caller) -> Stream {
     use pb::watch_request::RequestUnion;
     let stream = world.open("etcdserverpb.Watch/Watch", caller);

@@ -9,13 +9,12 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cored_proto::Method;
+use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future;
 
 use super::audit::AuditEntry;
 use super::timing::Timer;
 use super::{WAITING_COPIES, or_unidentified};
-use crate::Api;
 use crate::call::Call;
 use crate::methods::{Handler, properties};
 use crate::ranges::large::Response;
@@ -23,6 +22,7 @@ use crate::request_queue::{Completions, InFlight};
 use crate::services::kv::Step;
 use crate::shares::Charge;
 use crate::status::Status;
+use crate::{Api, decode};
 
 /// The response bytes that count as much work as a small request.
 const BYTES_PER_WORK: usize = 16 << 10;
@@ -199,7 +199,7 @@ impl Api {
             Handler::Keys(serve) => serve(self, call, request).await,
             Handler::Waits(serve) => serve(self, call, request).await.map(Response::from),
             Handler::Unary(bytes, serve) => {
-                let held = call.memory.reserve(bytes).await;
+                let held = call.memory.reserve_for(is_local(call.method, &request), bytes).await;
                 let _ticket = held.enter(|| 1 + bytes / BYTES_PER_WORK).await;
                 self.admit_again(call).await?;
                 Ok(Response::whole(serve(self, call, request).await?, held))
@@ -216,5 +216,16 @@ impl Api {
             call.permit = self.authorize(call, &call.who).await?;
         }
         Ok(())
+    }
+}
+
+/// Whether a call that reads no keys needs no quorum.
+fn is_local(method: Method, request: &Bytes) -> bool {
+    match method {
+        Method::Status | Method::HealthCheck | Method::HealthList => true,
+        Method::MemberList => {
+            decode::<pb::MemberListRequest>(request.clone()).is_ok_and(|list| !list.linearizable)
+        }
+        _ => false,
     }
 }

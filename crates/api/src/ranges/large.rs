@@ -115,6 +115,7 @@ pub(crate) struct RangeSummary {
 
 impl Rows {
     /// Starts reading a range, first reserving memory for its slices with [`Account::reserve`].
+    /// Slices need no quorum.
     pub(crate) async fn new(
         queue: &Rc<RequestQueue>,
         range: LargeRange,
@@ -122,7 +123,7 @@ impl Rows {
     ) -> Result<Rows, Status> {
         let bytes =
             if needs_sorting(&range.request) { WINDOW_BYTES_MIN } else { ReadLimits::RANGE.bytes };
-        let held = memory.reserve(bytes).await;
+        let held = memory.reserve_for(true, bytes).await;
         Ok(Rows::with(queue, range, held))
     }
 

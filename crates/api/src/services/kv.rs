@@ -78,7 +78,7 @@ impl Api {
             Request::Range(range) => (ReadLimits::of(range).bytes, Allowance::NONE),
             Request::Txn(txn) if is_pinned_read(txn) => {
                 let bytes = cost::txn_response(txn).max(ReadLimits::RANGE.bytes);
-                let held = call.memory.reserve(bytes).await;
+                let held = call.memory.reserve_for(cost::is_serializable(txn), bytes).await;
                 let permit = self.permit_latest(who, |auth, by| auth.check_txn(by, txn)).await?;
                 return Box::pin(self.read_txn(permit, txn, held)).await.map(Step::Done);
             }
@@ -88,7 +88,8 @@ impl Api {
                 (attempts::reservation_bytes(write, message.len(), allowance), allowance)
             }
         };
-        let mut held = call.memory.reserve(bytes).await;
+        let is_local = matches!(&request, Request::Range(range) if range.serializable);
+        let mut held = call.memory.reserve_for(is_local, bytes).await;
         held.allowance = allowance;
         let permit = match &request {
             // Without authentication everything is permitted, so the keys need no walk.
@@ -231,7 +232,7 @@ impl Api {
     ) -> Result<(), Status> {
         validate::range_stream(&range)?;
         let memory = &caller.memory;
-        let held = memory.reserve(ReadLimits::of(&range).bytes).await;
+        let held = memory.reserve_for(range.serializable, ReadLimits::of(&range).bytes).await;
         let who = self.identify(caller);
         let permit = self.permit_latest(&who, |auth, by| auth.check_range(by, &range)).await?;
         let (reply, held) = self.queue.call_with_reservation(permit, range, held).await?;

@@ -8,6 +8,9 @@
 //! the core's time   owners take turns; see `pacing`
 //! the engine        while there are several owners, each has a window of work in flight
 //! ```
+//!
+//! A *local* call needs no other member. Calls that wait for a quorum can hold all of an owner's
+//! memory and window for seconds, so local ones have *spare* memory and a window of their own.
 
 mod pacing;
 pub mod request_memory;
@@ -38,6 +41,11 @@ const WINDOW: u32 = 512;
 /// The window is this many times larger while the others are idle, but have been active recently. It
 /// then restricts few loads, and still bounds what their next request waits for.
 const IDLE_WINDOWS: u32 = 4;
+
+/// The spare memory of a core and of an owner, as fractions of the pool for responses. An owner's
+/// covers the largest first reservation of a read, 4 MiB.
+const CORE_SPARE_DIVISOR: usize = 8;
+const OWNER_SPARE_DIVISOR: usize = 16;
 
 /// What the strangers hold counts this many times, which leaves them a ninth of each pool.
 const STRANGERS_WEIGHT: usize = 24;
@@ -84,6 +92,8 @@ pub struct MemberShares {
 pub struct Shares {
     member: Arc<MemberShares>,
     pools: Pools<Pool>,
+    /// Bytes.
+    spare: Arc<Semaphore>,
     owners: RefCell<HashMap<OwnerKey, Weak<Owner>>>,
     rounds: Rounds,
     next: Cell<u64>,
@@ -98,6 +108,9 @@ pub(crate) struct Owner {
     streams: Arc<AtomicUsize>,
     credit: Credit,
     window: Arc<Semaphore>,
+    local_window: Arc<Semaphore>,
+    /// The bytes that it may still take of the core's spare memory.
+    spare: Arc<Semaphore>,
     keeps_values: Arc<Semaphore>,
 }
 
@@ -118,12 +131,20 @@ pub struct Share {
 /// A part of an owner's window, released on drop. `None` while it is the only active owner.
 pub(crate) type Ticket = Option<OwnedSemaphorePermit>;
 
+/// Spare memory, released on drop.
+#[derive(Debug)]
+struct Spare {
+    _of_owner: OwnedSemaphorePermit,
+    _of_core: OwnedSemaphorePermit,
+}
+
 impl Shares {
     /// `sizes` are in bytes. [`Shares::run`] must run on the same core.
     pub fn new(member: Arc<MemberShares>, sizes: Pools<usize>) -> Rc<Shares> {
         Rc::new(Shares {
             member,
             pools: sizes.map(|size| Pool::new(*size)),
+            spare: Arc::new(Semaphore::new(sizes.responses / CORE_SPARE_DIVISOR)),
             owners: RefCell::default(),
             rounds: Rounds::default(),
             next: Cell::new(0),
@@ -151,6 +172,10 @@ impl Shares {
         self.next.get()
     }
 
+    fn owner_spare_bytes(&self) -> usize {
+        self.pools.responses.size() / OWNER_SPARE_DIVISOR
+    }
+
     fn owner(&self, key: OwnerKey) -> Rc<Owner> {
         let mut owners = self.owners.borrow_mut();
         owners.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -164,6 +189,8 @@ impl Shares {
                 streams,
                 credit: Credit::new(),
                 window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
+                local_window: Arc::new(Semaphore::new((IDLE_WINDOWS * WINDOW) as usize)),
+                spare: Arc::new(Semaphore::new(self.owner_spare_bytes())),
                 keeps_values: Arc::new(Semaphore::new(1)),
             });
             insert(&mut owners, key, Rc::downgrade(&owner), |it| it.strong_count() > 0);
@@ -246,6 +273,19 @@ impl Share {
         Arc::clone(&self.owner().keeps_values).acquire_owned().await.ok()
     }
 
+    /// Waits for spare memory, forever if `bytes` exceed what an owner may have.
+    async fn take_spare(&self, bytes: usize) -> Spare {
+        if bytes > self.shares.owner_spare_bytes() {
+            return std::future::pending().await;
+        }
+        let take = async |spare: Arc<Semaphore>| {
+            spare.acquire_many_owned(bytes as u32).await.expect("it is never closed")
+        };
+        let of_owner = take(Arc::clone(&self.owner().spare)).await;
+        let of_core = take(Arc::clone(&self.shares.spare)).await;
+        Spare { _of_owner: of_owner, _of_core: of_core }
+    }
+
     /// The part of the owner's window that `work` takes, or `None` if no window applies.
     fn window_part(&self, work: impl FnOnce() -> usize) -> Option<u32> {
         let weight = match self.shares.others(&self.owner.borrow()) {
@@ -269,9 +309,12 @@ impl Share {
     }
 
     /// Waits until the owner's window has room for `work`, which is counted in small requests.
-    pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
+    pub(crate) async fn enter(&self, is_local: bool, work: impl FnOnce() -> usize) -> Ticket {
         let work = self.window_part(work)?;
-        let window = || Arc::clone(&self.owner.borrow().window);
+        let window = || {
+            let owner = self.owner.borrow();
+            Arc::clone(if is_local { &owner.local_window } else { &owner.window })
+        };
         match window().try_acquire_many_owned(work) {
             Ok(ticket) => Some(ticket),
             Err(_) => Box::pin(window().acquire_many_owned(work)).await.ok(),

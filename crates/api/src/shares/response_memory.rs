@@ -2,7 +2,8 @@
 //! before it is evaluated, and releases it once the client has received the response.
 //!
 //! A request that exceeds its connection's share of the [pool](cored_store::pool) waits, which
-//! delays only that connection.
+//! delays only that connection. A [local](crate::shares) one also waits for spare memory, and takes
+//! whichever comes first.
 //!
 //! Stalls are measured in *rounds*, the ticks of a per-connection timer. A client that receives too
 //! slowly is disconnected, and sooner if it keeps other connections waiting for memory; see
@@ -18,9 +19,10 @@ use std::time::{Duration, Instant};
 
 use cored_store::txn::Allowance;
 use futures_channel::oneshot;
+use futures_lite::future;
 
 use crate::shares::request_memory::{PartialRequest, PartialRequests, UNCHARGED_BYTES};
-use crate::shares::{Charge, Owner, Share, Shares, Ticket};
+use crate::shares::{Charge, Owner, Share, Shares, Spare, Ticket};
 use crate::status::Status;
 
 /// While others wait for memory, a client has this many rounds to receive each quarter of a
@@ -119,6 +121,10 @@ pub struct Reservation {
     bytes: usize,
     /// What the engine lets a write with this reservation produce.
     pub(crate) allowance: Allowance,
+    /// Whether its call needs no quorum.
+    is_local: bool,
+    /// Set if `bytes` are not part of the pool.
+    spare: Option<Box<Spare>>,
     /// Set for backups and watch events, which always get the longer timeout, [`STALL_ROUNDS_MAX`].
     may_stall: bool,
     /// The round in which the response last made progress, or 0 before sending starts.
@@ -232,20 +238,22 @@ impl Account {
     /// Reserves `bytes` for a response. Waits behind this connection's earlier requests, and until
     /// enough would remain free for other connections.
     pub async fn reserve(&self, bytes: usize) -> Reservation {
-        let Some(client) = self.0.as_ref().filter(|_| bytes > 0) else {
-            let mut nothing = Reservation::default();
-            nothing.account = self.clone();
-            return nothing;
+        self.reserve_for(false, bytes).await
+    }
+
+    /// Like [`Account::reserve`], but a call that `is_local` does not depend on those that are not.
+    pub(crate) async fn reserve_for(&self, is_local: bool, bytes: usize) -> Reservation {
+        let mut held = match &self.0 {
+            Some(client) if bytes > 0 && client.has_room(bytes) => Reservation::new(client, bytes),
+            Some(client) if bytes > 0 => Box::pin(client.wait_for(is_local, bytes)).await,
+            _ => {
+                let mut nothing = Reservation::default();
+                nothing.account = self.clone();
+                nothing
+            }
         };
-        if client.waiting.borrow().is_empty() && client.needs(bytes) <= client.memory.free() {
-            return Reservation::new(client, bytes);
-        }
-        let waits = WaitGuard { client, number: client.memory.shares.number() };
-        let (served, held) = oneshot::channel();
-        let waiting = Waiter { bytes, since: Instant::now(), served };
-        client.waiting.borrow_mut().insert(waits.number, waiting);
-        client.requeue();
-        held.await.expect("a request waits until it is served or dropped")
+        held.is_local = is_local;
+        held
     }
 
     /// Starts the stall timer for watch events that are being sent. It reserves nothing, because
@@ -284,6 +292,31 @@ impl Account {
 }
 
 impl Holder {
+    fn has_room(&self, bytes: usize) -> bool {
+        self.waiting.borrow().is_empty() && self.needs(bytes) <= self.memory.free()
+    }
+
+    async fn wait_for(self: &Rc<Holder>, is_local: bool, bytes: usize) -> Reservation {
+        let waits = WaitGuard { client: self, number: self.memory.shares.number() };
+        let (served, held) = oneshot::channel();
+        let waiting = Waiter { bytes, since: Instant::now(), served };
+        self.waiting.borrow_mut().insert(waits.number, waiting);
+        self.requeue();
+        let from_pool =
+            async { held.await.expect("a request waits until it is served or dropped") };
+        if !is_local {
+            return from_pool.await;
+        }
+        let from_spare = async {
+            let spare = self.share.take_spare(bytes).await;
+            let mut held = Reservation::new(self, 0);
+            held.spare = Some(Box::new(spare));
+            held.resize(bytes);
+            held
+        };
+        future::or(from_pool, from_spare).await
+    }
+
     /// How many bytes must be free before this connection may reserve `bytes`.
     fn needs(&self, bytes: usize) -> usize {
         let kept = self.share.owner.borrow().kept.get();
@@ -399,6 +432,9 @@ impl Reservation {
     fn resize(&mut self, bytes: usize) {
         let Some(client) = &self.client else { return };
         let before = std::mem::replace(&mut self.bytes, bytes);
+        if self.spare.is_some() {
+            return;
+        }
         client.share.accounts.responses.change(before, bytes);
         if bytes < before && !client.memory.queue.borrow().is_empty() {
             // The other connections of the owner need less now.
@@ -413,8 +449,9 @@ impl Reservation {
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
         let Some(client) = self.client.as_ref().filter(|_| bytes > self.bytes) else { return true };
         let memory = &client.memory;
-        let fits =
-            memory.queue.borrow().is_empty() && client.needs(bytes - self.bytes) <= memory.free();
+        let fits = self.spare.is_none()
+            && memory.queue.borrow().is_empty()
+            && client.needs(bytes - self.bytes) <= memory.free();
         if fits {
             self.resize(bytes);
         }
@@ -425,8 +462,9 @@ impl Reservation {
     /// released while waiting.
     pub async fn grow_to(&mut self, bytes: usize) {
         if !self.try_grow_to(bytes) {
+            let is_local = self.is_local;
             let account = std::mem::take(self).account.clone();
-            *self = account.reserve(bytes).await;
+            *self = account.reserve_for(is_local, bytes).await;
         }
     }
 
@@ -436,7 +474,7 @@ impl Reservation {
 
     /// Waits until the window of the connection's owner has room; see [`Share::enter`].
     pub(crate) async fn enter(&self, work: impl FnOnce() -> usize) -> Ticket {
-        self.account.share()?.enter(work).await
+        self.account.share()?.enter(self.is_local, work).await
     }
 
     /// Resizes the reservation to the response's actual size and starts the stall timer.

@@ -129,13 +129,14 @@ fn a_connection_that_uses_up_every_round_does_not_starve_another_of_its_owner() 
 fn the_window_applies_only_while_several_owners_are_active() {
     let shares = shares();
     let (ann, bob) = (from(&shares, 1), from(&shares, 2));
-    let enter = |share: &Share| futures_lite::future::block_on(share.enter(|| usize::MAX));
+    let enter = |share: &Share| futures_lite::future::block_on(share.enter(false, || usize::MAX));
     shares.member.contention.report(ann.owner_id(), false, 0);
     assert!(enter(&ann).is_none());
     shares.member.contention.report(bob.owner_id(), false, 0);
     let all = enter(&ann);
-    let mut waits = pin!(ann.enter(|| 1));
+    let mut waits = pin!(ann.enter(false, || 1));
     assert!(all.is_some() && !is_ready(waits.as_mut()) && enter(&bob).is_some());
+    assert!(is_ready(pin!(ann.enter(true, || usize::MAX))), "local calls have their own window");
     drop(all);
     assert!(is_ready(waits));
 }
@@ -161,7 +162,8 @@ fn only_a_throttled_owner_keeps_within_its_window() {
             shares.begin_round();
         }
     };
-    let has_window = |share: &Share| futures_lite::future::block_on(share.enter(|| 1)).is_some();
+    let has_window =
+        |share: &Share| futures_lite::future::block_on(share.enter(false, || 1)).is_some();
     [&ann, &bob].into_iter().for_each(run);
     bob.owner().credit.throttle_until(i64::MAX);
     run(&bob);

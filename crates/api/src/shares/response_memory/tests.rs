@@ -99,6 +99,31 @@ fn small_requests_overtake_a_large_one_but_do_not_starve_it() {
 }
 
 #[test]
+fn local_reads_have_bounded_spare_memory() {
+    let memory = TestMemory::new(1600, LONG);
+    let accounts = [memory.account(), memory.account(), memory.account()];
+    let blocked = must_reserve(&accounts[0], 1600);
+    let _waits = must_wait(&accounts[0], 1);
+    let read = |at: usize, bytes| -> PendingReservation {
+        let account = accounts[at].clone();
+        Box::pin(async move { account.reserve_for(true, bytes).await })
+    };
+    let mut too_large = read(0, 101);
+    assert!(poll(&mut too_large).is_none());
+    let first = poll(&mut read(0, 100)).expect("spare memory");
+    let mut second = read(0, 100);
+    assert!(poll(&mut second).is_none(), "the owner has had its part");
+    drop(first);
+    let _second = poll(&mut second).expect("spare memory");
+    let _other = poll(&mut read(1, 100)).expect("spare memory");
+    let mut third = read(2, 100);
+    assert!(poll(&mut third).is_none(), "the core has no more");
+    drop(blocked);
+    let _third = poll(&mut third).expect("memory of the pool");
+    assert_eq!(memory.0.0.shares.pools.responses.held(), 1 + 101 + 100);
+}
+
+#[test]
 fn one_connection_cannot_fill_the_memory_for_requests() {
     const BYTES: usize = 256 << 20;
     let memory = TestMemory::new(100, LONG);
