@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use cored_api::admission::audit::AuditLog;
+use cored_api::auth::logins::Logins;
 use cored_api::auth::passwords::Passwords;
 use cored_api::auth::signatures::Signatures;
 use cored_api::auth::tokens::Issuer;
@@ -99,6 +100,7 @@ pub(super) struct Shared {
     pub limits: FrontLimits,
     pub io: IoMethods,
     pub issuer: Arc<Issuer>,
+    pub logins: Arc<Logins>,
     pub passwords: Arc<Passwords>,
     pub signatures: Arc<Signatures>,
     pub audit: Option<Arc<AuditLog>>,
@@ -328,6 +330,7 @@ fn settings(shared: &Shared) -> Settings {
         pins: Arc::clone(shared.order.pins()),
         min_lease_ttl_s: i64::try_from(least_ms.div_ceil(1000)).unwrap_or(i64::MAX),
         issuer: Arc::clone(&shared.issuer),
+        logins: Arc::clone(&shared.logins),
         passwords: Arc::clone(&shared.passwords),
         signatures: Arc::clone(&shared.signatures),
         audit: shared.audit.clone(),

@@ -58,6 +58,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use cored_api::auth::logins::Logins;
 use cored_config::tls::Tls;
 use cored_config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
 use cored_disk::checkpoints::Checkpoints;
@@ -155,6 +156,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) =
         standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
+    let limits = front_limits(&config, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: config.features.has(INITIAL_CORRUPT_CHECK)
             && members.others().next().is_some(),
@@ -168,7 +170,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
         barrier: Arc::new(Barrier::new(config.cores)),
         metrics: (0..config.cores).map(|_| Arc::default()).collect(),
         identity: data_dir.identity().clone(),
-        limits: front_limits(&config, &machine, &peer_listeners, &members),
+        logins: Arc::new(Logins::new(limits.all_streams_max)),
+        limits,
         members,
         io,
         signatures: auth::start_signing(&config, &issuer)?,

@@ -129,6 +129,7 @@ pub struct Settings {
     pub min_lease_ttl_s: i64,
     /// Issues and verifies tokens as configured by `--auth-token`.
     pub issuer: Arc<Issuer>,
+    pub logins: Arc<auth::logins::Logins>,
     pub passwords: Arc<Passwords>,
     pub signatures: Arc<auth::signatures::Signatures>,
     /// `--audit-log`.

@@ -52,8 +52,12 @@ const DIVERGED: Status = Status::fixed(
 
 fn admit_stranger(call: &Call) -> Result<(), Status> {
     let is_stream = call.method.kind() != Kind::Unary;
+    let has_room = call.memory.share().is_none_or(|it| it.admit_stranger(is_stream));
+    // Logins have a bound of their own; see `auth::logins`.
+    if has_room || call.method == Method::Authenticate {
+        return Ok(());
+    }
     match call.who {
-        _ if call.memory.share().is_none_or(|it| it.admit_stranger(is_stream)) => Ok(()),
         // This makes a client with an expired token log in again.
         Credential::Invalid if !is_stream => Err(Status::INVALID_AUTH_TOKEN),
         _ => Err(TOO_MANY_STRANGERS),

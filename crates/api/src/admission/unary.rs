@@ -72,7 +72,12 @@ impl Api {
             timer: None,
         });
         async move {
-            let served = match unary.start(receive).await {
+            let started = if unary.call.method == Method::Authenticate {
+                Box::pin(unary.log_in(receive)).await
+            } else {
+                unary.start(receive).await
+            };
+            let served = match started {
                 Ok(Step::Submitted(in_flight)) => {
                     return Ok(Progress::Parked(ParkedCall { unary, in_flight }));
                 }
@@ -176,6 +181,15 @@ impl UnaryCall {
             }
         };
         Box::pin(api.or_elsewhere(call, request, served)).await.map(Step::Done)
+    }
+
+    /// Like [`UnaryCall::start`], within the bound on logins.
+    async fn log_in(
+        &mut self,
+        receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
+    ) -> Result<Step, Status> {
+        let api = Rc::clone(&self.api);
+        api.settings.logins.run(self.call.client, self.start(receive)).await
     }
 
     /// Records the call's end in the metrics, the slow log and the audit log.

@@ -3,6 +3,7 @@
 
 pub(crate) mod authorize;
 pub mod jwt;
+pub mod logins;
 pub mod passwords;
 pub mod sessions;
 pub mod signatures;

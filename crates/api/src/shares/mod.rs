@@ -51,7 +51,7 @@ const OWNER_SPARE_DIVISOR: usize = 16;
 const STRANGERS_WEIGHT: usize = 24;
 
 /// Above this many streams of strangers on the member, a connection may have only
-/// [`STRANGER_CALLS_MIN`] unary calls, which suffice for health checks and logins.
+/// [`STRANGER_CALLS_MIN`] unary calls, which suffice for health checks. Logins are exempt.
 const STRANGERS_STREAMS_MAX: usize = 1024;
 const STRANGER_CALLS_MIN: usize = 2;
 

@@ -49,7 +49,7 @@ fn strangers_share_one_small_allowance_however_many_addresses_they_have() {
     strangers[0].set_streams(STRANGERS_STREAMS_MAX);
     strangers[1].set_streams(1);
     assert!(!strangers[0].admit_stranger(false) && !strangers[1].admit_stranger(true));
-    assert!(strangers[1].admit_stranger(false), "a health check or a login");
+    assert!(strangers[1].admit_stranger(false), "a health check");
     strangers[1].identify(&"ann".into());
     assert!(strangers[1].admit_stranger(true) && fill(&strangers[1]).amount() > 400);
 }

@@ -16,6 +16,7 @@ use futures_lite::StreamExt as _;
 use prost::Message;
 
 use super::model::Model;
+use crate::auth::logins::Logins;
 use crate::auth::passwords::Passwords;
 use crate::auth::sessions::Sessions;
 use crate::auth::tokens::Issuer;
@@ -80,6 +81,7 @@ pub fn settings() -> Settings {
         pins: Arc::default(),
         min_lease_ttl_s: 2,
         issuer: Arc::new(Issuer::Simple(Sessions::new(Duration::from_secs(300)))),
+        logins: Arc::new(Logins::new(usize::MAX)),
         passwords: Arc::new(Passwords::new(4)),
         signatures: Arc::default(),
         audit: None,
