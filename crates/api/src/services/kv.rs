@@ -102,7 +102,8 @@ impl Api {
             write => self.permit_write(who, write).await?,
         };
         if growth_bytes > 0 && self.limit_of(who, Kind::WriteBytes).is_some() {
-            let replied = Box::pin(self.call_limited(who, permit, request, held)).await?;
+            let limited = self.call_limited(who, permit, request, held, retry.is_some());
+            let replied = Box::pin(limited).await?;
             let finished = Box::pin(self.finish_kv(call, message, allowance, replied));
             return finished.await.map(Step::Done);
         }
@@ -304,7 +305,7 @@ impl Api {
         held: Reservation,
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
         let replied = match self.limit_of(who, Kind::WriteBytes).is_some() {
-            true => Box::pin(self.call_limited(who, permit, txn, held)).await?,
+            true => Box::pin(self.call_limited(who, permit, txn, held, false)).await?,
             false => self.queue.call_with_reservation(permit, txn, held).await,
         };
         let (reply, held) = match replied {

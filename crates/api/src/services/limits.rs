@@ -179,14 +179,15 @@ impl Api {
     }
 
     /// Runs a write of a user with a rate of bytes. The keys and values in the request are charged
-    /// before it runs. The size of those that `ignore_value` keeps is known only afterwards, so an
-    /// owner's writes of that kind run one at a time on each core.
+    /// before its first attempt. The size of those that `ignore_value` keeps is known only afterwards,
+    /// so an owner's writes of that kind run one at a time on each core.
     pub(crate) async fn call_limited(
         &self,
         who: &Credential,
         permit: Permit,
         write: Request,
         held: Reservation,
+        is_retry: bool,
     ) -> Result<Replied, Status> {
         let (bytes, kept) = match &write {
             Request::Put(put) => {
@@ -201,7 +202,7 @@ impl Api {
         if let Some(share) = held.share().filter(|_| !kept.is_empty()) {
             turn = share.keep_values().await;
         }
-        if bytes > 0 {
+        if bytes > 0 && !is_retry {
             turn = self.limit_rate(who, Kind::WriteBytes, bytes, turn).await?;
         }
         let largest = self.settings.max_request_bytes;

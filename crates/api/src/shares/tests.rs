@@ -2,9 +2,15 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cored_net::testing::wait::hold_fault;
+use cored_proto::etcdserverpb as pb;
+use pb::request_op::Request as Op;
+use prost::Message;
 
 use super::*;
+use crate::Caller;
+use crate::tests::double::World;
 
 fn shares() -> Rc<Shares> {
     Shares::new(Arc::default(), Pools { responses: 1000, requests: 1000, buffers: 1000 })
@@ -139,6 +145,34 @@ fn the_window_applies_only_while_several_owners_are_active() {
     assert!(is_ready(pin!(ann.enter(true, || usize::MAX))), "local calls have their own window");
     drop(all);
     assert!(is_ready(waits));
+}
+
+#[test]
+fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
+    let shares =
+        Shares::new(Arc::default(), Pools { responses: 64 << 20, requests: 0, buffers: 0 });
+    for owner in [1, 2] {
+        shares.member.contention.report(owner, false, 0);
+    }
+    let memory = response_memory::Memory::new(shares, Duration::MAX, Duration::MAX);
+    let caller = Caller { memory: memory.account(None), ..Caller::default() };
+    let mut world = World::new();
+    world.queue.publish(|view| view.version.release = cored_store::format_version::Release::OWN);
+    world.model.is_paused = true;
+    let put = pb::PutRequest { key: "m/1".into(), ..Default::default() };
+    let get = pb::RangeRequest { key: "m/".into(), range_end: "m0".into(), ..Default::default() };
+    let operations = [Op::RequestPut(put), Op::RequestRange(get)];
+    let success = operations.map(|op| pb::RequestOp { request: Some(op) }).into();
+    let lock = pb::TxnRequest { success, ..Default::default() }.encode_to_vec();
+    for _ in 0..WINDOW {
+        world.start_as(caller.clone(), "etcdserverpb.KV/Txn", lock.clone().into());
+    }
+    let blocked = world.queue.in_flight();
+    assert!((200..WINDOW as usize).contains(&blocked), "{blocked}");
+    for path in ["etcdserverpb.Maintenance/Status", "etcdserverpb.Cluster/MemberList"] {
+        world.start_as(caller.clone(), path, Bytes::new());
+    }
+    assert_eq!(world.queue.in_flight(), blocked + 2);
 }
 
 #[test]

@@ -4,6 +4,8 @@ use cored_store::txn::{Allowance, TxnError};
 use pb::request_op::Request as Op;
 
 use super::*;
+use crate::engine::RemoteOrigin;
+use crate::engine::core::replies::Replies;
 
 impl Node {
     fn call_within(&mut self, allowance: Allowance, request: Request) -> Result<Revision, Error> {
@@ -59,5 +61,17 @@ fn a_small_transaction_scans_few_keys() {
         }
         assert_eq!(node.call_within(small, lock(key)), Err(TxnError::TooMuchWork.into()));
         assert_eq!(node.call_within(small.larger(), lock(key)), Ok(Revision(latest + 1)));
+    }
+}
+
+#[test]
+fn a_leader_accepts_many_forwarded_writes_with_their_allowances() {
+    let mut replies = Replies::new();
+    let allowance = Allowance::small(4096);
+    for number in 1..=10_000 {
+        let id = RequestId { allowance, ..RequestId::of_member(number) };
+        let requester = RemoteOrigin { session: 1, core: CoreId(0), id };
+        let accepted = replies.expect_forwarded(2, requester, number, &lock("a"), false);
+        assert_eq!(accepted.map(|id| id.allowance), Some(allowance));
     }
 }
