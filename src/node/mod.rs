@@ -82,7 +82,7 @@ use crate::background::worker::{self, Background};
 use crate::standby;
 use barrier::Barrier;
 use executor::{CoreSetup, Event, Shared};
-use governor::{Governor, MemoryGauge};
+use governor::Governor;
 use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
 use shutdown::Shutdown;
@@ -152,7 +152,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
-    let (memory, backups) = start_governor(&checkpoints, &config, bell())?;
+    let governor = Governor::new(&checkpoints.settings().cache, config.value_cache_bytes);
     let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
     let (source, requests) =
         standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
@@ -163,8 +163,8 @@ pub fn run(config: Config) -> Result<(), Failure> {
         clock: Clock::start(),
         order,
         memory_bytes: cored_os::memory_bytes(),
-        memory,
-        backups,
+        memory: governor.gauge(),
+        backups: Backups::new(background.latest()),
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),
@@ -184,6 +184,10 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
     let (acceptor, incoming) = start_acceptor(&shared, listeners, tls)?;
+    let clients = incoming.iter().map(Incoming::client_memory).collect();
+    let core_0 = bell();
+    let started = governor.start(shared.backups.clone(), clients, move || core_0.wake(0));
+    started.map_err(system("start the memory governor"))?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
     start_cores(&shared, logs, connections, (background, requests, reserve), &events)?;
@@ -234,19 +238,6 @@ fn reseeder(events: &Sender<Event>) -> impl Fn() + Send + Sync + 'static {
 
 fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
-}
-
-fn start_governor(
-    checkpoints: &Checkpoints,
-    config: &Config,
-    bell: CoreWaker<CoreMessage>,
-) -> Result<(MemoryGauge, Backups), Failure> {
-    let cache = Arc::clone(&checkpoints.settings().cache);
-    let governor = Governor::new(cache, config.value_cache_bytes);
-    let gauge = governor.gauge();
-    let backups = Backups::new(checkpoints.shared());
-    governor.start(backups.clone(), move || bell.wake(0)).map_err(system("start the governor"))?;
-    Ok((gauge, backups))
 }
 
 fn start_background(

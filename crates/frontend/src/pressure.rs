@@ -37,6 +37,9 @@ pub struct Relief {
     pub pause_bytes: usize,
     /// Close the largest holders, until they held this much together.
     pub close_bytes: usize,
+    /// Pick no further connection once the remaining ones hold at most this much together. Memory is
+    /// then short for another reason.
+    pub spared_bytes: usize,
 }
 
 /// Controls the memory of one core's connections, from any thread.
@@ -165,7 +168,12 @@ impl Registry {
         }
         let mut verdicts = BTreeMap::new();
         let mut larger_bytes = 0;
-        for holding in rank(self.memory.exchange(own).unwrap_or_default()) {
+        let holdings = self.memory.exchange(own).unwrap_or_default();
+        let all_bytes: usize = holdings.iter().map(|holding| holding.bytes).sum();
+        for holding in rank(holdings) {
+            if all_bytes - larger_bytes <= relief.spared_bytes {
+                break;
+            }
             let verdict = if larger_bytes < relief.close_bytes {
                 Verdict::Close
             } else if larger_bytes < relief.pause_bytes {

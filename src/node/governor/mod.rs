@@ -6,6 +6,7 @@
 //! this thread   shrinks the cache, and returns free memory to the kernel
 //! the engine    creates checkpoints earlier, and throttles writes
 //! both          cancel what pins old state: backups, large reads, entries for absent members
+//! the cores     stop reading from the clients that hold the most, and then close them
 //! the engine    raises the alarm that rejects writes
 //! ```
 //!
@@ -19,6 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use cored_engine::{Memory, Pressure};
+use cored_frontend::{ClientMemory, Relief};
 use cored_os::{Clock, MemoryMeter, MemoryUse};
 use cored_store::mvcc::ValueCache;
 use cored_store::mvcc::checkpoint::ValueSettings;
@@ -30,6 +32,10 @@ use policy::{Policy, Sample};
 
 /// The cache shrinks by at most this much between two measurements, which takes up to 0.1 s.
 const SHRINK_BYTES_MAX: u64 = 64 << 20;
+
+/// Ranking the clients costs each core time, and the memory of those that it closes takes a moment
+/// to be returned.
+const RELIEF_INTERVAL_MS: u64 = 20;
 
 /// Huge pages are partly unused, so they are allowed only with this much room.
 const HUGE_PAGES_ROOM_BYTES: u64 = 512 << 20;
@@ -77,12 +83,15 @@ pub(super) struct Governor {
     gauge: MemoryGauge,
     /// What the engine was last told.
     told: Memory,
+    /// When the cores were last told to pause or close clients, unless they have resumed them.
+    relieved_ms: Option<u64>,
 }
 
 impl Governor {
     /// Takes the first measurement, and sizes the cache.
-    pub(super) fn new(cache: Arc<ValueCache>, configured_cache_bytes: Option<u64>) -> Governor {
+    pub(super) fn new(cache: &Arc<ValueCache>, configured_cache_bytes: Option<u64>) -> Governor {
         allocator::release_free_memory();
+        let cache = Arc::clone(cache);
         let meter = MemoryMeter::open();
         let clock = Clock::start();
         let mut policy = Policy::new();
@@ -91,7 +100,16 @@ impl Governor {
         let latest = Mutex::new((sample.memory, told));
         let gauge = MemoryGauge(Arc::new(Published { latest, has_news: AtomicBool::new(true) }));
         let cache_bytes_max = configured_cache_bytes.unwrap_or(u64::MAX);
-        let governor = Governor { meter, clock, policy, cache, cache_bytes_max, gauge, told };
+        let governor = Governor {
+            meter,
+            clock,
+            policy,
+            cache,
+            cache_bytes_max,
+            gauge,
+            told,
+            relieved_ms: None,
+        };
         governor.size_cache(sample);
         governor
     }
@@ -104,6 +122,7 @@ impl Governor {
     pub(super) fn start(
         mut self,
         backups: Backups,
+        clients: Vec<ClientMemory>,
         wake_engine: impl Fn() + Send + 'static,
     ) -> io::Result<()> {
         let run = move || {
@@ -117,6 +136,7 @@ impl Governor {
                 if memory.pressure >= Pressure::High {
                     backups.cancel_outdated();
                 }
+                self.relieve(&clients, sample);
                 if !self.size_cache(sample) {
                     thread::sleep(sample.interval());
                 }
@@ -131,6 +151,23 @@ impl Governor {
             allocator::release_free_memory();
         }
         Sample { memory: self.meter.measure(), cache_bytes: self.cache.bytes() }
+    }
+
+    fn relieve(&mut self, clients: &[ClientMemory], sample: Sample) {
+        let now_ms = self.clock.now_ms();
+        let relief = self.policy.relief(sample, now_ms);
+        if relief == Relief::default() {
+            if self.relieved_ms.take().is_none() {
+                return;
+            }
+        } else if self.relieved_ms.is_some_and(|ms| now_ms < ms + RELIEF_INTERVAL_MS) {
+            return;
+        } else {
+            self.relieved_ms = Some(now_ms);
+        }
+        for core in clients {
+            core.relieve(relief);
+        }
     }
 
     /// Returns whether it has shrunk so much that the next measurement should follow immediately.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use cored_disk::sizing;
 use cored_engine::{Memory, Pressure};
+use cored_frontend::Relief;
 use cored_os::MemoryUse;
 
 const CACHE_GROWS_PERCENT: u64 = 55;
@@ -25,8 +26,12 @@ const CACHE_SHRINKS_PERCENT: u64 = 62;
 /// that were just written.
 const CACHE_MIN_SHARE: u64 = 64;
 
-const LEVELS: [(Pressure, u64); 3] =
-    [(Pressure::Moderate, 70), (Pressure::High, 75), (Pressure::Critical, CRITICAL_PERCENT)];
+const LEVELS: [(Pressure, u64); 3] = [
+    (Pressure::Moderate, 70),
+    (Pressure::High, HIGH_PERCENT),
+    (Pressure::Critical, CRITICAL_PERCENT),
+];
+const HIGH_PERCENT: u64 = 75;
 const CRITICAL_PERCENT: u64 = 80;
 const FULL_PERCENT: u64 = 85;
 
@@ -36,6 +41,13 @@ const HYSTERESIS_PERCENT: u64 = 2;
 /// The other remedies get this long before writes are rejected, so that one client's burst does not
 /// raise an alarm for all.
 const FULL_AFTER_MS: u64 = 1000;
+
+/// High pressure pauses clients for at most this long. If it lasts without rising, they are not its
+/// cause, or a pause does not help.
+const PAUSE_MS_MAX: u64 = 1000;
+
+/// Clients that together hold at most this fraction (1/n) of the limit are left alone.
+const CLIENTS_SHARE: u64 = 16;
 
 /// A checkpoint is due once new versions use this fraction (1/n) of the limit, even if there is room
 /// for more: it bounds the time of a recovery.
@@ -75,6 +87,11 @@ impl Sample {
         (self.cache_bytes + unused_bytes).saturating_sub(excess_bytes).max(self.cache_min_bytes())
     }
 
+    /// How much must be freed to end the level that begins at `percent`.
+    fn excess_bytes(&self, percent: u64) -> usize {
+        self.needed_bytes().saturating_sub(self.percent(percent - HYSTERESIS_PERCENT)) as usize
+    }
+
     /// The time until the next measurement.
     pub(super) fn interval(&self) -> Duration {
         let free_bytes = self.memory.limit_bytes - self.memory.used_bytes;
@@ -93,11 +110,13 @@ pub(super) struct Policy {
     pressure: Pressure,
     /// Since when the use has been at least [`FULL_PERCENT`].
     exhausted_since_ms: Option<u64>,
+    /// When the pressure was last below [`Pressure::High`].
+    relaxed_ms: u64,
 }
 
 impl Policy {
     pub(super) fn new() -> Policy {
-        Policy { pressure: Pressure::Low, exhausted_since_ms: None }
+        Policy { pressure: Pressure::Low, exhausted_since_ms: None, relaxed_ms: 0 }
     }
 
     pub(super) fn update(&mut self, sample: Sample, now_ms: u64) -> Memory {
@@ -108,11 +127,28 @@ impl Policy {
             self.exhausted_since_ms = None;
         }
         self.pressure = self.next_pressure(sample, now_ms);
+        if self.pressure < Pressure::High {
+            self.relaxed_ms = now_ms;
+        }
         Memory {
             pressure: self.pressure,
             room_bytes,
             versions_bytes_max: sample.memory.limit_bytes / VERSIONS_SHARE,
             index_bytes_max: sizing::index_bytes_max(sample.memory.limit_bytes),
+        }
+    }
+
+    /// What to do about the clients, after an [update](Policy::update) with `sample`.
+    pub(super) fn relief(&self, sample: Sample, now_ms: u64) -> Relief {
+        let is_recent = now_ms <= self.relaxed_ms + PAUSE_MS_MAX;
+        let is_critical = self.pressure >= Pressure::Critical;
+        if !(is_critical || self.pressure == Pressure::High && is_recent) {
+            return Relief::default();
+        }
+        Relief {
+            pause_bytes: sample.excess_bytes(HIGH_PERCENT),
+            close_bytes: if is_critical { sample.excess_bytes(CRITICAL_PERCENT) } else { 0 },
+            spared_bytes: (sample.memory.limit_bytes / CLIENTS_SHARE) as usize,
         }
     }
 
@@ -184,6 +220,20 @@ mod tests {
         assert_eq!(pressures([900, 900, 840, 900, 900, 900]), [Critical; 6]);
         let found = pressures([860, 860, 860, 860, 810, 790]);
         assert_eq!(found, [Critical, Critical, Critical, Full, Full, Critical]);
+    }
+
+    #[test]
+    fn clients_are_paused_briefly_and_closed_only_under_critical_pressure() {
+        let mut policy = Policy::new();
+        let mut relief_mib = |used_mib, now_ms| {
+            policy.update(sample(used_mib, 0), now_ms);
+            let relief = policy.relief(sample(used_mib, 0), now_ms);
+            (relief.pause_bytes >> 20, relief.close_bytes >> 20)
+        };
+        assert_eq!(relief_mib(740, 5000), (0, 0));
+        assert_eq!(relief_mib(760, 5100), (30, 0));
+        assert_eq!(relief_mib(760, 6100), (0, 0));
+        assert_eq!(relief_mib(810, 6200), (80, 30));
     }
 
     #[test]

@@ -46,7 +46,7 @@ fn verdict(connection: &Registration<'_>) -> Verdict {
 }
 
 fn close(close_bytes: usize) -> Relief {
-    Relief { close_bytes, pause_bytes: 0 }
+    Relief { close_bytes, pause_bytes: 0, spared_bytes: 0 }
 }
 
 #[test]
@@ -55,12 +55,20 @@ fn the_largest_holders_are_picked_until_the_amount_is_reached() {
     let all = [(1, 9), (2, 4), (2, 4), (2, 3), (3, 5)];
     let all = all.map(|(host, mib)| core.connect(host, mib * MIB));
     let verdicts = || all.each_ref().map(verdict);
-    core.registry.apply(Relief { pause_bytes: 15 * MIB, close_bytes: 0 });
+    core.registry.apply(Relief { pause_bytes: 15 * MIB, close_bytes: 0, spared_bytes: 0 });
     assert_eq!(verdicts(), [Pause, Pause, Pause, Read, Read]);
-    core.registry.apply(Relief { pause_bytes: 5 * MIB, close_bytes: 1 });
+    core.registry.apply(Relief { pause_bytes: 5 * MIB, close_bytes: 1, spared_bytes: 0 });
     assert_eq!(verdicts(), [Pause, Read, Close, Read, Read]);
     core.registry.apply(Relief::default());
     assert_eq!(verdicts(), [Read, Read, Close, Read, Read]);
+}
+
+#[test]
+fn clients_that_hold_little_together_are_spared() {
+    let [core] = cores();
+    let all = [(1, 9), (2, 2), (3, 1)].map(|(host, mib)| core.connect(host, mib * MIB));
+    core.registry.apply(Relief { spared_bytes: 4 * MIB, ..close(usize::MAX) });
+    assert_eq!(all.each_ref().map(verdict), [Close, Read, Read]);
 }
 
 #[test]

@@ -271,14 +271,14 @@ fn under_memory_pressure_the_largest_holder_is_paused_resumed_and_closed() {
     let head = "PUT /v3/kv/raw/k HTTP/1.1\r\nHost: x\r\nContent-Length: 2000000\r\n\r\n";
     large.write_all(&[head.as_bytes(), &[7; 500_000]].concat()).expect("sent");
     wait_until("the server has read it", || received() == 500_000 + head.len() as u64);
-    relieve(Relief { pause_bytes: usize::MAX, close_bytes: 0 });
+    relieve(Relief { pause_bytes: usize::MAX, close_bytes: 0, spared_bytes: 0 });
     let before = received();
     large.write_all(&[7; 10_000]).expect("sent");
     still_serves(&server);
     assert!(received() < before + 10_000, "the connection is not read");
     relieve(Relief::default());
     wait_until("it is read again", || received() >= before + 10_000);
-    relieve(Relief { pause_bytes: 0, close_bytes: usize::MAX });
+    relieve(Relief { pause_bytes: 0, close_bytes: usize::MAX, spared_bytes: 0 });
     let error = large.read(&mut [0]).expect_err("it is closed");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
