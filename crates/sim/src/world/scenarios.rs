@@ -31,6 +31,8 @@ const DISKS_WITHIN_MS: u64 = 60_000;
 /// How many writes may pass before a full memory rejects one. Some fail for other reasons.
 const MEMORY_WRITES_MAX: usize = 60;
 
+const REVOKE_TRIES: usize = 10;
+
 /// Free space on a full disk, in segments per log.
 const FULL_SEGMENTS: usize = 200;
 
@@ -506,9 +508,7 @@ impl World {
         if had_time {
             // Revoke all leases, so that none can expire and delete keys.
             for lease in 1..=client::LEASES {
-                let (id, forbidden) = (LeaseId(lease as i64), Arc::default());
-                self.send_request(0, Request::LeaseRevoke { id, forbidden });
-                self.run_until_idle()?;
+                self.revoke(LeaseId(lease as i64))?;
             }
             // Commit indexes are logged within a second without writes. Wait longer, because
             // clearing a full-disk alarm is a write too, and can come a second late.
@@ -552,6 +552,20 @@ impl World {
             return Err(self
                 .stuck("a member that has everything does not serve reads alone")
                 .into());
+        }
+        Ok(())
+    }
+
+    /// Retries, because some requests have an outdated permit. A standby rejects them all, but its
+    /// leases do not expire either.
+    fn revoke(&mut self, id: LeaseId) -> Result<(), EarlyStop> {
+        for _ in 0..REVOKE_TRIES {
+            self.send_request(0, Request::LeaseRevoke { id, forbidden: Arc::default() });
+            self.run_until_idle()?;
+            let leader = self.leader().expect("there is a leader after all work");
+            if !self.members[leader].cores[0].engine.control().leases.contains(id) {
+                break;
+            }
         }
         Ok(())
     }
