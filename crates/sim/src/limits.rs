@@ -54,6 +54,7 @@ pub(super) struct Sizes {
     /// The size of the cache, and the sizes in `ValueSettings`.
     cache_bytes: u64,
     inline_bytes: usize,
+    block_bytes: usize,
     value_segment_bytes: u32,
 }
 
@@ -98,6 +99,7 @@ impl Sizes {
             cache_bytes: limit(draws, "cache_bytes", [0, 600, 1 << 20]) as u64,
             // Most values have one to three bytes.
             inline_bytes: limit(draws, "inline_bytes", [0, 2, ValueSettings::INLINE_BYTES]),
+            block_bytes: limit(draws, "block_bytes", [150, 1000, ValueSettings::BLOCK_BYTES]),
             value_segment_bytes: limit(draws, "value_segment_bytes", [16, 100, 64 << 20]) as u32,
         }
     }
@@ -131,6 +133,7 @@ impl Sizes {
             seal_after_ms: cored_wal::Options::default().seal_after_ms,
             cache_bytes: 1 << 20,
             inline_bytes: ValueSettings::INLINE_BYTES,
+            block_bytes: ValueSettings::BLOCK_BYTES,
             value_segment_bytes: 1 << 20,
         }
     }
@@ -151,14 +154,19 @@ impl Sizes {
             seal_after_ms: cored_wal::Options::default().seal_after_ms,
             cache_bytes: 1 << 20,
             inline_bytes: ValueSettings::INLINE_BYTES,
+            block_bytes: ValueSettings::BLOCK_BYTES,
             value_segment_bytes: 1 << 20,
         }
     }
 
     /// Includes a new, empty cache.
     pub(super) fn value_settings(self) -> ValueSettings {
-        let (inline_bytes, segment_bytes) = (self.inline_bytes, self.value_segment_bytes);
-        ValueSettings { inline_bytes, segment_bytes, ..ValueSettings::new(self.cache_bytes) }
+        ValueSettings {
+            inline_bytes: self.inline_bytes,
+            segment_bytes: self.value_segment_bytes,
+            block_bytes: self.block_bytes,
+            ..ValueSettings::new(self.cache_bytes)
+        }
     }
 
     pub(super) fn draw_cores(self, random: &mut Random) -> u16 {

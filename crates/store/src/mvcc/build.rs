@@ -16,7 +16,7 @@ mod tests;
 pub use bulk::BulkBuild;
 pub use cleaning::Cleaning;
 pub use memory::MemorySink;
-pub use merge::{Build, SortedVersions};
+pub use merge::Build;
 
 use bytes::Bytes;
 
@@ -28,12 +28,6 @@ use super::index::{common_prefix_len, hint};
 use super::value::{PLACE_BYTES, Value};
 use super::version::VersionRef;
 use crate::types::Revision;
-
-/// Target block size: small enough that a checkpoint can reuse many blocks, and large enough that
-/// the descriptors need little memory.
-const BLOCK_BYTES: usize = 256 << 10;
-/// A key whose versions exceed this size is split across blocks, because block offsets are 32-bit.
-const PART_BYTES: usize = 64 << 20;
 
 /// Stores finished blocks and segments. Blocks may arrive while a segment is incomplete.
 pub trait Sink {
@@ -52,32 +46,21 @@ pub trait Sink {
     fn end_segment(&mut self) -> Result<(u64, u64), Self::Error>;
 }
 
-/// Builds blocks from keys in ascending order.
+/// Builds blocks from versions, in the order of their keys and IDs. It buffers about three blocks.
 ///
-/// Blocks target 256 KiB and are usually 160 to 320 KiB. They can be smaller between reused blocks,
-/// and larger if a single key is. A key's versions share one block unless they exceed 64 MiB.
+/// Blocks are usually 5/8 to 5/4 of the target size. They can be smaller between reused blocks, and
+/// larger if a single version is. A key whose versions exceed the target is split into *parts*,
+/// each in a block of its own.
 pub(super) struct Builder<'s, S> {
     sink: &'s mut S,
-    compacted: Revision,
-    sizes: BlockSizes,
+    block_bytes: usize,
     open: OpenBlock,
+    /// Whether the last buffered key can get more versions.
+    is_key_open: bool,
     rows: Vec<BlockRef>,
     /// The last key added or reused.
     last: Option<Vec<u8>>,
     scratch: Vec<u8>,
-}
-
-/// The target size of a block, and the size above which one key's versions are split.
-#[derive(Clone, Copy, Debug)]
-pub struct BlockSizes {
-    pub block: usize,
-    pub part: usize,
-}
-
-impl Default for BlockSizes {
-    fn default() -> BlockSizes {
-        BlockSizes { block: BLOCK_BYTES, part: PART_BYTES }
-    }
 }
 
 /// Buffered keys and versions that have not been written to a block yet.
@@ -94,7 +77,7 @@ struct OpenKey {
     first: usize,
     /// Encoded size of the key and its versions, in bytes.
     size: usize,
-    live: bool,
+    is_live: bool,
     tally: BlockStats,
 }
 
@@ -106,42 +89,69 @@ struct Continuation {
 }
 
 impl<'s, S: Sink> Builder<'s, S> {
-    /// A builder that drops the versions made garbage by a compaction at `compacted`.
-    pub(super) fn new(sink: &'s mut S, compacted: Revision, sizes: BlockSizes) -> Builder<'s, S> {
-        let (open, rows) = (OpenBlock::default(), Vec::new());
-        Builder { sink, compacted, sizes, open, rows, last: None, scratch: Vec::new() }
+    pub(super) fn new(sink: &'s mut S, block_bytes: usize) -> Builder<'s, S> {
+        Builder {
+            sink,
+            block_bytes,
+            open: OpenBlock::default(),
+            is_key_open: false,
+            rows: Vec::new(),
+            last: None,
+            scratch: Vec::new(),
+        }
     }
 
-    /// Adds a key with its versions, oldest first. If the last reused block holds older versions of
-    /// the same key, `versions` are the ones that follow them.
+    /// Adds the next version of `key`. [`Builder::end_key`] must follow its last one.
     ///
     /// # Panics
     /// If keys or versions are not ascending.
-    pub fn add(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
-        let ascend = versions.windows(2).all(|two| two[0].id() < two[1].id());
-        assert!(ascend, "a key's versions must be ascending");
-        let continues = self.has_next_part();
-        if continues {
-            assert_eq!(self.last.as_deref(), Some(key), "a key's versions must be contiguous");
-        } else {
-            self.step_to(key);
+    pub fn push(&mut self, key: &[u8], version: &VersionRef<'_>) -> Result<(), S::Error> {
+        if self.is_key_open {
+            let before = self.open.versions.last().expect("a key has a version");
+            let before = (Revision(before.modified), before.sub);
+            assert!(before < version.id(), "a key's versions must be ascending");
+            // Each part repeats the key, which must not be most of it.
+            let part_bytes = self.block_bytes.max(2 * key.len());
+            if self.open.last_key().size + bytes_at_most(version) > part_bytes {
+                self.end_part(version.modified)?;
+            }
         }
-        let versions = kept(versions, self.compacted);
-        if versions.is_empty() {
+        if !self.is_key_open {
+            self.step_to(key);
+            self.open.begin_key();
+            self.is_key_open = true;
+        }
+        self.open.push(key, version);
+        Ok(())
+    }
+
+    /// Completes the current key, if it got any versions.
+    pub fn end_key(&mut self) -> Result<(), S::Error> {
+        if !std::mem::take(&mut self.is_key_open) {
             return Ok(());
         }
-        let bytes: usize = versions.iter().map(bytes_at_most).sum();
-        if continues || bytes > self.sizes.part && versions.len() > 1 {
-            return self.add_parts(key, versions);
+        if self.has_next_part() {
+            return self.emit(1, Continuation { continues: true, has_next_part: false });
         }
-        self.open.push(key, versions);
-        while self.open.size >= 2 * self.sizes.block {
-            self.emit(
-                self.open.keys_for_block(self.sizes.block, self.sizes.block / 4),
-                Continuation::default(),
-            )?;
+        while self.open.size >= 2 * self.block_bytes {
+            let count = self.open.keys_for_block(self.block_bytes, self.block_bytes / 4);
+            self.emit(count, Continuation::default())?;
         }
         Ok(())
+    }
+
+    /// Writes the buffered versions of the current key as a part, if there are any. The key's next
+    /// version has the revision `next`.
+    pub fn end_part(&mut self, next: Revision) -> Result<(), S::Error> {
+        if !self.is_key_open {
+            return Ok(());
+        }
+        self.flush()?;
+        self.is_key_open = false;
+        let tally = &mut self.open.last_key().tally;
+        tally.supersede(next);
+        *tally = tally.part();
+        self.emit(1, Continuation { continues: self.has_next_part(), has_next_part: true })
     }
 
     /// Flushes the buffered keys, then adds a block of an older checkpoint by reference.
@@ -149,10 +159,9 @@ impl<'s, S: Sink> Builder<'s, S> {
     /// # Panics
     /// If the block's first key is not greater than the last key added.
     pub fn reuse(&mut self, block: BlockRef) -> Result<(), S::Error> {
+        assert!(!self.is_key_open, "the last key is incomplete");
         self.flush()?;
-        if !self.has_next_part() {
-            self.step_to(&block.first_key);
-        }
+        self.step_to(&block.first_key);
         // The descriptor must not keep the block in memory.
         let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
         self.rows.push(BlockRef { first_key, ..block });
@@ -161,11 +170,12 @@ impl<'s, S: Sink> Builder<'s, S> {
 
     /// Whether the buffered keys would form an undersized block.
     pub(super) fn is_small(&self) -> bool {
-        self.open.size > 0 && self.open.size < self.sizes.block / 4
+        self.open.size > 0 && self.open.size < self.block_bytes / 4
     }
 
     /// Writes the last block, and returns the descriptors of all.
     pub fn finish(mut self) -> Result<Vec<BlockRef>, S::Error> {
+        assert!(!self.is_key_open && !self.has_next_part(), "the last key is incomplete");
         self.flush()?;
         Ok(self.rows)
     }
@@ -176,6 +186,10 @@ impl<'s, S: Sink> Builder<'s, S> {
     }
 
     fn step_to(&mut self, key: &[u8]) {
+        if self.has_next_part() {
+            assert_eq!(self.last.as_deref(), Some(key), "a key's versions must be contiguous");
+            return;
+        }
         let ascends = self.last.as_deref().is_none_or(|last| last < key);
         assert!(ascends, "{:?} after {:?}: keys must be ascending", key.escape_ascii(), self.last);
         let last = self.last.get_or_insert_default();
@@ -183,41 +197,18 @@ impl<'s, S: Sink> Builder<'s, S> {
         last.extend_from_slice(key);
     }
 
+    /// Writes all complete keys.
     fn flush(&mut self) -> Result<(), S::Error> {
-        let block = self.sizes.block;
-        while self.open.size > 0 {
+        let block = self.block_bytes;
+        let open_bytes = if self.is_key_open { self.open.last_key().size } else { 0 };
+        while self.open.size > open_bytes {
+            let size = self.open.size - open_bytes;
             // If the keys slightly exceed one block, split them evenly rather than leave a tiny
             // remainder.
-            let one = self.open.size <= block + block / 4;
-            let limit = if one { self.open.size } else { block.min(self.open.size / 2) };
-            self.emit(self.open.keys_for_block(limit, block / 4), Continuation::default())?;
-        }
-        Ok(())
-    }
-
-    /// Splits one key's versions across several blocks.
-    fn add_parts(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
-        self.flush()?;
-        // `garbage_from` is determined by the key's oldest versions.
-        let older = self.rows.last().filter(|row| row.keys == 0).map(|row| row.garbage_from);
-        let garbage_from =
-            older.unwrap_or_else(|| BlockStats::of(key, versions.iter().copied()).garbage_from);
-        let mut left = versions;
-        while !left.is_empty() {
-            let mut bytes = 0;
-            let fits = left.iter().take_while(|version| {
-                bytes += bytes_at_most(version);
-                bytes <= self.sizes.part
-            });
-            let (part, rest) = left.split_at(fits.count().max(1));
-            let continuation =
-                Continuation { continues: self.has_next_part(), has_next_part: !rest.is_empty() };
-            self.open.push(key, part);
-            let tally = &mut self.open.keys[0].tally;
-            *tally = if continuation.has_next_part { tally.part() } else { *tally };
-            tally.garbage_from = garbage_from;
-            self.emit(1, continuation)?;
-            left = rest;
+            let limit = if size <= block + block / 4 { size } else { block.min(size / 2) };
+            let complete = self.open.keys.len() - usize::from(self.is_key_open);
+            let count = self.open.keys_for_block(limit, block / 4).min(complete);
+            self.emit(count, Continuation::default())?;
         }
         Ok(())
     }
@@ -266,43 +257,55 @@ fn bytes_at_most(version: &VersionRef<'_>) -> usize {
     }
 }
 
-/// The versions of a key that survive a compaction at `compacted`: all at or above that revision,
-/// plus the latest one below it, unless that is a tombstone or is superseded at exactly
-/// `compacted`.
-fn kept<'v, 'a>(versions: &'v [VersionRef<'a>], compacted: Revision) -> &'v [VersionRef<'a>] {
-    let older = versions.partition_point(|version| version.modified < compacted);
-    let superseded = versions.get(older).is_some_and(|next| next.modified == compacted);
-    match versions[..older].last() {
-        Some(latest) if !latest.is_tombstone() && !superseded => &versions[older - 1..],
-        _ => &versions[older..],
-    }
+/// Whether a compaction at `compacted` removes `version`, given the revision of its key's `next`
+/// one. It keeps all versions at or above that revision, plus the latest one below it, unless that
+/// is a tombstone or is superseded at exactly `compacted`.
+fn is_garbage(version: &VersionRef<'_>, next: Option<Revision>, compacted: Revision) -> bool {
+    version.modified < compacted
+        && (version.is_tombstone() || next.is_some_and(|next| next <= compacted))
 }
 
-/// Whether [`kept`] drops a version that is not a tombstone, given the key's `next` one.
-fn is_garbage(
-    version: &VersionRef<'_>,
-    next: Option<&VersionRef<'_>>,
-    compacted: Revision,
-) -> bool {
-    version.modified < compacted && next.is_some_and(|next| next.modified <= compacted)
+/// Pairs each version of a key with the revision of the next one, which for the last is `after`.
+fn with_next<'a>(
+    versions: impl Iterator<Item = VersionRef<'a>>,
+    after: Option<Revision>,
+) -> impl Iterator<Item = (VersionRef<'a>, Option<Revision>)> {
+    let mut versions = versions.peekable();
+    std::iter::from_fn(move || {
+        let version = versions.next()?;
+        Some((version, versions.peek().map(|next| next.modified).or(after)))
+    })
 }
 
 impl OpenBlock {
-    fn push(&mut self, key: &[u8], versions: &[VersionRef<'_>]) {
-        let (start, first) = (self.heap.len(), self.versions.len());
-        for (number, version) in versions.iter().enumerate() {
-            let at = u32::try_from(self.heap.len()).expect("the buffer holds about two blocks");
-            self.versions.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });
-            if number == 0 {
-                push_key(key, &mut self.heap);
-            }
-            push_version(version, &mut self.heap);
+    fn begin_key(&mut self) {
+        let first = self.versions.len();
+        self.keys.push(OpenKey { first, size: 0, is_live: false, tally: BlockStats::default() });
+    }
+
+    fn last_key(&mut self) -> &mut OpenKey {
+        self.keys.last_mut().expect("a key was begun")
+    }
+
+    /// Adds a version to the last key.
+    fn push(&mut self, key: &[u8], version: &VersionRef<'_>) {
+        let start = self.heap.len();
+        let at = u32::try_from(start).expect("the buffer holds about three blocks");
+        // The version's elements of `places` and `order`.
+        let mut size = size_of::<VersionPlace>() + 4;
+        if self.last_key().size == 0 {
+            push_key(key, &mut self.heap);
+            // The key's hint.
+            size += 4;
         }
-        // The key's hint, each version's `places` and `order` elements, and the heap bytes.
-        let size = 4 + versions.len() * (size_of::<VersionPlace>() + 4) + self.heap.len() - start;
-        let tally = BlockStats::of(key, versions.iter().copied());
-        self.keys.push(OpenKey { first, size, live: tally.live == 1, tally });
+        self.versions.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });
+        push_version(version, &mut self.heap);
+        size += self.heap.len() - start;
         self.size += size;
+        let open = self.last_key();
+        open.size += size;
+        open.is_live = !version.is_tombstone();
+        open.tally.push(key, version);
     }
 
     fn key(&self, k: usize) -> &[u8] {
@@ -340,7 +343,7 @@ impl OpenBlock {
         let hints: Vec<u32> = (0..count).map(|k| hint(self.key(k), skip)).collect();
         let mut live = vec![0; count.div_ceil(64)];
         for (k, key) in keys.iter().enumerate() {
-            live[k / 64] |= u64::from(key.live) << (k % 64);
+            live[k / 64] |= u64::from(key.is_live) << (k % 64);
         }
         let mut order: Vec<u32> = (0..versions as u32).collect();
         order.sort_unstable_by_key(|v| (places[*v as usize].modified, places[*v as usize].sub));

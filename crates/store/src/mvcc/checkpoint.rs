@@ -206,12 +206,22 @@ impl Checkpoint {
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        self.parts_of(key, |view, k| view.at(k, at))
+        let view = self.view(self.part_at(self.block_of(key)?, at));
+        view.at(view.find(key).ok()?, at)
     }
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
     pub fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
-        self.parts_of(key, |view, k| view.version_at(k, id))
+        let mut number = self.part_at(self.block_of(key)?, id.0);
+        loop {
+            let view = self.view(number);
+            let found = view.version_at(view.find(key).ok()?, id);
+            // The versions of one revision can be in several parts.
+            if found.is_some() || !self.continues(number) || self.blocks()[number].oldest < id.0 {
+                return found;
+            }
+            number -= 1;
+        }
     }
 
     /// The number of live keys before `key`. Reads at most one block.
@@ -322,10 +332,7 @@ impl Checkpoint {
         if range.is_empty() {
             return 0..0;
         }
-        let mut first = self.block_of(&range.start).unwrap_or(0);
-        while self.continues(first) {
-            first -= 1;
-        }
+        let first = self.block_of(&range.start).map_or(0, |last| self.first_part(last));
         let end = range.end.as_deref();
         first..end.map_or(self.contents.blocks.len(), |end| {
             self.contents.blocks.partition_point(|row| &row.first_key[..] < end)
@@ -333,27 +340,51 @@ impl Checkpoint {
     }
 
     /// Whether the block holds newer versions of the key in the previous block.
-    fn continues(&self, number: usize) -> bool {
+    pub(super) fn continues(&self, number: usize) -> bool {
         number.checked_sub(1).is_some_and(|before| self.contents.blocks[before].keys == 0)
     }
 
-    /// Calls `find` on the blocks that hold versions of `key`, latest first, until it returns
-    /// `Some`.
-    fn parts_of<'a>(
-        &'a self,
-        key: &[u8],
-        find: impl Fn(BlockView<'a>, usize) -> Option<VersionRef<'a>>,
-    ) -> Option<VersionRef<'a>> {
-        let mut number = self.block_of(key)?;
-        loop {
-            let view = self.view(number);
-            let k = view.find(key).ok()?;
-            let found = find(view, k);
-            if found.is_some() || !self.continues(number) {
-                return found;
-            }
-            number -= 1;
+    /// The revision at which the block's key continues in the next block, if it does.
+    pub(super) fn next_part_from(&self, number: usize) -> Option<Revision> {
+        if self.blocks()[number].keys > 0 { None } else { Some(self.blocks()[number + 1].oldest) }
+    }
+
+    /// The block with the oldest versions of the first key of block `number`.
+    #[inline]
+    fn first_part(&self, number: usize) -> usize {
+        if !self.continues(number) {
+            return number;
         }
+        let key = &self.blocks()[number].first_key;
+        self.blocks()[..number].partition_point(|row| row.first_key < *key)
+    }
+
+    /// The block with the latest version of the first key of block `number`.
+    #[inline]
+    fn last_part(&self, number: usize) -> usize {
+        let rest = &self.blocks()[number..];
+        if rest[0].keys > 0 {
+            return number;
+        }
+        number + rest.partition_point(|row| row.first_key == rest[0].first_key) - 1
+    }
+
+    /// Of block `last` and the earlier parts of its key, the only one that can hold the latest
+    /// version at or before `at`.
+    #[inline]
+    fn part_at(&self, last: usize, at: Revision) -> usize {
+        if self.blocks()[last].oldest <= at {
+            return last;
+        }
+        let first = self.first_part(last);
+        let begun = self.blocks()[first..last].partition_point(|row| row.oldest <= at);
+        first + begun.saturating_sub(1)
+    }
+
+    /// The versions of the only key of block `number`.
+    pub(super) fn part(&self, number: usize) -> impl Iterator<Item = VersionRef<'_>> {
+        let view = self.view(number);
+        view.versions_of(0).map_while(move |v| view.version(0, v))
     }
 }
 

@@ -10,7 +10,7 @@ pub(super) const PLACE_BYTES: usize = 20;
 pub enum Value<'a> {
     Loaded(&'a [u8]),
     /// The value is in a file. [`Store::load`](super::Store::load) gets its bytes.
-    Stored(&'a [u8; PLACE_BYTES]),
+    Stored([u8; PLACE_BYTES]),
 }
 
 impl<'a> Value<'a> {
@@ -20,7 +20,7 @@ impl<'a> Value<'a> {
     pub fn len(self) -> usize {
         match self {
             Value::Loaded(bytes) => bytes.len(),
-            Value::Stored(place) => Place::decode(place).len as usize,
+            Value::Stored(place) => Place::decode(&place).len as usize,
         }
     }
 
@@ -113,7 +113,7 @@ impl<'a> VersionRef<'a> {
     #[inline]
     pub fn stored(&self) -> Option<StoredValue> {
         let Value::Stored(place) = self.value else { return None };
-        Some(StoredValue { place: Place::decode(place), version: self.id() })
+        Some(StoredValue { place: Place::decode(&place), version: self.id() })
     }
 
     #[inline]

@@ -65,11 +65,10 @@ impl<'a> ByKey<'a> {
     }
 
     /// Writes all keys to `sink`, as a checkpoint.
-    pub fn build<S: Sink>(mut self, sink: &mut S) -> Result<Contents, S::Error> {
+    pub fn build<S: Sink>(self, sink: &mut S) -> Result<Contents, S::Error> {
         let mut build = BulkBuild::new(sink, self.compacted, &ValueSettings::default());
-        let mut versions = Vec::new();
-        while let Some(key) = self.next_into(&mut versions) {
-            build.add(key, &versions)?;
+        for rows in self.rows[self.next..].chunk_by(|a, b| self.key(a) == self.key(b)) {
+            build.add_each(self.key(&rows[0]), rows.iter().map(|row| self.version(row)))?;
         }
         build.finish()
     }

@@ -5,22 +5,24 @@ use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use super::super::value::Value;
 use super::super::version::VersionRef;
 use super::segments::SegmentWriter;
-use super::{BlockSizes, Builder, Sink, kept};
+use super::{Builder, Sink, is_garbage, with_next};
 use crate::types::{KeyRange, Revision};
 
 pub struct BulkBuild<'s, S> {
     blocks: Builder<'s, S>,
     segments: SegmentWriter,
-    inline_bytes: usize,
+    compacted: Revision,
+    settings: ValueSettings,
 }
 
 impl<'s, S: Sink> BulkBuild<'s, S> {
     /// A build that drops the garbage of a compaction at `compacted`.
     pub fn new(sink: &'s mut S, compacted: Revision, settings: &ValueSettings) -> BulkBuild<'s, S> {
         BulkBuild {
-            blocks: Builder::new(sink, compacted, BlockSizes::default()),
+            blocks: Builder::new(sink, settings.block_bytes),
             segments: SegmentWriter::new(settings, None),
-            inline_bytes: settings.inline_bytes,
+            compacted,
+            settings: settings.clone(),
         }
     }
 
@@ -29,28 +31,34 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
     /// # Panics
     /// If keys or versions are not ascending, or a value is not loaded.
     pub fn add(&mut self, key: &[u8], versions: &[VersionRef<'_>]) -> Result<(), S::Error> {
-        let versions = kept(versions, self.blocks.compacted);
-        let mut places = Vec::new();
-        for (at, version) in versions.iter().enumerate() {
-            let value = version.value.bytes();
-            if value.len() > self.inline_bytes {
-                let place = self.segments.append(self.blocks.sink, version.id(), value)?;
-                places.push((at, place.encode()));
+        self.add_each(key, versions.iter().copied())
+    }
+
+    /// Like [`BulkBuild::add`], without a buffer for the versions.
+    pub fn add_each<'a>(
+        &mut self,
+        key: &[u8],
+        versions: impl Iterator<Item = VersionRef<'a>>,
+    ) -> Result<(), S::Error> {
+        for (mut version, next) in with_next(versions, None) {
+            if is_garbage(&version, next, self.compacted) {
+                continue;
             }
+            let value = version.value.bytes();
+            if value.len() > self.settings.inline_bytes {
+                let place = self.segments.append(self.blocks.sink, version.id(), value)?;
+                version.value = Value::Stored(place.encode());
+            }
+            self.blocks.push(key, &version)?;
         }
-        let mut placed = versions.to_vec();
-        for (at, place) in &places {
-            placed[*at].value = Value::Stored(place);
-        }
-        self.blocks.add(key, &placed)
+        self.blocks.end_key()
     }
 
     /// Adds all keys of a checkpoint that has the format [`Format::Inline`].
     pub fn add_all(&mut self, checkpoint: &Checkpoint) -> Result<(), S::Error> {
         let mut cursor = checkpoint.cursor(&KeyRange::all());
         while let Some(key) = cursor.peek() {
-            let versions: Vec<_> = key.versions().collect();
-            self.add(key.key(), &versions)?;
+            self.add_each(key.key(), key.versions())?;
             cursor.advance();
         }
         Ok(())

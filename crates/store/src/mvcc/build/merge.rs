@@ -3,50 +3,25 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
-use std::ops::Range;
 
-use super::super::checkpoint::{BlockRef, Checkpoint, Contents, Format, SegmentRef, ValueSettings};
-use super::super::layer::Layer;
+use super::super::checkpoint::{Checkpoint, Contents, FileId, Format, SegmentRef, ValueSettings};
+use super::super::layer::{Layer, LayerCursor};
+use super::super::slots::KeyEntry;
 use super::super::value::StoredValue;
 use super::super::version::VersionRef;
 use super::segments::{NewPlaces, SegmentWriter};
-use super::{BlockSizes, Builder, Cleaning, Sink, kept};
+use super::{Builder, Cleaning, Sink, is_garbage, with_next};
 use crate::types::{KeyRange, Revision};
-
-const BATCH_KEYS: usize = 256;
-
-/// A sorted list of keys with their versions.
-pub trait SortedVersions {
-    /// Appends all versions of the first `max` keys at or after `from`, sorted by key and then by
-    /// version ID. Appends nothing if no keys remain.
-    fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>);
-}
-
-impl SortedVersions for Layer {
-    fn read<'a>(&'a self, from: &[u8], max: usize, out: &mut Vec<VersionRef<'a>>) {
-        let mut slots = Vec::with_capacity(max);
-        self.visit(&KeyRange { start: from.to_vec(), end: None }, false, &mut |slot, _| {
-            slots.push(slot);
-            slots.len() < max
-        });
-        for slot in slots {
-            let entry = self.slots.get(slot);
-            let versions = (0..).map_while(|at| entry.versions.get(at));
-            out.extend(versions.map(|version| version.view(entry.key())));
-        }
-    }
-}
 
 /// The input of a build. The layers must have disjoint keys, and their versions must be newer than
 /// the previous checkpoint's.
-pub struct Build<'a, L: ?Sized = Layer> {
+pub struct Build<'a> {
     pub previous: Option<&'a Checkpoint>,
-    pub layers: &'a [&'a L],
+    pub layers: &'a [&'a Layer],
     /// The garbage of a compaction at this revision is dropped.
     pub compacted: Revision,
     pub settings: &'a ValueSettings,
     pub cleaning: Cleaning,
-    pub sizes: BlockSizes,
 }
 
 /// What a build does to the values of the old checkpoint.
@@ -58,24 +33,23 @@ struct Moves {
     used: BTreeSet<u32>,
 }
 
-impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
-    /// A build with the default sizes.
+impl<'a> Build<'a> {
+    /// A build with ordinary cleaning.
     pub fn new(
         previous: Option<&'a Checkpoint>,
-        layers: &'a [&'a L],
+        layers: &'a [&'a Layer],
         compacted: Revision,
         settings: &'a ValueSettings,
-    ) -> Build<'a, L> {
-        let sizes = BlockSizes::default();
-        Build { previous, layers, compacted, settings, cleaning: Cleaning::ORDINARY, sizes }
+    ) -> Build<'a> {
+        Build { previous, layers, compacted, settings, cleaning: Cleaning::ORDINARY }
     }
 
     /// Writes the new segments and blocks, and returns the new checkpoint's contents.
     ///
     /// An old block is reused if it has no garbage, no layer has a key in its range, and neither it
     /// nor its values move. The exception is a block that follows an undersized one: the two are
-    /// merged. If a key that spans several blocks gets new versions, only its last block is
-    /// rewritten.
+    /// merged. Of a key that spans several blocks, new versions change only the last, and a
+    /// compaction the first that remains.
     ///
     /// # Errors
     /// Sink errors, and those of reading the values that move. What was stored so
@@ -94,17 +68,14 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         }
         let written = writer.finish(sink)?;
         places.sort();
-        let builder = Builder::new(sink, self.compacted, self.sizes);
+        let builder = Builder::new(sink, self.settings.block_bytes);
         let moves = Moves { emptied, places, used: BTreeSet::new() };
         let mut merge =
             BlockMerge { build: self, builder, layers: SortedMerge::new(self.layers), moves };
         if let Some(checkpoint) = self.previous {
-            merge.add_checkpoint(checkpoint, |row| files.contains(&row.file_id()))?;
+            merge.add_checkpoint(checkpoint, &files)?;
         }
-        let mut versions = Vec::new();
-        while let Some(key) = merge.layers.next(&mut versions) {
-            merge.add(key, &mut versions)?;
-        }
+        merge.add_new_keys(None)?;
         let is_used = |row: &SegmentRef| merge.moves.used.contains(&row.number);
         let old = self.previous.map_or(&[][..], |checkpoint| &checkpoint.contents().segments);
         let segments = old.iter().copied().chain(written).filter(is_used).collect();
@@ -119,13 +90,13 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
         writer: &mut SegmentWriter,
         places: &mut NewPlaces,
     ) -> Result<u64, S::Error> {
-        let (mut merge, mut versions, mut values) =
-            (SortedMerge::new(self.layers), Vec::new(), Vec::new());
-        while merge.next(&mut versions).is_some() {
-            let latest = versions.last().map(VersionRef::id);
-            let large = kept(&versions, self.compacted).iter().filter(|it| self.is_large(it));
-            values.extend(large.map(|it| (it.id(), it.value.bytes(), Some(it.id()) == latest)));
-            versions.clear();
+        let mut values = Vec::new();
+        for entry in SortedMerge::new(self.layers) {
+            for (version, next) in with_next(versions(entry), None) {
+                if self.is_large(&version) && !is_garbage(&version, next, self.compacted) {
+                    values.push((version.id(), version.value.bytes(), next.is_none()));
+                }
+            }
         }
         values.sort_unstable_by_key(|(id, ..)| *id);
         for &(version, bytes, is_latest) in &values {
@@ -144,182 +115,151 @@ impl<'a, L: SortedVersions + ?Sized> Build<'a, L> {
 }
 
 /// Merges the layers with the blocks of the checkpoint.
-struct BlockMerge<'a, 's, L: ?Sized, S> {
-    build: &'s Build<'a, L>,
+struct BlockMerge<'a, 's, S> {
+    build: &'s Build<'a>,
     builder: Builder<'s, S>,
-    layers: SortedMerge<'a, L>,
+    layers: SortedMerge<'a>,
     moves: Moves,
 }
 
-impl<'a, L: SortedVersions + ?Sized, S: Sink> BlockMerge<'a, '_, L, S> {
+impl<'a, S: Sink> BlockMerge<'a, '_, S> {
+    /// Adds all blocks of `checkpoint`, and moves them out of `emptied_files`.
     fn add_checkpoint(
         &mut self,
         checkpoint: &'a Checkpoint,
-        must_move: impl Fn(&BlockRef) -> bool,
+        emptied_files: &BTreeSet<FileId>,
     ) -> Result<(), S::Error> {
-        let (rows, mut next) = (checkpoint.blocks(), 0);
-        while next < rows.len() {
-            // Handle the blocks of a multi-block key together.
-            let last = next + rows[next..].iter().take_while(|row| row.keys == 0).count();
-            let until = rows.get(last + 1).map(|next| &next.first_key[..]);
-            let changes =
-                self.layers.key().is_some_and(|key| until.is_none_or(|until| key < until));
-            let is_outdated = (next..=last).any(|number| {
-                rows[number].garbage_from <= self.build.compacted
-                    || must_move(&rows[number])
-                    || checkpoint.segments_of(number).any(|id| self.moves.emptied.contains(&id))
-            });
-            let is_rewritten = changes || is_outdated || self.builder.is_small();
-            // A key's full history may be far larger than its last block.
-            let reused = if is_outdated { next } else { last + usize::from(!is_rewritten) };
-            for number in next..reused {
-                self.moves.used.extend(checkpoint.segments_of(number));
+        let rows = checkpoint.blocks();
+        for (number, row) in rows.iter().enumerate() {
+            let is_outdated = row.garbage_from <= self.build.compacted
+                || emptied_files.contains(&row.file_id())
+                || checkpoint.segments_of(number).any(|id| self.moves.emptied.contains(&id))
+                // The earlier parts of its key were garbage.
+                || checkpoint.continues(number) && !self.builder.has_next_part();
+            if let Some(next) = checkpoint.next_part_from(number) {
+                self.add_new_keys(Some(&row.first_key))?;
+                if is_outdated {
+                    self.add_versions(&row.first_key, checkpoint.part(number), Some(next))?;
+                    self.builder.end_part(next)?;
+                } else {
+                    self.reuse(checkpoint, number)?;
+                }
+                continue;
             }
-            if is_rewritten {
-                let start = rows[next].first_key.to_vec();
-                self.rewrite(
-                    checkpoint,
-                    &KeyRange { start, end: until.map(<[u8]>::to_vec) },
-                    is_outdated,
-                )?;
+            let until = rows.get(number + 1).map(|next| &next.first_key[..]);
+            if is_outdated || self.layers.key_before(until).is_some() || self.builder.is_small() {
+                let start = row.first_key.to_vec();
+                self.rewrite(checkpoint, &KeyRange { start, end: until.map(<[u8]>::to_vec) })?;
             } else {
-                self.reuse(checkpoint, next..last + 1)?;
+                self.reuse(checkpoint, number)?;
             }
-            next = last + 1;
         }
         Ok(())
     }
 
-    fn reuse(&mut self, checkpoint: &Checkpoint, blocks: Range<usize>) -> Result<(), S::Error> {
-        for number in blocks {
-            self.builder.reuse(checkpoint.row_with_hash(number))?;
-        }
-        Ok(())
+    fn reuse(&mut self, checkpoint: &Checkpoint, number: usize) -> Result<(), S::Error> {
+        self.moves.used.extend(checkpoint.segments_of(number));
+        self.builder.reuse(checkpoint.row_with_hash(number))
     }
 
     /// Adds the checkpoint's keys in `range`, merged with the layers' keys up to the end of the
-    /// range. A multi-block key is copied in full only if it `is_outdated`.
-    fn rewrite(
-        &mut self,
-        checkpoint: &'a Checkpoint,
-        range: &KeyRange,
-        is_outdated: bool,
-    ) -> Result<(), S::Error> {
+    /// range. Of a key that spans several blocks, all but the last must have been added.
+    fn rewrite(&mut self, checkpoint: &'a Checkpoint, range: &KeyRange) -> Result<(), S::Error> {
         let mut cursor = checkpoint.cursor(range);
-        let mut versions: Vec<VersionRef<'a>> = Vec::new();
-        loop {
-            let below = cursor.peek().map(|below| (below.key(), below));
-            let above =
-                self.layers.key().filter(|key| range.end.as_deref().is_none_or(|end| *key < end));
-            let key = match (below, above) {
-                (None, None) => return Ok(()),
-                (Some((below, _)), Some(above)) => below.min(above),
-                (Some((below, _)), None) => below,
-                (None, Some(above)) => above,
-            };
-            if let Some((_, below)) = below.filter(|(below, _)| *below == key) {
-                if is_outdated {
-                    versions.extend(below.versions());
-                } else {
-                    let (older, latest) = below.parts();
-                    self.reuse(checkpoint, older)?;
-                    versions.extend(latest);
-                }
-                cursor.advance();
-            }
-            let mut replaced = None;
-            if above == Some(key) {
-                replaced = versions.last().and_then(VersionRef::stored);
-                self.layers.next(&mut versions);
-            }
-            self.add(key, &mut versions)?;
+        while let Some(old) = cursor.peek() {
+            let key = old.key();
+            self.add_new_keys(Some(key))?;
+            let new = if self.layers.key() == Some(key) { self.layers.next() } else { None };
+            let new_versions = new.into_iter().flat_map(versions);
+            self.add_versions(key, old.last_part().chain(new_versions), None)?;
+            self.builder.end_key()?;
             // Old values are rarely read, so they should not wait in the cache to be evicted.
-            replaced.iter().for_each(|value| checkpoint.cache().remove(value));
+            if let Some(replaced) = new.and_then(|_| old.latest()?.stored()) {
+                checkpoint.cache().remove(&replaced);
+            }
+            cursor.advance();
         }
+        self.add_new_keys(range.end.as_deref())
     }
 
-    /// Adds a key with its values in their new places, and clears `versions`.
-    fn add(&mut self, key: &[u8], versions: &mut Vec<VersionRef<'a>>) -> Result<(), S::Error> {
+    /// Adds the layers' keys before `end`. The checkpoint must not have them.
+    fn add_new_keys(&mut self, end: Option<&[u8]>) -> Result<(), S::Error> {
+        while let Some(key) = self.layers.key_before(end) {
+            let entry = self.layers.next().expect("it has a key");
+            self.add_versions(key, versions(entry), None)?;
+            self.builder.end_key()?;
+        }
+        Ok(())
+    }
+
+    /// Adds those of a key's `versions` that are not garbage, with their values in their new places.
+    /// `after` is the revision of the version that follows them.
+    fn add_versions(
+        &mut self,
+        key: &[u8],
+        versions: impl Iterator<Item = VersionRef<'a>>,
+        after: Option<Revision>,
+    ) -> Result<(), S::Error> {
         let Moves { emptied, places, used } = &mut self.moves;
-        // Reuses the allocation for the shorter lifetime of the places.
-        let mut placed: Vec<VersionRef<'_>> = std::mem::take(versions);
-        let garbage = placed.len() - kept(&placed, self.build.compacted).len();
-        let (garbage, remaining) = placed.split_at_mut(garbage);
-        let garbage = garbage.iter().filter_map(VersionRef::stored);
-        garbage.for_each(|value| self.build.settings.cache.remove(&value));
-        for version in remaining {
+        for (mut version, next) in with_next(versions, after) {
+            if is_garbage(&version, next, self.build.compacted) {
+                if let Some(value) = version.stored() {
+                    self.build.settings.cache.remove(&value);
+                }
+                continue;
+            }
             let is_moved = match version.stored() {
                 Some(value) => emptied.contains(&value.place.segment),
-                None => self.build.is_large(version),
+                None => self.build.is_large(&version),
             };
             if is_moved {
-                places.apply(version);
+                places.apply(&mut version);
             }
             used.extend(version.stored().map(|value| value.place.segment));
+            self.builder.push(key, &version)?;
         }
-        self.builder.add(key, &placed)?;
-        // Keeps the allocation, with the longer lifetime.
-        placed.clear();
-        *versions = placed.into_iter().map(|_| unreachable!("it is empty")).collect();
         Ok(())
     }
 }
 
+/// The versions of a key in a layer, oldest first.
+fn versions(entry: &KeyEntry) -> impl Iterator<Item = VersionRef<'_>> {
+    (0..).map_while(|at| entry.versions.get(at)).map(|version| version.view(entry.key()))
+}
+
 /// Merges the keys of all layers.
-struct SortedMerge<'a, L: ?Sized> {
-    sources: Vec<SortedSource<'a, L>>,
-    /// The next key of each source.
+struct SortedMerge<'a> {
+    cursors: Vec<LayerCursor<'a>>,
+    /// The next key of each cursor.
     next: BinaryHeap<Reverse<(&'a [u8], usize)>>,
 }
 
-struct SortedSource<'a, L: ?Sized> {
-    layer: &'a L,
-    batch: Vec<VersionRef<'a>>,
-    at: usize,
-}
-
-impl<'a, L: SortedVersions + ?Sized> SortedMerge<'a, L> {
-    fn new(layers: &[&'a L]) -> SortedMerge<'a, L> {
-        let mut merge = SortedMerge { sources: Vec::new(), next: BinaryHeap::new() };
-        for (number, layer) in layers.iter().enumerate() {
-            let mut source = SortedSource { layer: *layer, batch: Vec::new(), at: 0 };
-            source.layer.read(&[], BATCH_KEYS, &mut source.batch);
-            merge.next.extend(source.key().map(|key| Reverse((key, number))));
-            merge.sources.push(source);
-        }
-        merge
+impl<'a> SortedMerge<'a> {
+    fn new(layers: &[&'a Layer]) -> SortedMerge<'a> {
+        let cursors: Vec<_> = layers.iter().map(|layer| layer.cursor(&[], None, false)).collect();
+        let next = cursors.iter().enumerate();
+        let next = next.filter_map(|(number, it)| Some(Reverse((it.peek()?.key(), number))));
+        SortedMerge { next: next.collect(), cursors }
     }
 
     fn key(&self) -> Option<&'a [u8]> {
         self.next.peek().map(|Reverse((key, _))| *key)
     }
 
-    /// Returns the next key and appends its versions to `versions`.
-    fn next(&mut self, versions: &mut Vec<VersionRef<'a>>) -> Option<&'a [u8]> {
-        let Reverse((key, number)) = self.next.pop()?;
-        let source = &mut self.sources[number];
-        source.take(key, versions);
-        self.next.extend(source.key().map(|key| Reverse((key, number))));
-        Some(key)
+    fn key_before(&self, end: Option<&[u8]>) -> Option<&'a [u8]> {
+        self.key().filter(|key| end.is_none_or(|end| *key < end))
     }
 }
 
-impl<'a, L: SortedVersions + ?Sized> SortedSource<'a, L> {
-    fn key(&self) -> Option<&'a [u8]> {
-        self.batch.get(self.at).map(|version| version.key)
-    }
+impl<'a> Iterator for SortedMerge<'a> {
+    type Item = &'a KeyEntry;
 
-    fn take(&mut self, key: &[u8], versions: &mut Vec<VersionRef<'a>>) {
-        let own = self.batch[self.at..].iter().take_while(|version| version.key == key);
-        let own = own.count();
-        versions.extend_from_slice(&self.batch[self.at..self.at + own]);
-        self.at += own;
-        if self.at == self.batch.len() {
-            // The lowest key after this one: the same with a zero byte appended.
-            let from = [key, &[0]].concat();
-            self.batch.clear();
-            self.at = 0;
-            self.layer.read(&from, BATCH_KEYS, &mut self.batch);
-        }
+    fn next(&mut self) -> Option<&'a KeyEntry> {
+        let Reverse((_, number)) = self.next.pop()?;
+        let cursor = &mut self.cursors[number];
+        let entry = cursor.peek();
+        cursor.advance();
+        self.next.extend(cursor.peek().map(|next| Reverse((next.key(), number))));
+        entry
     }
 }

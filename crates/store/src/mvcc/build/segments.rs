@@ -74,7 +74,9 @@ impl SegmentWriter {
     ) -> Result<(), S::Error> {
         let mut values = Vec::new();
         checkpoint.visit_stored(is_emptied, |version, value, next| {
-            values.extend((!is_garbage(&version, next.as_ref(), compacted)).then_some(value));
+            if !is_garbage(&version, next, compacted) {
+                values.push(value);
+            }
         });
         values.sort_unstable();
         // Values that have survived this long tend to outlive new ones.
@@ -123,9 +125,9 @@ impl NewPlaces {
     }
 
     /// Gives `version` the place to which its value was written, if it was.
-    pub(super) fn apply<'a>(&'a self, version: &mut VersionRef<'a>) {
+    pub(super) fn apply(&self, version: &mut VersionRef<'_>) {
         if let Ok(at) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
-            version.value = Value::Stored(&self.0[at].1);
+            version.value = Value::Stored(self.0[at].1);
         }
     }
 }

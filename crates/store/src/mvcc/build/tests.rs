@@ -9,6 +9,8 @@ use crate::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use crate::mvcc::tests::Checkpoints;
 use crate::types::{KeyRange, LeaseId};
 
+const BLOCK_BYTES: usize = ValueSettings::BLOCK_BYTES;
+
 fn version<'a>(key: &'a [u8], modified: i64, sub: u32, value: Option<&'a [u8]>) -> VersionRef<'a> {
     let modified = Revision(modified);
     let (create, version) = if value.is_some() { (modified, 1) } else { (Revision::ZERO, 0) };
@@ -27,7 +29,10 @@ fn garbage_from_is_the_lowest_compaction_that_removes_a_version() {
             at = next;
             versions.push(version(b"k", at, sub, random.percent(60).then_some(&b"v"[..])));
         }
-        let removes = |c: &i64| kept(&versions, Revision(*c)).len() < versions.len();
+        let removes = |c: &i64| {
+            let mut versions = with_next(versions.iter().copied(), None);
+            versions.any(|(version, next)| is_garbage(&version, next, Revision(*c)))
+        };
         let lowest = (0..at + 3).find(removes).map_or(Revision::MAX, Revision);
         let tally = BlockStats::of(b"k", versions.iter().copied());
         assert_eq!(tally.garbage_from, lowest, "{versions:?}");
@@ -47,8 +52,8 @@ fn store(numbers: impl IntoIterator<Item = usize>, len: usize, at: i64) -> Store
 }
 
 /// Checkpoints whose blocks hold all values, and move only if they change.
-fn inline_checkpoints(sizes: BlockSizes) -> Checkpoints {
-    let mut checkpoints = Checkpoints::of(sizes);
+fn inline_checkpoints() -> Checkpoints {
+    let mut checkpoints = Checkpoints::default();
     checkpoints.settings.inline_bytes = usize::MAX;
     checkpoints.cleaning = Cleaning::NONE;
     checkpoints
@@ -60,7 +65,7 @@ fn small(checkpoint: &Checkpoint) -> usize {
 
 #[test]
 fn block_sizes_stay_uniform_across_checkpoints() {
-    let mut checkpoints = inline_checkpoints(BlockSizes::default());
+    let mut checkpoints = inline_checkpoints();
     let mut at = 2;
     let mut write = |checkpoints: &mut Checkpoints, numbers: Vec<usize>, len: usize| {
         let layer = store(numbers.iter().copied(), len, at);
@@ -106,8 +111,9 @@ fn block_sizes_stay_uniform_across_checkpoints() {
 }
 
 #[test]
-fn a_new_version_rewrites_only_the_last_block_of_its_key() {
-    let mut checkpoints = Checkpoints::of(BlockSizes { block: 2 << 10, part: 1 << 10 });
+fn a_new_version_rewrites_only_the_last_block_of_its_key_and_a_compaction_the_first() {
+    let mut checkpoints = Checkpoints::of(500);
+    checkpoints.cleaning = Cleaning::NONE;
     let mut write = |from: i64, to, compacted| {
         let mut store = Store::default();
         for at in from..to {
@@ -119,8 +125,10 @@ fn a_new_version_rewrites_only_the_last_block_of_its_key() {
     assert!(before.len() > 10);
     let after = write(100, 101, 0);
     assert_eq!(before[..before.len() - 1], after[..before.len() - 1]);
-    let compacted = write(101, 102, 50);
-    assert!(compacted.iter().all(|row| row.file == 3), "every block was dropped or rewritten");
+    assert!(after.iter().all(|row| row.len < 600), "no block grows with the history");
+    let compacted = write(101, 101, 51);
+    assert_eq!(compacted[0].oldest, Revision(51));
+    assert_eq!(compacted[1..], after[after.len() + 1 - compacted.len()..]);
 }
 
 #[test]
@@ -131,11 +139,7 @@ fn large_values_get_oversized_blocks() {
         let key = format!("key-{n:04}");
         store.put((Revision(n + 2), 0), key.as_bytes(), &vec![1; len], LeaseId::NONE);
     }
-    let checkpoint = inline_checkpoints(BlockSizes::default()).build(
-        Revision(42),
-        &[&store.active],
-        Revision::ZERO,
-    );
+    let checkpoint = inline_checkpoints().build(Revision(42), &[&store.active], Revision::ZERO);
     // Each large key is in a block with the small one before it. The last small key has its own
     // block.
     assert_eq!((checkpoint.blocks().len(), checkpoint.versions()), (21, 40));
@@ -194,9 +198,10 @@ impl Sink for FailingSink {
 #[test]
 fn a_sink_error_fails_the_build() {
     let store = store(0..50, 256, 2);
-    let settings = ValueSettings { segment_bytes: 2_000, ..ValueSettings::default() };
-    let (layers, sizes) = ([&store.active], BlockSizes { block: 500, part: 1 << 10 });
-    let build = Build { sizes, ..Build::new(None, &layers, Revision::ZERO, &settings) };
+    let settings =
+        ValueSettings { segment_bytes: 2_000, block_bytes: 500, ..ValueSettings::default() };
+    let layers = [&store.active];
+    let build = Build::new(None, &layers, Revision::ZERO, &settings);
     let mut sink = FailingSink(usize::MAX);
     build.run(&mut sink).expect("room");
     for room in 0..usize::MAX - sink.0 {

@@ -108,8 +108,8 @@ pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>
     let first = version.version == 1 && version.create == version.modified;
     let leased = version.lease.is_some() && !tombstone;
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    let (stored, rest) = match version.value {
-        Value::Loaded(bytes) => (0, bytes),
+    let (stored, rest) = match &version.value {
+        Value::Loaded(bytes) => (0, *bytes),
         Value::Stored(place) => (STORED, &place[..]),
     };
     heap.push(flag(tombstone, TOMBSTONE) | flag(first, FIRST) | flag(leased, LEASED) | stored);

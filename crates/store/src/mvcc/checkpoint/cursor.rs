@@ -82,9 +82,7 @@ impl<'a> Cursor<'a> {
 
     /// Opens the current block. If its key spans several blocks, moves to the last.
     fn open_block(&mut self) {
-        while self.checkpoint.blocks()[self.block].keys == 0 {
-            self.block += 1;
-        }
+        self.block = self.checkpoint.last_part(self.block);
         let view = self.checkpoint.view(self.block);
         // Only the first and the last block of the range can have keys outside it.
         let next = if self.started { 0 } else { view.lower_bound(&self.range.start) };
@@ -102,41 +100,17 @@ impl<'a> KeyRef<'a> {
         self.view.key(self.number)
     }
 
-    pub(in crate::mvcc) fn len(&self) -> usize {
-        let own = self.view.versions_of(self.number).len();
-        own + self
-            .earlier()
-            .map(|block| self.checkpoint.blocks()[block].versions as usize)
-            .sum::<usize>()
-    }
-
-    /// The version at `index`, counting from the oldest.
-    pub fn get(&self, index: usize) -> Option<VersionRef<'a>> {
-        let mut index = index;
-        for block in self.earlier() {
-            let versions = self.checkpoint.blocks()[block].versions as usize;
-            if index < versions {
-                return self.checkpoint.view(block).version(0, index);
-            }
-            index -= versions;
-        }
-        let own = self.view.versions_of(self.number);
-        if index < own.len() { self.view.version(self.number, own.start + index) } else { None }
-    }
-
     /// All versions, oldest first.
-    pub fn versions(&self) -> impl Iterator<Item = VersionRef<'a>> {
-        let key = *self;
-        (0..key.len()).map_while(move |index| key.get(index))
+    pub fn versions(&self) -> impl Iterator<Item = VersionRef<'a>> + use<'a> {
+        let checkpoint = self.checkpoint;
+        let earlier = checkpoint.first_part(self.block)..self.block;
+        earlier.flat_map(move |block| checkpoint.part(block)).chain(self.last_part())
     }
 
-    /// The earlier blocks that hold older versions of the key, and the versions in its last block.
-    pub(in crate::mvcc) fn parts(
-        &self,
-    ) -> (std::ops::Range<usize>, impl Iterator<Item = VersionRef<'a>> + use<'a>) {
-        let (view, number) = (self.view, self.number);
-        let latest = view.versions_of(number).map_while(move |v| view.version(number, v));
-        (self.earlier(), latest)
+    /// The versions in the key's last block, oldest first.
+    pub(in crate::mvcc) fn last_part(&self) -> impl Iterator<Item = VersionRef<'a>> + use<'a> {
+        let KeyRef { view, number, .. } = *self;
+        view.versions_of(number).map_while(move |v| view.version(number, v))
     }
 
     /// The latest version; it may be a tombstone.
@@ -146,18 +120,10 @@ impl<'a> KeyRef<'a> {
 
     /// The latest version at or before `at`; it may be a tombstone.
     pub fn at(&self, at: Revision) -> Option<VersionRef<'a>> {
-        let earlier = |block| self.checkpoint.view(block).at(0, at);
-        self.view.at(self.number, at).or_else(|| self.earlier().rev().find_map(earlier))
-    }
-
-    /// The earlier blocks that hold older versions of the key.
-    fn earlier(&self) -> std::ops::Range<usize> {
-        let mut first = self.block;
-        if self.number == 0 {
-            while self.checkpoint.continues(first) {
-                first -= 1;
-            }
+        let found = self.view.at(self.number, at);
+        if found.is_some() || !self.checkpoint.continues(self.block) {
+            return found;
         }
-        first..self.block
+        self.checkpoint.view(self.checkpoint.part_at(self.block, at)).at(0, at)
     }
 }

@@ -59,14 +59,24 @@ pub struct ValueSettings {
     pub inline_bytes: usize,
     /// A segment ends with the value that reaches this size.
     pub segment_bytes: u32,
+    /// The target size of a block on disk.
+    pub block_bytes: usize,
 }
 
 impl ValueSettings {
     pub const INLINE_BYTES: usize = 128;
 
+    /// Small enough that a checkpoint can reuse many blocks, and large enough that the descriptors
+    /// need little memory.
+    pub const BLOCK_BYTES: usize = 256 << 10;
+
     pub fn new(cache_bytes: u64) -> ValueSettings {
-        let cache = Arc::new(ValueCache::new(cache_bytes));
-        ValueSettings { cache, inline_bytes: Self::INLINE_BYTES, segment_bytes: 64 << 20 }
+        ValueSettings {
+            cache: Arc::new(ValueCache::new(cache_bytes)),
+            inline_bytes: Self::INLINE_BYTES,
+            segment_bytes: 64 << 20,
+            block_bytes: Self::BLOCK_BYTES,
+        }
     }
 }
 

@@ -144,27 +144,36 @@ impl BlockStats {
         key: &[u8],
         versions: impl Iterator<Item = VersionRef<'a>>,
     ) -> BlockStats {
-        let mut tally = BlockStats { keys: 1, ..BlockStats::default() };
+        let mut tally = BlockStats::default();
         for version in versions {
-            tally.garbage_from = match tally.versions {
-                // A compaction at any later revision removes a tombstone.
-                0 if version.is_tombstone() => version.modified.next(),
-                0 => Revision::MAX,
-                // A value becomes garbage at the revision that replaces it, or one later if both
-                // were written in the same revision.
-                1 if tally.garbage_from == Revision::MAX => {
-                    version.modified.max(tally.latest.next())
-                }
-                _ => tally.garbage_from,
-            };
-            tally.versions += 1;
-            tally.bytes += (key.len() + version.value.len()) as u64;
-            tally.oldest = tally.oldest.min(version.modified);
-            tally.latest = tally.latest.max(version.modified);
-            tally.live = u32::from(!version.is_tombstone());
-            tally.leased = u32::from(version.lease.is_some());
+            tally.push(key, &version);
         }
         tally
+    }
+
+    /// Adds the next version to the statistics of a single key.
+    pub(in crate::mvcc) fn push(&mut self, key: &[u8], version: &VersionRef<'_>) {
+        if self.versions > 0 {
+            self.supersede(version.modified);
+        } else if version.is_tombstone() {
+            // A compaction at any later revision removes a tombstone.
+            self.garbage_from = version.modified.next();
+        }
+        self.keys = 1;
+        self.versions += 1;
+        self.bytes += (key.len() + version.value.len()) as u64;
+        self.oldest = self.oldest.min(version.modified);
+        self.latest = self.latest.max(version.modified);
+        self.live = u32::from(!version.is_tombstone());
+        self.leased = u32::from(version.lease.is_some());
+    }
+
+    /// Notes that a single key has another version, at `next`. A value becomes garbage at the
+    /// revision that replaces it, or one later if both were written in the same revision.
+    pub(in crate::mvcc) fn supersede(&mut self, next: Revision) {
+        if self.garbage_from == Revision::MAX {
+            self.garbage_from = next.max(self.latest.next());
+        }
     }
 
     /// The statistics for a block whose only key continues in the next block. The key is counted in
@@ -185,7 +194,7 @@ impl BlockStats {
     }
 
     /// Whether this matches the descriptor `row`. If a key spans `several` blocks, `garbage_from`
-    /// depends on all of them and is not compared.
+    /// can depend on the others and is not compared.
     pub(super) fn matches_descriptor(&self, row: &BlockRef, several: bool) -> bool {
         let garbage_from = if several { row.garbage_from } else { self.garbage_from };
         let expected = BlockStats {

@@ -14,15 +14,11 @@ use super::{
     BlockRef, Checkpoint, CheckpointLoader, Contents, Corruption, FileId, ReadError, Source,
     ValueSettings,
 };
-use crate::mvcc::build::MemorySink;
-use crate::mvcc::build::{BlockSizes, Builder};
+use crate::mvcc::build::{Builder, MemorySink};
 use crate::mvcc::tests::{Row, row};
 use crate::mvcc::{Store, Value, VersionId, VersionRef};
 use crate::redo::Change;
 use crate::types::{KeyRange, LeaseId, Revision};
-
-/// The block sizes used in production.
-const PRODUCTION_SIZES: BlockSizes = BlockSizes { block: 256 << 10, part: 64 << 20 };
 
 impl Row {
     fn view(&self) -> VersionRef<'_> {
@@ -136,12 +132,14 @@ fn some_range(random: &mut Random, keys: usize) -> KeyRange {
 }
 
 /// Builds the blocks of a model as file 1, with all values in them.
-fn blocks(model: &Model, sizes: BlockSizes) -> (Vec<BlockRef>, Vec<u8>) {
+fn blocks(model: &Model, block_bytes: usize) -> (Vec<BlockRef>, Vec<u8>) {
     let mut memory = MemorySink::new(1);
-    let mut builder = Builder::new(&mut memory, Revision::ZERO, sizes);
+    let mut builder = Builder::new(&mut memory, block_bytes);
     for (key, rows) in &model.keys {
-        let versions: Vec<_> = rows.iter().map(Row::view).collect();
-        builder.add(key, &versions).expect("in memory");
+        for row in rows {
+            builder.push(key, &row.view()).expect("in memory");
+        }
+        builder.end_key().expect("in memory");
     }
     (builder.finish().expect("in memory"), memory.bytes)
 }
@@ -177,7 +175,7 @@ fn long_first_keys_stay_in_their_blocks() {
     for (revision, key) in (2..).zip(&keys) {
         model.put(&mut random, key, (Revision(revision), 0));
     }
-    let (rows, mut bytes) = blocks(&model, BlockSizes { block: 4096, part: 1 << 20 });
+    let (rows, mut bytes) = blocks(&model, 4096);
     assert!(rows.len() > 5 && rows.iter().all(|row| row.first_key.is_empty()));
     let checkpoint = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
     assert!(keys.iter().all(|key| checkpoint.latest(key).is_some()));

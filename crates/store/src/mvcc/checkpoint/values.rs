@@ -19,6 +19,7 @@ use super::files::{
     self, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef, Source,
 };
 use super::{BlockRef, Checkpoint};
+use crate::types::Revision;
 
 /// A reader recognizes this many interleaved sequential runs.
 const WINDOWS_MAX: usize = 32;
@@ -258,11 +259,11 @@ impl Checkpoint {
     }
 
     /// Visits the stored values in the segments that `is_wanted` selects, in key order.
-    /// `each` also gets the next version of the key, if its block has one.
+    /// `each` also gets the revision of the key's next version.
     pub(in crate::mvcc) fn visit_stored<'a>(
         &'a self,
         is_wanted: impl Fn(u32) -> bool,
-        mut each: impl FnMut(VersionRef<'a>, StoredValue, Option<VersionRef<'a>>),
+        mut each: impl FnMut(VersionRef<'a>, StoredValue, Option<Revision>),
     ) {
         for number in 0..self.loaded.len() {
             if !self.segments_of(number).any(&is_wanted) {
@@ -274,7 +275,8 @@ impl Checkpoint {
                 let mut versions = versions.peekable();
                 while let Some(version) = versions.next() {
                     if let Some(value) = version.stored().filter(|it| is_wanted(it.place.segment)) {
-                        each(version, value, versions.peek().copied());
+                        let next = versions.peek().map(|next| next.modified);
+                        each(version, value, next.or(self.next_part_from(number)));
                     }
                 }
             }

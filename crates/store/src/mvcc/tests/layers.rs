@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::super::layer::Layer;
 use super::super::{HashWalk, Store};
 use super::Checkpoints;
 use super::transcripts::{NONE, collect_all, delete, history, put, range, scan};
@@ -144,7 +143,7 @@ fn a_prefix_is_recounted_after_each_checkpoint_during_a_range_move() {
     let tenants = Tenants::new(&table, &MeterTable::default(), []);
     to.set_tenants(&tenants);
     to.own(vec![range("b", "c")]);
-    drop(to.swap(Checkpoints::default().build::<Layer>(Revision(1), &[], Revision::ZERO)));
+    drop(to.swap(Checkpoints::default().build(Revision(1), &[], Revision::ZERO)));
     assert!(!to.count_prefixes(usize::MAX));
     to.freeze(Revision(5));
     let checkpoint =

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use cored_random::Random;
 
-use crate::mvcc::build::{BlockSizes, Build, Cleaning, Sink, SortedVersions};
+use crate::mvcc::Layer;
+use crate::mvcc::build::{Build, Cleaning, Sink};
 use crate::mvcc::checkpoint::{
     Checkpoint, CheckpointLoader, Contents, FileId, ReadError, SegmentId, Source, ValueSettings,
 };
@@ -17,7 +18,6 @@ use crate::types::Revision;
 
 /// The latest checkpoint with its files, and the options for the next build.
 pub(in crate::mvcc) struct Checkpoints {
-    pub sizes: BlockSizes,
     pub settings: ValueSettings,
     /// Whether the manifest is for release 0.4.
     pub omits_ids: bool,
@@ -28,28 +28,27 @@ pub(in crate::mvcc) struct Checkpoints {
 
 impl Default for Checkpoints {
     fn default() -> Checkpoints {
-        Checkpoints::of(BlockSizes::default())
+        Checkpoints::of(ValueSettings::BLOCK_BYTES)
     }
 }
 
 impl Checkpoints {
-    pub fn of(sizes: BlockSizes) -> Checkpoints {
-        let (settings, disk) = (ValueSettings::default(), Disk::default());
+    pub fn of(block_bytes: usize) -> Checkpoints {
         Checkpoints {
-            sizes,
-            settings,
+            settings: ValueSettings { block_bytes, ..ValueSettings::default() },
             omits_ids: false,
             cleaning: Cleaning::ORDINARY,
-            disk,
+            disk: Disk::default(),
             checkpoint: None,
         }
     }
 
     /// Checkpoints that store values above 20 bytes in segments of 1,000 bytes.
-    pub fn with_small_segments(sizes: BlockSizes, cache_bytes: u64) -> Checkpoints {
+    pub fn with_small_segments(block_bytes: usize, cache_bytes: u64) -> Checkpoints {
         let settings = ValueSettings::new(cache_bytes);
-        let settings = ValueSettings { inline_bytes: 20, segment_bytes: 1_000, ..settings };
-        Checkpoints { settings, ..Checkpoints::of(sizes) }
+        let settings =
+            ValueSettings { inline_bytes: 20, segment_bytes: 1_000, block_bytes, ..settings };
+        Checkpoints { settings, ..Checkpoints::default() }
     }
 
     /// Sometimes changes the format, changes the cleaning, or reopens the checkpoint.
@@ -70,16 +69,15 @@ impl Checkpoints {
 
     /// Builds the checkpoint at revision `at` from `layers` and the previous checkpoint, and
     /// deletes the files that it does not use.
-    pub fn build<L: SortedVersions + ?Sized>(
+    pub fn build(
         &mut self,
         at: Revision,
-        layers: &[&L],
+        layers: &[&Layer],
         compacted: Revision,
     ) -> Arc<Checkpoint> {
-        let Checkpoints { sizes, cleaning, .. } = *self;
         let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
-        let contents = Build { sizes, cleaning, ..build }.run(&mut self.disk);
+        let contents = Build { cleaning: self.cleaning, ..build }.run(&mut self.disk);
         let mut contents = contents.expect("the data to rewrite is intact");
         if self.omits_ids {
             contents.omit_ids();

@@ -10,7 +10,6 @@ use cored_proto::mvccpb::KeyValue;
 use cored_random::Random;
 use prost::Message;
 
-use super::super::build::BlockSizes;
 use super::super::{HashWalk, Store, VersionId, VersionRef};
 use super::{Checkpoints, Row, read_missing, row};
 use crate::redo::Change;
@@ -88,7 +87,8 @@ impl Model {
 
 /// Every other seed has a cache.
 fn checkpoints(seed: u64) -> Checkpoints {
-    Checkpoints::with_small_segments(BlockSizes { block: 2 << 10, part: 1 << 10 }, seed % 2 * 8_000)
+    let block_bytes = [2 << 10, 500, 100][seed as usize % 3];
+    Checkpoints::with_small_segments(block_bytes, seed % 2 * 8_000)
 }
 
 struct World {

@@ -6,7 +6,7 @@ use cored_random::Random;
 
 use super::transcripts::NONE;
 use super::{Checkpoints, Row, read_missing, row};
-use crate::mvcc::build::{BlockSizes, Cleaning};
+use crate::mvcc::build::Cleaning;
 use crate::mvcc::checkpoint::{Checkpoint, CorruptionKind, ReadError};
 use crate::mvcc::{Digest, HashWalk, Store, StoredValue, VersionRef};
 use crate::types::{KeyRange, Revision};
@@ -28,8 +28,7 @@ fn value(revision: i64) -> Vec<u8> {
 impl Member {
     /// Puts `keys` from revision 1 on.
     fn new(cache_bytes: u64, keys: impl IntoIterator<Item = u16>) -> Member {
-        let sizes = BlockSizes { block: 2 << 10, part: 1 << 10 };
-        let checkpoints = Checkpoints::with_small_segments(sizes, cache_bytes);
+        let checkpoints = Checkpoints::with_small_segments(2 << 10, cache_bytes);
         let mut member = Member { store: Store::default(), checkpoints };
         member.put(keys);
         member

@@ -5,7 +5,7 @@ use std::hint::black_box;
 use super::*;
 use crate::mvcc::checkpoint::CorruptionKind;
 
-const SIZES: BlockSizes = BlockSizes { block: 3_000, part: 1_000 };
+const BLOCK_BYTES: usize = 1_200;
 
 /// A history with tombstones and leases that fills several blocks. One key spans multiple blocks.
 fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
@@ -22,7 +22,7 @@ fn sample(seed: u64, revisions: i64, keys: usize) -> (Model, Revision) {
 /// A checkpoint in which no key spans multiple blocks, and its revision.
 fn without_parts() -> (Vec<BlockRef>, Vec<u8>, Revision) {
     let (model, at) = sample(2, 200, 100);
-    let (rows, bytes) = blocks(&model, BlockSizes { part: 1 << 20, ..SIZES });
+    let (rows, bytes) = blocks(&model, 3_000);
     assert!(rows.len() > 3 && rows.iter().all(|row| row.keys > 0));
     (rows, bytes, at)
 }
@@ -81,7 +81,7 @@ fn some_keys(model: &Model) -> Vec<Vec<u8>> {
 #[test]
 fn every_bit_flip_in_a_small_checkpoint_is_detected() {
     let (model, at) = sample(1, 90, 60);
-    let (rows, bytes) = blocks(&model, SIZES);
+    let (rows, bytes) = blocks(&model, BLOCK_BYTES);
     assert!(rows.len() > 3 && rows.iter().any(|row| row.keys == 0), "several kinds of blocks");
     for (number, row) in rows.iter().enumerate() {
         let start = row.offset as usize;
@@ -109,7 +109,7 @@ fn flip_large(step: usize) {
         model.push(Row { key, value, create, at, version: 1, lease });
     }
     let at = Revision(1_000);
-    let (rows, bytes) = blocks(&model, PRODUCTION_SIZES);
+    let (rows, bytes) = blocks(&model, ValueSettings::BLOCK_BYTES);
     assert_eq!(rows.len(), 1);
     assert!(rows[0].len > 256 << 10);
     let mut bytes = bytes;
@@ -136,7 +136,7 @@ fn corrupt_blocks_with_valid_checksums_do_not_panic() {
     let (mut accepted, mut rejected) = (0, 0);
     for seed in 0..4 {
         let (model, at) = sample(seed, 40, 25);
-        let (rows, bytes) = blocks(&model, SIZES);
+        let (rows, bytes) = blocks(&model, BLOCK_BYTES);
         let keys = some_keys(&model);
         for number in 0..rows.len() {
             let start = rows[number].offset as usize;
@@ -169,7 +169,7 @@ fn corrupt_blocks_with_valid_checksums_do_not_panic() {
 fn random_corruption_does_not_panic() {
     let mut random = Random::new(11);
     let (model, at) = sample(1, 90, 60);
-    let (rows, bytes) = blocks(&model, SIZES);
+    let (rows, bytes) = blocks(&model, BLOCK_BYTES);
     for _ in 0..3_000 {
         let (mut rows, mut bytes) = (rows.clone(), bytes.clone());
         let number = random.index(rows.len());
@@ -190,7 +190,7 @@ fn random_corruption_does_not_panic() {
 #[test]
 fn misplaced_and_missing_blocks_are_rejected() {
     let (model, at) = sample(2, 200, 100);
-    let (rows, bytes) = blocks(&model, SIZES);
+    let (rows, bytes) = blocks(&model, BLOCK_BYTES);
 
     // A descriptor that points at another block, without and with its checksum.
     for a in 0..rows.len() {

@@ -40,7 +40,7 @@ fn the_layout_matches_the_documentation() {
     version("/a/2", "old", 3, (Revision(3), 0), 1, 0);
     version("/a/2", "new", 3, (Revision(4), 1), 2, 7);
     version("/a/3", "", 0, (Revision(4), 0), 0, 0);
-    let (rows, block) = blocks(&model, PRODUCTION_SIZES);
+    let (rows, block) = blocks(&model, ValueSettings::BLOCK_BYTES);
     assert_eq!((rows.len(), rows[0].len as usize), (1, block.len()));
 
     let number = |n: i64| n.to_le_bytes();
@@ -81,7 +81,7 @@ fn firsts_is_omitted_and_tops_samples_the_hints() {
         let (create, lease) = (at.0, LeaseId::NONE);
         model.push(Row { key, value: Vec::new(), create, at, version: 1, lease });
     }
-    let (_, block) = blocks(&model, PRODUCTION_SIZES);
+    let (_, block) = blocks(&model, ValueSettings::BLOCK_BYTES);
     let columns = columns(&block);
     let hints: Vec<u32> = columns[5].chunks(4).map(|hint| u32_at(hint, 0)).collect();
     let tops: Vec<u32> = columns[6].chunks(4).map(|top| u32_at(top, 0)).collect();

@@ -118,7 +118,6 @@ impl World {
             let found = cursor.peek().expect("as many as the model has");
             assert_eq!(found.key(), key);
             assert_eq!(found.versions().map(row).collect::<Vec<_>>(), *rows);
-            assert_eq!((found.len(), found.get(rows.len())), (rows.len(), None));
             assert_eq!(found.latest().map(row), rows.last().cloned());
             let at = rows.iter().rfind(|row| row.at.0 <= through).cloned();
             assert_eq!(found.at(through).map(row), at);
@@ -152,11 +151,11 @@ impl World {
     }
 }
 
-fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: usize) -> World {
+fn run(seed: u64, keys: usize, block_bytes: usize, checkpoints: usize, writes: usize) -> World {
     let mut world = World {
         random: Random::new(seed),
         model: Model::default(),
-        checkpoints: Checkpoints::with_small_segments(sizes, seed % 2 * 8_000),
+        checkpoints: Checkpoints::with_small_segments(block_bytes, seed % 2 * 8_000),
         revision: Revision::FIRST,
         compacted: Revision::ZERO,
         keys,
@@ -180,7 +179,7 @@ fn run(seed: u64, keys: usize, sizes: BlockSizes, checkpoints: usize, writes: us
 fn incremental_checkpoints_of_few_keys_with_long_histories() {
     let mut parts = 0;
     for seed in 0..30 {
-        parts += run(seed, 12, BlockSizes { block: 700, part: 500 }, 12, 80).parts;
+        parts += run(seed, 12, [1, 200, 500][seed as usize % 3], 12, 80).parts;
     }
     assert!(parts > 100, "some keys need several blocks");
 }
@@ -189,14 +188,14 @@ fn incremental_checkpoints_of_few_keys_with_long_histories() {
 fn incremental_checkpoints_of_many_keys() {
     let mut reused = 0;
     for seed in 100..124 {
-        reused += run(seed, 700, BlockSizes { block: 2_000, part: 100_000 }, 15, 200).reused;
+        reused += run(seed, 700, 2_000, 15, 200).reused;
     }
     assert!(reused > 400, "most blocks are reused");
 }
 
 #[test]
 fn checkpoints_with_production_block_sizes() {
-    run(7, 20_000, PRODUCTION_SIZES, 3, 12_000);
+    run(7, 20_000, ValueSettings::BLOCK_BYTES, 3, 12_000);
 }
 
 #[test]
