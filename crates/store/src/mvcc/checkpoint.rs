@@ -25,7 +25,7 @@ pub use row::{BlockRef, LongKey};
 pub use values::ValueReader;
 
 pub(super) use block::{
-    Block, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
+    Block, SegmentUse, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
 };
 pub(super) use row::BlockStats;
 

@@ -45,7 +45,7 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
                 continue;
             }
             let value = version.value.bytes();
-            if value.len() > self.settings.inline_bytes {
+            if self.settings.is_stored(value.len(), next.is_some()) {
                 let place = self.segments.append(self.blocks.sink, version.id(), value)?;
                 version.value = Value::Stored(place.encode());
             }

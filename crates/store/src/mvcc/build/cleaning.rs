@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::checkpoint::{Checkpoint, FileId, Format};
+use super::super::checkpoint::{Checkpoint, FileId, Format, SegmentUse};
+use super::segments::SEGMENT_VALUES_MAX;
 
 /// Cleaning keeps the segments at this percentage of their live values. Under uniform updates it
 /// then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
@@ -23,6 +24,11 @@ const GARBAGE_DIVISOR: u64 = 32;
 /// One build may always clean this many full segments, and otherwise twice as much as it adds.
 /// Writes would be throttled during a much longer one.
 const CLEANED_SEGMENTS_MIN: u64 = 4;
+
+/// Cleaning takes memory for each value that it moves. One build stops choosing segments at this
+/// many values, or twice as many as it adds, or this fraction (1/n) of all versions.
+const MOVED_VALUES_MIN: u64 = 2 * SEGMENT_VALUES_MAX;
+const MOVED_VALUES_DIVISOR: u64 = 128;
 
 /// Above this many block files, or this many segments below a quarter of the full size, the
 /// smallest are merged.
@@ -52,6 +58,7 @@ struct FileUse {
     id: FileId,
     bytes: u64,
     live_bytes: u64,
+    live_values: u64,
     /// A segment without an ID in a checkpoint that could record one.
     is_outdated: bool,
 }
@@ -66,18 +73,21 @@ impl FileUse {
     }
 }
 
-/// The files chosen so far, and the disk space that is left for further ones.
+/// The files chosen so far, and what is left for further ones.
 struct Selection {
     files: BTreeSet<FileId>,
     space_bytes: u64,
+    values: u64,
 }
 
 impl Selection {
     /// Returns false if the file was chosen before, or its live data does not fit.
     fn add(&mut self, file: &FileUse) -> bool {
-        let is_added = file.live_bytes <= self.space_bytes && self.files.insert(file.id);
+        let fits = file.live_bytes <= self.space_bytes && self.values > 0;
+        let is_added = fits && self.files.insert(file.id);
         if is_added {
             self.space_bytes -= file.live_bytes;
+            self.values = self.values.saturating_sub(file.live_values);
         }
         is_added
     }
@@ -120,10 +130,12 @@ impl Checkpoint {
         files.any(|file| cleaning.defragments(&file) && !faulty.contains(&file.id))
     }
 
-    /// The files that the next checkpoint should empty. It adds `new_bytes` of values.
-    pub(super) fn files_to_empty(&self, new_bytes: u64, cleaning: Cleaning) -> BTreeSet<FileId> {
-        let space_bytes = cleaning.space_bytes.saturating_sub(new_bytes);
-        let mut chosen = Selection { files: self.faulty_files(), space_bytes };
+    /// The files that the next checkpoint should empty. It writes the values `added`.
+    pub(super) fn files_to_empty(&self, added: SegmentUse, cleaning: Cleaning) -> BTreeSet<FileId> {
+        let space_bytes = cleaning.space_bytes.saturating_sub(added.bytes);
+        let values =
+            MOVED_VALUES_MIN.max(2 * added.values).max(self.versions() / MOVED_VALUES_DIVISOR);
+        let mut chosen = Selection { files: self.faulty_files(), space_bytes, values };
         let blocks = self.block_files();
         for file in &blocks {
             if 2 * file.live_bytes < file.bytes || cleaning.defragments(file) {
@@ -138,12 +150,12 @@ impl Checkpoint {
 
         let full_bytes = u64::from(self.settings().segment_bytes);
         let mut segments = self.segment_files();
-        chosen.add_smallest(
-            segments.iter().copied().filter(|it| it.bytes < full_bytes / 4).collect(),
-        );
+        let is_small =
+            |it: &FileUse| it.bytes < full_bytes / 4 && it.live_values < SEGMENT_VALUES_MAX / 4;
+        chosen.add_smallest(segments.iter().copied().filter(is_small).collect());
         segments.sort_by_key(|it| (u128::from(it.live_bytes) << 32) / u128::from(it.bytes | 1));
         let (mut all, live) = self.segment_bytes();
-        let mut budget = (2 * new_bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
+        let mut budget = (2 * added.bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
         if cleaning.defragments_through.is_some() {
             // Otherwise a large store would rewrite its index for every few segments.
             budget = budget.max(self.block_bytes());
@@ -168,6 +180,7 @@ impl Checkpoint {
             id,
             bytes: self.file_bytes(id),
             live_bytes,
+            live_values: 0,
             is_outdated: false,
         };
         live.into_iter().map(file).collect()
@@ -179,6 +192,7 @@ impl Checkpoint {
             id: segment.file,
             bytes: segment.len_bytes(),
             live_bytes: segment.live_bytes,
+            live_values: segment.live_values,
             is_outdated: has_ids && segment.id.is_none(),
         });
         files.collect()

@@ -4,10 +4,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
-use super::super::checkpoint::{Checkpoint, Contents, FileId, Format, SegmentRef, ValueSettings};
+use super::super::checkpoint::{
+    Checkpoint, Contents, FileId, Format, SegmentRef, SegmentUse, ValueSettings,
+};
 use super::super::layer::{Layer, LayerCursor};
 use super::super::slots::KeyEntry;
-use super::super::value::StoredValue;
+use super::super::value::{StoredValue, Value};
 use super::super::version::VersionRef;
 use super::segments::{NewPlaces, SegmentWriter};
 use super::{Builder, Cleaning, Sink, is_garbage, with_next};
@@ -57,11 +59,11 @@ impl<'a> Build<'a> {
     pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
         let mut writer = SegmentWriter::new(self.settings, self.previous);
         let mut places = NewPlaces::default();
-        let new_bytes = self.write_values(sink, &mut writer, &mut places)?;
+        let added = self.write_values(sink, &mut writer, &mut places)?;
         let mut files = BTreeSet::new();
         let mut emptied = BTreeSet::new();
         if let Some(checkpoint) = self.previous {
-            files = checkpoint.files_to_empty(new_bytes, self.cleaning);
+            files = checkpoint.files_to_empty(added, self.cleaning);
             emptied = files.iter().filter_map(|file| file.segment).collect();
             let is_emptied = |segment| emptied.contains(&segment);
             writer.move_values(sink, checkpoint, is_emptied, self.compacted, &mut places)?;
@@ -82,22 +84,29 @@ impl<'a> Build<'a> {
         Ok(Contents { blocks: merge.builder.finish()?, segments, format: Format::Current })
     }
 
-    /// Writes the layers' large values in revision order, and returns their size. The latest one of
-    /// each key stays in memory, in the cache.
+    /// Writes the values that now belong in segments, in revision order, and returns their size.
+    /// These are the layers' large values, and the small ones that the layers supersede. The latest
+    /// one of each key stays in memory, in the cache.
     fn write_values<S: Sink>(
         &self,
         sink: &mut S,
         writer: &mut SegmentWriter,
         places: &mut NewPlaces,
-    ) -> Result<u64, S::Error> {
+    ) -> Result<SegmentUse, S::Error> {
+        let stores_old_values = self.has_space_for_old_values();
         let mut values = Vec::new();
         for entry in SortedMerge::new(self.layers) {
-            for (version, next) in with_next(versions(entry), None) {
-                if self.is_large(&version) && !is_garbage(&version, next, self.compacted) {
-                    values.push((version.id(), version.value.bytes(), next.is_none()));
+            let superseded = self.previous.and_then(|checkpoint| checkpoint.latest(entry.key()));
+            for (version, next) in with_next(superseded.into_iter().chain(versions(entry)), None) {
+                let Value::Loaded(bytes) = version.value else { continue };
+                if self.settings.is_stored(bytes.len(), stores_old_values && next.is_some())
+                    && !is_garbage(&version, next, self.compacted)
+                {
+                    values.push((version.id(), bytes, next.is_none()));
                 }
             }
         }
+        places.reserve(values.len());
         values.sort_unstable_by_key(|(id, ..)| *id);
         for &(version, bytes, is_latest) in &values {
             let place = writer.append(sink, version, bytes)?;
@@ -106,11 +115,16 @@ impl<'a> Build<'a> {
                 self.settings.cache.insert(&StoredValue { place, version }, bytes.into());
             }
         }
-        Ok(values.iter().map(|(_, bytes, _)| bytes.len() as u64).sum())
+        let bytes = values.iter().map(|(_, bytes, _)| bytes.len() as u64).sum();
+        Ok(SegmentUse { values: values.len() as u64, bytes })
     }
 
-    fn is_large(&self, version: &VersionRef<'_>) -> bool {
-        version.value.len() > self.settings.inline_bytes
+    /// Moving a small value to a segment saves memory, but takes more disk space, which a build on
+    /// a full disk must not need. The value then stays in its block until it is compacted.
+    fn has_space_for_old_values(&self) -> bool {
+        let layer_bytes: usize = self.layers.iter().map(|layer| layer.bytes()).sum();
+        let block_bytes = self.previous.map_or(0, Checkpoint::block_bytes);
+        self.cleaning.space_bytes / 2 >= block_bytes + layer_bytes as u64
     }
 }
 
@@ -210,7 +224,7 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
             }
             let is_moved = match version.stored() {
                 Some(value) => emptied.contains(&value.place.segment),
-                None => self.build.is_large(&version),
+                None => self.build.settings.is_stored(version.value.len(), next.is_some()),
             };
             if is_moved {
                 places.apply(&mut version);

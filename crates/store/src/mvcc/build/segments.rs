@@ -9,12 +9,16 @@ use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
 use crate::types::Revision;
 
+/// A segment also ends with this many values, because cleaning it takes 80 bytes of memory for each.
+pub(super) const SEGMENT_VALUES_MAX: u64 = 1 << 16;
+
 /// Appends values to new segments.
 pub(super) struct SegmentWriter {
     /// See [`ValueSettings::segment_bytes`].
     full_bytes: u32,
     /// The segment that is being written.
     open: SegmentRef,
+    open_values: u64,
     written: Vec<SegmentRef>,
 }
 
@@ -24,7 +28,12 @@ impl SegmentWriter {
         let last = previous.and_then(|checkpoint| checkpoint.segments().keys().next_back());
         let number = last.map_or(1, |last| last + 1);
         let open = SegmentRef { number, id: None, file: 0, offset: 0, len: 0, crc: 0 };
-        SegmentWriter { full_bytes: settings.segment_bytes, open, written: Vec::new() }
+        SegmentWriter {
+            full_bytes: settings.segment_bytes,
+            open,
+            open_values: 0,
+            written: Vec::new(),
+        }
     }
 
     pub(super) fn append<S: Sink>(
@@ -40,7 +49,8 @@ impl SegmentWriter {
         let place = Place::of(self.open.number, self.open.len.into(), value);
         self.write(sink, value)?;
         self.write(sink, &id.tag(version, value))?;
-        if self.open.len >= self.full_bytes {
+        self.open_values += 1;
+        if self.open.len >= self.full_bytes || self.open_values >= SEGMENT_VALUES_MAX {
             self.end_segment(sink)?;
         }
         Ok(place)
@@ -79,6 +89,7 @@ impl SegmentWriter {
             }
         });
         values.sort_unstable();
+        places.reserve(values.len());
         // Values that have survived this long tend to outlive new ones.
         if !values.is_empty() && self.open.len >= self.full_bytes / 4 {
             self.end_segment(sink)?;
@@ -97,6 +108,7 @@ impl SegmentWriter {
     fn end_segment<S: Sink>(&mut self, sink: &mut S) -> Result<(), S::Error> {
         if self.open.len > 0 {
             let (file, offset) = sink.end_segment()?;
+            self.open_values = 0;
             self.written.push(SegmentRef { file, offset, ..self.open });
             self.open =
                 SegmentRef { number: self.open.number + 1, id: None, len: 0, crc: 0, ..self.open };
@@ -115,6 +127,10 @@ impl SegmentWriter {
 pub(super) struct NewPlaces(Vec<(VersionId, [u8; PLACE_BYTES])>);
 
 impl NewPlaces {
+    pub(super) fn reserve(&mut self, count: usize) {
+        self.0.reserve_exact(count);
+    }
+
     pub(super) fn add(&mut self, version: VersionId, place: Place) {
         self.0.push((version, place.encode()));
     }

@@ -131,6 +131,49 @@ fn a_new_version_rewrites_only_the_last_block_of_its_key_and_a_compaction_the_fi
     assert_eq!(compacted[1..], after[after.len() + 1 - compacted.len()..]);
 }
 
+/// Whether each version's value is in a segment, in revision order.
+fn stored(checkpoint: &Checkpoint) -> Vec<bool> {
+    let history = checkpoint.history(&[KeyRange::all()], Revision::ZERO, Revision::MAX);
+    history.map(|version| version.stored().is_some()).collect()
+}
+
+#[test]
+fn a_small_value_moves_to_a_segment_when_it_is_superseded_unless_the_disk_is_full() {
+    let mut checkpoints = Checkpoints::default();
+    let write = |checkpoints: &mut Checkpoints, from: i64, lengths: &[usize]| {
+        let mut store = Store::default();
+        for (at, len) in (from..).zip(lengths) {
+            store.put((Revision(at), 0), b"key", &vec![1; *len], LeaseId::NONE);
+        }
+        stored(&checkpoints.build(store.highest(), &[&store.active], Revision::ZERO))
+    };
+    assert_eq!(write(&mut checkpoints, 2, &[8, 9, 60]), [false, true, false]);
+    assert_eq!(write(&mut checkpoints, 5, &[60]), [false, true, true, false]);
+    checkpoints.cleaning = Cleaning::NONE;
+    assert_eq!(write(&mut checkpoints, 6, &[200]), [false, true, true, false, true]);
+}
+
+#[test]
+fn a_build_moves_a_bounded_number_of_values() {
+    let mut store = Store::default();
+    for at in 2..400_000 {
+        store.put((Revision(at), 0), b"key", &[1; 10], LeaseId::NONE);
+    }
+    let mut checkpoints = Checkpoints::default();
+    let at = store.highest();
+    let first = checkpoints.build(at, &[&store.active], Revision::ZERO);
+    assert_eq!(first.contents().segments.len(), 7);
+    // All segments lose their IDs, so the next builds replace them.
+    checkpoints.omits_ids = true;
+    checkpoints.build(at, &[], Revision::ZERO);
+    checkpoints.omits_ids = false;
+    checkpoints.build(at, &[], Revision::ZERO);
+    let cleaned = checkpoints.build(at, &[], Revision::ZERO);
+    let segments = cleaned.segments().values();
+    let moved: u64 = segments.filter(|it| it.id.is_some()).map(|it| it.live_values).sum();
+    assert!((2 << 16..3 << 16).contains(&moved), "{moved}");
+}
+
 #[test]
 fn large_values_get_oversized_blocks() {
     let mut store = Store::default();

@@ -135,11 +135,11 @@ pub(in crate::mvcc) struct BlockView<'a> {
     first_key: &'a [u8],
 }
 
-/// The values of one segment that a block refers to.
+/// Some values in segments, such as those of one segment that a block refers to.
 #[derive(Clone, Copy, Default)]
-pub(super) struct SegmentUse {
-    pub(super) values: u64,
-    pub(super) bytes: u64,
+pub(in crate::mvcc) struct SegmentUse {
+    pub(in crate::mvcc) values: u64,
+    pub(in crate::mvcc) bytes: u64,
 }
 
 /// By segment number.

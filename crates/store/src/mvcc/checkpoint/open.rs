@@ -54,8 +54,8 @@ impl Contents {
 #[derive(Clone, Debug)]
 pub struct ValueSettings {
     pub cache: Arc<ValueCache>,
-    /// A value up to this size stays in its block, and so in memory. A place and a cache entry
-    /// would need as much.
+    /// A key's latest value stays in its block up to this size, and so in memory. A place and a
+    /// cache entry would need as much.
     pub inline_bytes: usize,
     /// A segment ends with the value that reaches this size.
     pub segment_bytes: u32,
@@ -77,6 +77,12 @@ impl ValueSettings {
             segment_bytes: 64 << 20,
             block_bytes: Self::BLOCK_BYTES,
         }
+    }
+
+    /// Whether a value belongs in a segment. An old one is rarely read and needs no cache entry, so
+    /// it stays in its block only if it is no larger than a packed place: 8 bytes by default.
+    pub(in crate::mvcc) fn is_stored(&self, value_bytes: usize, is_old: bool) -> bool {
+        value_bytes > if is_old { self.inline_bytes / 16 } else { self.inline_bytes }
     }
 }
 

@@ -38,16 +38,18 @@ pub(in crate::mvcc) struct Segment {
     pub(in crate::mvcc) part: Range<u64>,
     /// The bytes that are not garbage: the ID, and the values that blocks refer to with their tags.
     pub(in crate::mvcc) live_bytes: u64,
+    pub(in crate::mvcc) live_values: u64,
 }
 
 impl Segment {
     pub(super) fn of(row: &SegmentRef) -> Segment {
         let live_bytes = if row.id.is_some() { SegmentId::BYTES as u64 } else { 0 };
-        Segment { id: row.id, file: row.file_id(), part: row.part(), live_bytes }
+        Segment { id: row.id, file: row.file_id(), part: row.part(), live_bytes, live_values: 0 }
     }
 
     pub(super) fn add_live(&mut self, used: SegmentUse) {
         self.live_bytes += used.bytes + used.values * self.tag_bytes();
+        self.live_values += used.values;
     }
 
     fn tag_bytes(&self) -> u64 {

@@ -75,11 +75,19 @@ impl World {
                 stored_bytes += value.place.len as usize;
             },
         );
-        let lengths = rows.iter().map(|row| row.value.len());
-        assert_eq!(
-            stored_bytes,
-            lengths.filter(|len| *len > checkpoint.settings.inline_bytes).sum()
-        );
+        let bytes_in_segments = |stores_old_values: bool| {
+            let mut bytes = 0;
+            for rows in self.model.keys.values() {
+                for (at, row) in rows.iter().enumerate() {
+                    let is_old = stores_old_values && at + 1 < rows.len();
+                    if checkpoint.settings.is_stored(row.value.len(), is_old) {
+                        bytes += row.value.len();
+                    }
+                }
+            }
+            bytes
+        };
+        assert!((bytes_in_segments(false)..=bytes_in_segments(true)).contains(&stored_bytes));
         let counted = checkpoint.segments.iter().map(|(number, it)| (*number, it.live_bytes));
         assert!(counted.eq(live_bytes), "garbage is counted, and a dead segment is dropped");
         for segment in &checkpoint.contents().segments {
