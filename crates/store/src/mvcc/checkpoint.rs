@@ -11,8 +11,11 @@ mod block;
 mod cursor;
 mod files;
 mod history;
+mod loaded;
 mod open;
+mod packed;
 mod row;
+mod table;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -40,8 +43,7 @@ use super::count::{COMPARISONS_PER_STEP, spend};
 use super::index::{common_prefix_len, hint};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
-use block::BlockView;
-use open::LoadedBlock;
+use loaded::{LoadedBlock, LoadedView};
 use values::{Faults, Segment};
 
 /// What opening a block costs in the steps of a count.
@@ -192,7 +194,7 @@ impl Checkpoint {
     pub fn latest(&self, key: &[u8]) -> Option<VersionRef<'_>> {
         let number = self.block_of(key)?;
         let view = self.view(number);
-        view.latest(view.find(key).ok()?)
+        view.latest(view.keys.find(key).ok()?)
     }
 
     /// The block's own bytes of `key`, which keep the block in memory. `None` if the checkpoint
@@ -200,14 +202,14 @@ impl Checkpoint {
     pub fn held_key(&self, key: &[u8]) -> Option<Bytes> {
         let number = self.block_of(key)?;
         let view = self.view(number);
-        let own = view.key(view.find(key).ok()?);
-        Some(self.loaded[number].bytes.slice_ref(own))
+        let own = view.keys.key(view.keys.find(key).ok()?);
+        Some(self.loaded[number].bytes().slice_ref(own))
     }
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         let view = self.view(self.part_at(self.block_of(key)?, at));
-        view.at(view.find(key).ok()?, at)
+        view.at(view.keys.find(key).ok()?, at)
     }
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
@@ -215,7 +217,7 @@ impl Checkpoint {
         let mut number = self.part_at(self.block_of(key)?, id.0);
         loop {
             let view = self.view(number);
-            let found = view.version_at(view.find(key).ok()?, id);
+            let found = view.version_at(view.keys.find(key).ok()?, id);
             // The versions of one revision can be in several parts.
             if found.is_some() || !self.continues(number) || self.blocks()[number].oldest < id.0 {
                 return found;
@@ -232,7 +234,7 @@ impl Checkpoint {
             return before;
         }
         let view = self.view(number);
-        before + view.live_before(view.lower_bound(key))
+        before + view.keys.live_before(view.keys.lower_bound(key))
     }
 
     /// The net change in live keys in `range` caused by the versions above `at`, or `None` if
@@ -254,16 +256,16 @@ impl Checkpoint {
             let view = self.view(number);
             spend(steps, (view.versions() - view.older((at.next(), 0))) / COMPARISONS_PER_STEP)?;
             let is_first = number == blocks.start || self.continues(number);
-            let first = if is_first { view.lower_bound(&range.start) } else { 0 };
+            let first = if is_first { view.keys.lower_bound(&range.start) } else { 0 };
             let end = range.end.as_deref().filter(|_| number + 1 == blocks.end);
-            let keys = first..end.map_or(view.keys(), |end| view.lower_bound(end));
+            let keys = first..end.map_or(view.keys.keys(), |end| view.keys.lower_bound(end));
             for k in view.keys_changed_since(keys, at) {
                 spend(steps, 1)?;
                 let before = match self.continues(number) {
-                    true => self.get_at(view.key(k), at),
+                    true => self.get_at(view.keys.key(k), at),
                     false => view.at(k, at),
                 };
-                change += i64::from(view.is_live(k)) - i64::from(is_live(before));
+                change += i64::from(view.keys.is_live(k)) - i64::from(is_live(before));
             }
         }
         Some(change)
@@ -308,7 +310,7 @@ impl Checkpoint {
                 continue;
             }
             let view = self.view(number);
-            for latest in (0..view.keys()).filter_map(|k| view.latest(k)) {
+            for latest in (0..view.keys.keys()).filter_map(|k| view.latest(k)) {
                 if latest.lease.is_some() {
                     visit(latest.key, latest.lease);
                 }
@@ -317,8 +319,8 @@ impl Checkpoint {
     }
 
     #[inline]
-    fn view(&self, number: usize) -> BlockView<'_> {
-        BlockView::trusted(&self.loaded[number], &self.contents.blocks[number].first_key)
+    fn view(&self, number: usize) -> LoadedView<'_> {
+        self.loaded[number].view(&self.contents.blocks[number].first_key)
     }
 
     /// The only block that can hold the latest version of `key`.

@@ -175,6 +175,28 @@ fn a_build_moves_a_bounded_number_of_values() {
 }
 
 #[test]
+fn an_old_version_takes_few_bytes_of_memory() {
+    for (keys, bytes_max) in [(1, 10), (200, 14)] {
+        let mut random = Random::new(1);
+        let mut checkpoints = Checkpoints::default();
+        let mut store = Store::default();
+        for at in 2..=100_000 {
+            let key = format!("key-{:08}", random.index(keys));
+            let value = format!("{at:060}");
+            store.put((Revision(at), 0), key.as_bytes(), value.as_bytes(), LeaseId(7));
+            if at % 25_000 == 0 {
+                store.freeze(Revision(at));
+                let frozen = store.frozen().expect("frozen");
+                let checkpoint = checkpoints.build(Revision(at), &[frozen], Revision::ZERO);
+                store.swap(checkpoint);
+            }
+        }
+        let index_bytes = checkpoints.checkpoint().expect("built").index_bytes();
+        assert!(index_bytes < bytes_max * 100_000, "{keys} keys take {index_bytes} bytes");
+    }
+}
+
+#[test]
 fn large_values_get_oversized_blocks() {
     let mut store = Store::default();
     for n in 0..40_i64 {

@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Serialize};
@@ -14,7 +15,7 @@ use super::super::index::{common_prefix_len, hint};
 use super::super::value::Value;
 use super::super::version::{VersionId, VersionRef};
 use super::files::CorruptionKind;
-use super::open::LoadedBlock;
+use super::loaded::LoadedBlock;
 use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
 
@@ -148,9 +149,10 @@ type SegmentUses = BTreeMap<u32, SegmentUse>;
 impl<'a> BlockView<'a> {
     #[inline]
     pub(super) fn trusted(loaded: &'a LoadedBlock, first_key: &'a [u8]) -> BlockView<'a> {
-        // SAFETY: a `LoadedBlock` owns immutable bytes that `BlockView::check` has validated.
+        // SAFETY: a `LoadedBlock` owns immutable bytes that `BlockView::check` has validated, or
+        // that `BlockView::without_history` has encoded.
         #[allow(unsafe_code)]
-        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(&loaded.bytes) };
+        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(loaded.bytes()) };
         BlockView { block, first_key }
     }
 
@@ -160,7 +162,7 @@ impl<'a> BlockView<'a> {
         bytes: &'a [u8],
         row: &BlockRef,
         at: Revision,
-    ) -> Result<SegmentUses, CorruptionKind> {
+    ) -> Result<(BlockView<'a>, SegmentUses), CorruptionKind> {
         if !row.matches(bytes) {
             return Err(CorruptionKind::Checksum);
         }
@@ -177,7 +179,35 @@ impl<'a> BlockView<'a> {
         {
             return Err(CorruptionKind::Row);
         }
-        Ok(stored)
+        Ok((view, stored))
+    }
+
+    /// An archive of the same keys with only their latest versions. Its `order` is empty.
+    pub(super) fn without_history(&self) -> Bytes {
+        let mut heap = Vec::new();
+        let mut places = Vec::with_capacity(self.keys());
+        for k in 0..self.keys() {
+            let latest = self.version(k, self.first(k + 1) - 1).expect("verified");
+            let at = heap.len() as u32;
+            places.push(VersionPlace { modified: latest.modified.0, sub: latest.sub, at });
+            push_key(latest.key, &mut heap);
+            push_version(&latest, &mut heap);
+        }
+        let column = |column: &[ArchivedU32]| column.iter().map(|it| it.to_native()).collect();
+        let block = Block {
+            heap,
+            order: Vec::new(),
+            live: self.block.live.iter().map(|word| word.to_native()).collect(),
+            firsts: Vec::new(),
+            places,
+            hints: column(&self.block.hints),
+            tops: column(&self.block.tops),
+            skip: self.block.skip.to_native(),
+            has_next_part: self.block.has_next_part,
+            continues: self.block.continues,
+        };
+        // The copy has no spare capacity.
+        Bytes::copy_from_slice(&block.encode(Vec::new()))
     }
 
     pub(in crate::mvcc) fn keys(&self) -> usize {
@@ -273,14 +303,6 @@ impl<'a> BlockView<'a> {
         self.first(k)..self.first(k + 1)
     }
 
-    /// The index of the key that version `v` belongs to.
-    pub(super) fn key_of(&self, v: usize) -> usize {
-        if self.block.firsts.is_empty() {
-            return v;
-        }
-        self.block.firsts.partition_point(|first| first.to_native() as usize <= v).saturating_sub(1)
-    }
-
     /// Version `v`, which must belong to key `k`.
     #[inline]
     pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
@@ -314,37 +336,6 @@ impl<'a> BlockView<'a> {
     }
 
     #[inline]
-    pub(super) fn latest(&self, k: usize) -> Option<VersionRef<'a>> {
-        self.version(k, self.first(k + 1).wrapping_sub(1))
-    }
-
-    /// The latest version of key `k` at or before `at`.
-    #[inline]
-    pub(super) fn at(&self, k: usize, at: Revision) -> Option<VersionRef<'a>> {
-        let versions = self.versions_of(k);
-        let places = self.block.places.get(versions.clone()).unwrap_or_default();
-        let latest = places.last().is_some_and(|place| place.modified.to_native() <= at.0);
-        let above = match latest {
-            true => places.len(),
-            false => places.partition_point(|place| place.modified.to_native() <= at.0),
-        };
-        self.version(k, versions.start + above.checked_sub(1)?)
-    }
-
-    pub(super) fn version_at(&self, k: usize, id: VersionId) -> Option<VersionRef<'a>> {
-        let mut versions = self.versions_of(k);
-        while versions.start < versions.end {
-            let middle = versions.start.midpoint(versions.end);
-            match self.id(middle)?.cmp(&id) {
-                Ordering::Less => versions.start = middle + 1,
-                Ordering::Equal => return self.version(k, middle),
-                Ordering::Greater => versions.end = middle,
-            }
-        }
-        None
-    }
-
-    #[inline]
     pub(super) fn id(&self, v: usize) -> Option<VersionId> {
         let place = self.block.places.get(v)?;
         Some((Revision(place.modified.to_native()), place.sub.to_native()))
@@ -353,26 +344,6 @@ impl<'a> BlockView<'a> {
     /// The index of the `place`-th version in revision order.
     pub(super) fn ordered(&self, place: usize) -> Option<usize> {
         number(&self.block.order, place)
-    }
-
-    /// The number of versions before `from`.
-    pub(super) fn older(&self, from: VersionId) -> usize {
-        let older = |v: usize| self.id(v).is_some_and(|id| id < from);
-        self.block.order.partition_point(|v| older(v.to_native() as usize))
-    }
-
-    /// The keys among `keys` that have a version above `at`, each once. Reads only index columns.
-    pub(super) fn keys_changed_since(
-        self,
-        keys: Range<usize>,
-        at: Revision,
-    ) -> impl Iterator<Item = usize> {
-        let versions = self.first(keys.start)..self.first(keys.end);
-        let latest_first = self.block.order.iter().rev().map(|v| v.to_native() as usize);
-        latest_first
-            .take_while(move |v| self.id(*v).is_some_and(|id| id.0 > at))
-            .filter(move |v| versions.contains(v))
-            .filter_map(move |v| Some(self.key_of(v)).filter(|k| self.first(k + 1) == v + 1))
     }
 
     /// Whether the latest version of key `k` is not a tombstone.

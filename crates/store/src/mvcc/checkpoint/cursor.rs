@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::Checkpoint;
-use super::block::BlockView;
+use super::loaded::LoadedView;
 use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
@@ -22,7 +22,7 @@ pub struct Cursor<'a> {
 }
 
 struct CurrentBlock<'a> {
-    view: BlockView<'a>,
+    view: LoadedView<'a>,
     next: usize,
     /// Index of the first key after the range.
     end: usize,
@@ -34,7 +34,7 @@ pub struct KeyRef<'a> {
     checkpoint: &'a Checkpoint,
     /// The block that holds its latest versions.
     block: usize,
-    view: BlockView<'a>,
+    view: LoadedView<'a>,
     number: usize,
 }
 
@@ -56,7 +56,7 @@ impl<'a> Cursor<'a> {
     /// set, by which the caller promises that `key` is among the checkpoint's remaining keys.
     #[inline]
     pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
-        self.settle().map(|open| open.view.compare(open.next, key, is_ahead))
+        self.settle().map(|open| open.view.keys.compare(open.next, key, is_ahead))
     }
 
     /// Moves past the key that [`Cursor::peek`] returned.
@@ -85,10 +85,10 @@ impl<'a> Cursor<'a> {
         self.block = self.checkpoint.last_part(self.block);
         let view = self.checkpoint.view(self.block);
         // Only the first and the last block of the range can have keys outside it.
-        let next = if self.started { 0 } else { view.lower_bound(&self.range.start) };
+        let next = if self.started { 0 } else { view.keys.lower_bound(&self.range.start) };
         let end = match &self.range.end {
-            Some(end) if self.block + 1 == self.end => view.lower_bound(end),
-            _ => view.keys(),
+            Some(end) if self.block + 1 == self.end => view.keys.lower_bound(end),
+            _ => view.keys.keys(),
         };
         self.started = true;
         self.open = Some(CurrentBlock { view, next, end });
@@ -97,7 +97,7 @@ impl<'a> Cursor<'a> {
 
 impl<'a> KeyRef<'a> {
     pub fn key(&self) -> &'a [u8] {
-        self.view.key(self.number)
+        self.view.keys.key(self.number)
     }
 
     /// All versions, oldest first.

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::super::version::{VersionId, VersionRef};
 use super::Checkpoint;
-use super::block::BlockView;
+use super::loaded::LoadedView;
 use crate::types::{KeyRange, Revision};
 
 /// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, those versions
@@ -79,12 +79,13 @@ impl HistoryMerge {
     }
 
     /// Chooses how to iterate over a block's versions in the ranges.
-    fn walk(&self, view: BlockView<'_>) -> Walk {
+    fn walk(&self, view: LoadedView<'_>) -> Walk {
         let mut wanted: Vec<Range<usize>> = Vec::with_capacity(self.ranges.len());
         for range in &self.ranges {
-            let first = view.lower_bound(&range.start);
-            let end = range.end.as_deref().map_or(view.keys(), |end| view.lower_bound(end));
-            let versions = view.versions_of(first).start..view.versions_of(end).start;
+            let first = view.keys.lower_bound(&range.start);
+            let end =
+                range.end.as_deref().map_or(view.keys.keys(), |end| view.keys.lower_bound(end));
+            let versions = view.first(first)..view.first(end);
             if !versions.is_empty() {
                 wanted.push(versions);
             }
@@ -106,7 +107,7 @@ impl HistoryMerge {
     }
 
     /// Restores the heap after its top source has moved.
-    fn settle(&mut self, view: BlockView<'_>) {
+    fn settle(&mut self, view: LoadedView<'_>) {
         let Some(Reverse((_, at))) = self.next.pop() else { return };
         let walk = self.sources[at].walk.as_mut();
         if let Some(v) = walk.and_then(|walk| walk.settle(view))
@@ -170,7 +171,7 @@ impl<'a> Iterator for History<'a> {
 }
 
 impl Walk {
-    fn current(&self, view: BlockView<'_>) -> Option<usize> {
+    fn current(&self, view: LoadedView<'_>) -> Option<usize> {
         match self {
             Walk::Picked(picked) => picked.last().copied(),
             Walk::Order { place, .. } => view.ordered(*place),
@@ -185,7 +186,7 @@ impl Walk {
     }
 
     /// Skips versions outside the ranges, and returns the index of the next one.
-    fn settle(&mut self, view: BlockView<'_>) -> Option<usize> {
+    fn settle(&mut self, view: LoadedView<'_>) -> Option<usize> {
         loop {
             let v = self.current(view)?;
             let Walk::Order { place, wanted } = self else { return Some(v) };

@@ -5,13 +5,11 @@ use std::collections::{BTreeMap, HashMap, btree_map};
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
-
 use super::super::cache::ValueCache;
-use super::block::{BlockView, SegmentUse};
 use super::files::{
     self, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef, Source,
 };
+use super::loaded::LoadedBlock;
 use super::values::{Faults, Segment};
 use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
@@ -93,15 +91,6 @@ impl Default for ValueSettings {
     }
 }
 
-/// A verified block in memory.
-#[derive(Clone)]
-pub(super) struct LoadedBlock {
-    pub(super) bytes: Bytes,
-    /// The values that it refers to, by segment number.
-    pub(super) stored: Arc<[(u32, SegmentUse)]>,
-    live_key_bytes: u64,
-}
-
 /// A checkpoint whose blocks are being loaded. Several threads can share that work.
 pub struct CheckpointLoader<'a> {
     at: Revision,
@@ -176,10 +165,7 @@ impl<'a> CheckpointLoader<'a> {
     pub fn load(&self, number: usize) -> Result<(), ReadError> {
         let row = &self.contents.blocks[number];
         let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
-        let stored = BlockView::check(&bytes, row, self.at).map_err(|why| row.corruption(why))?;
-        let stored = stored.into_iter().collect();
-        let mut block = LoadedBlock { bytes, stored, live_key_bytes: 0 };
-        block.live_key_bytes = BlockView::trusted(&block, &[]).live_key_bytes();
+        let block = LoadedBlock::new(bytes, row, self.at).map_err(|why| row.corruption(why))?;
         self.loaded[number].get_or_init(|| block);
         Ok(())
     }
@@ -196,7 +182,7 @@ impl<'a> CheckpointLoader<'a> {
         let loaded: Vec<_> = loaded.map(|it| it.into_inner().expect("all are loaded")).collect();
         for (row, block) in self.contents.blocks.iter_mut().zip(&loaded) {
             if let Some(long_key) = row.long_key {
-                row.first_key = long_key.of_verified(&block.bytes);
+                row.first_key = long_key.of_verified(block.bytes());
             }
         }
         let rows = &self.contents.blocks;
@@ -204,7 +190,7 @@ impl<'a> CheckpointLoader<'a> {
         let mut segments = self.segments();
         for (at, (row, block)) in rows.iter().zip(&loaded).enumerate() {
             let mismatch = row.corruption(CorruptionKind::Row);
-            let last_key = BlockView::trusted(block, &row.first_key).last_key();
+            let last_key = block.view(&row.first_key).keys.last_key();
             if row.keys > 0 && rows.get(at + 1).is_some_and(|next| last_key >= &next.first_key[..])
             {
                 return Err(mismatch.into());
@@ -241,7 +227,7 @@ impl<'a> CheckpointLoader<'a> {
             versions: sum(|row| row.versions.into()),
             bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
-            index_bytes: loaded.iter().map(|block| block.bytes.len() as u64).sum(),
+            index_bytes: loaded.iter().map(LoadedBlock::memory_bytes).sum(),
             live_key_bytes: loaded.iter().map(|block| block.live_key_bytes).sum(),
             last_deleted_bytes: compacted.map(BlockRef::deleted_bytes).sum(),
             faults,

@@ -179,7 +179,7 @@ fn long_first_keys_stay_in_their_blocks() {
     assert!(rows.len() > 5 && rows.iter().all(|row| row.first_key.is_empty()));
     let checkpoint = open(Revision(30), rows.clone(), bytes.clone()).expect("intact");
     assert!(keys.iter().all(|key| checkpoint.latest(key).is_some()));
-    let block = &checkpoint.loaded[3].bytes;
+    let block = checkpoint.loaded[3].bytes();
     assert!(block.as_ptr_range().contains(&checkpoint.blocks()[3].first_key.as_ptr()));
 
     bytes[rows[3].offset as usize + 100] ^= 1;

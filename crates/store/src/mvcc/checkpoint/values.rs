@@ -251,7 +251,7 @@ impl Checkpoint {
     /// The descriptor of a block with its hash, which that of release 0.4 lacks.
     pub fn row_with_hash(&self, block: usize) -> BlockRef {
         let mut row = self.contents.blocks[block].clone();
-        row.hash.get_or_insert_with(|| BlockRef::hash_of(&self.loaded[block].bytes));
+        row.hash.get_or_insert(self.loaded[block].hash);
         row
     }
 
@@ -272,7 +272,7 @@ impl Checkpoint {
                 continue;
             }
             let view = self.view(number);
-            for k in 0..view.keys() {
+            for k in 0..view.keys.keys() {
                 let versions = view.versions_of(k).map_while(|v| view.version(k, v));
                 let mut versions = versions.peekable();
                 while let Some(version) = versions.next() {

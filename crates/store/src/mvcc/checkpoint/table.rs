@@ -1,0 +1,88 @@
+//! An immutable table of integers that uses as few bits as their ranges allow.
+
+/// Rows of `N` integers. A column stores the difference to its lowest value, in as many bits as the
+/// highest needs, so one whose values are all equal takes no space. Reading a value is O(1).
+pub(super) struct Table<const N: usize> {
+    columns: [Column; N],
+    row_bits: usize,
+    len: usize,
+    /// The rows, contiguous, and padded so that two words can be read at any of their bits.
+    words: Box<[u64]>,
+}
+
+#[derive(Clone, Copy)]
+struct Column {
+    lowest: i64,
+    /// Has as many low bits as the column.
+    mask: u64,
+    /// The column's first bit in a row.
+    start_bit: usize,
+}
+
+impl<const N: usize> Table<N> {
+    pub(super) fn of(rows: &[[i64; N]]) -> Table<N> {
+        let mut row_bits = 0;
+        let columns: [Column; N] = std::array::from_fn(|column| {
+            let values = rows.iter().map(|row| row[column]);
+            let lowest = values.clone().min().unwrap_or(0);
+            let unused_bits = values.max().unwrap_or(0).abs_diff(lowest).leading_zeros();
+            let start_bit = row_bits;
+            row_bits += 64 - unused_bits as usize;
+            Column { lowest, mask: u64::MAX.checked_shr(unused_bits).unwrap_or(0), start_bit }
+        });
+        let mut words = vec![0; rows.len() * row_bits / 64 + 2].into_boxed_slice();
+        for (number, row) in rows.iter().enumerate() {
+            for (column, value) in columns.iter().zip(row) {
+                let bit = number * row_bits + column.start_bit;
+                let bits = u128::from(value.abs_diff(column.lowest)) << (bit % 64);
+                words[bit / 64] |= bits as u64;
+                words[bit / 64 + 1] |= (bits >> 64) as u64;
+            }
+        }
+        Table { columns, row_bits, len: rows.len(), words }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    #[inline]
+    pub(super) fn get(&self, row: usize) -> Option<[i64; N]> {
+        if row >= self.len {
+            return None;
+        }
+        Some(self.columns.map(|column| {
+            let bit = row * self.row_bits + column.start_bit;
+            let words = &self.words[bit / 64..][..2];
+            let bits = (u128::from(words[1]) << 64 | u128::from(words[0])) >> (bit % 64);
+            column.lowest.wrapping_add_unsigned(bits as u64 & column.mask)
+        }))
+    }
+
+    /// The size of its allocation.
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of_val(&*self.words)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_random::Random;
+
+    use super::*;
+
+    #[test]
+    fn values_of_every_width_are_read_back() {
+        let mut random = Random::new(1);
+        for bits in 0..64 {
+            let mut row = || [7, random.below(1 << bits) as i64 - 5, random.index(3) as i64, 0];
+            let mut rows: Vec<_> = (0..70).map(|_| row()).collect();
+            rows[1][3] = i64::MIN;
+            rows[2][3] = i64::MAX;
+            let table = Table::of(&rows);
+            assert!((0..).map_while(|row| table.get(row)).eq(rows));
+            assert!(table.heap_bytes() <= 70 * (bits + 2 + 64) / 8 + 16);
+        }
+        assert_eq!(Table::of(&[[3, -3]; 1000]).heap_bytes(), 16);
+    }
+}
