@@ -16,7 +16,7 @@
 use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Poll;
 use std::thread;
 
@@ -55,8 +55,11 @@ pub(crate) struct Backups {
     threads: Arc<Mutex<Vec<BackupThread>>>,
 }
 
+/// The checkpoint that a thread reads. Empty while it waits for a complete one.
+type CheckpointCell = Arc<OnceLock<Weak<Checkpoint>>>;
+
 struct BackupThread {
-    checkpoint: Weak<Checkpoint>,
+    checkpoint: CheckpointCell,
     /// Dropping it cancels the backup. The thread drops the receiver when it exits.
     cancel: oneshot::Sender<()>,
 }
@@ -68,9 +71,12 @@ impl Backups {
 
     /// Cancels the backups of checkpoints that have been replaced.
     pub(crate) fn cancel_outdated(&self) {
-        let Some(latest) = self.latest.get() else { return };
-        let latest = Arc::downgrade(&latest.checkpoint);
-        for _ in self.threads().extract_if(.., |thread| !thread.checkpoint.ptr_eq(&latest)) {
+        let Some(latest) = self.latest.in_memory() else { return };
+        let latest = Arc::downgrade(&latest);
+        let is_outdated = |thread: &mut BackupThread| {
+            thread.checkpoint.get().is_some_and(|read| !read.ptr_eq(&latest))
+        };
+        for _ in self.threads().extract_if(.., is_outdated) {
             tracing::warn!("{SHORT_OF_MEMORY}");
         }
     }
@@ -83,20 +89,21 @@ impl Backups {
     }
 
     /// Counts a new thread, unless there are too many.
-    fn register(&self, found: &StoredCheckpoint) -> io::Result<oneshot::Receiver<()>> {
+    fn register(&self) -> io::Result<(oneshot::Receiver<()>, CheckpointCell)> {
         let mut threads = self.threads();
         if threads.len() >= BACKUPS_MAX {
             return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
         }
         let (cancel, canceled) = oneshot::channel();
-        threads.push(BackupThread { checkpoint: Arc::downgrade(&found.checkpoint), cancel });
-        Ok(canceled)
+        let checkpoint = CheckpointCell::default();
+        threads.push(BackupThread { checkpoint: Arc::clone(&checkpoint), cancel });
+        Ok((canceled, checkpoint))
     }
 
     /// Spawns the thread, and waits until it has measured the output.
     async fn begin(&self, format: Format) -> io::Result<Box<dyn Backup>> {
-        let found = self.latest.get().ok_or(io::ErrorKind::NotFound)?;
-        let canceled = self.register(&found)?;
+        let (canceled, read) = self.register()?;
+        let latest = self.latest.clone();
         // The channel's capacity is its argument plus one per sender.
         let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX - 1);
         let mut output = Output { sender, canceled };
@@ -104,8 +111,13 @@ impl Backups {
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
             yield_to_cores();
             let write = if format == Format::Etcd { write_etcd } else { write_native };
+            let found = latest.wait().ok_or(io::Error::from(io::ErrorKind::NotFound));
+            let written = found.and_then(|found| {
+                read.get_or_init(|| Arc::downgrade(&found.checkpoint));
+                write(&found, measured, &mut output)
+            });
             // Without the checksum that follows, the client rejects the file.
-            if let Err(error) = write(&found, measured, &mut output) {
+            if let Err(error) = written {
                 output.fail(error);
             }
         })?;

@@ -89,6 +89,8 @@ impl Background {
             // Remove files left by an earlier process.
             checkpoints.tidy_up();
             let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
+            // When the current build began, while it takes its steps.
+            let mut build_began = None;
             loop {
                 scrub.catch_up(&checkpoints);
                 let wait = scrub.due.saturating_duration_since(Instant::now());
@@ -105,7 +107,11 @@ impl Background {
                 };
                 match job {
                     Job::Build(build) => {
-                        let built = run(&mut checkpoints, &build, &reserve);
+                        let began = build_began.take().unwrap_or_else(Instant::now);
+                        let built = run(&mut checkpoints, &build, &reserve, began);
+                        if built.as_ref().is_some_and(|it| it.is_partial()) {
+                            build_began = Some(began);
+                        }
                         drop(build);
                         // The queue is only closed when the process exits.
                         let _ = queue.push(built);
@@ -122,7 +128,9 @@ impl Background {
                         // All cores use the new checkpoint now, so files that only the old one
                         // needs can be removed.
                         checkpoints.tidy_up();
-                        if let Some(checkpoint) = checkpoints.checkpoint() {
+                        if let Some(checkpoint) = checkpoints.checkpoint()
+                            && !checkpoint.is_partial()
+                        {
                             reserve.set_checkpoint(checkpoint);
                         }
                     }
@@ -298,8 +306,8 @@ fn run(
     checkpoints: &mut Checkpoints,
     build: &CheckpointBuild,
     reserve: &DiskReserve,
+    began: Instant,
 ) -> BuildResult {
-    let began = Instant::now();
     checkpoints.report_missing_files();
     let built = match checkpoints.build(build) {
         // The disk is full. Release the reserve and retry.
@@ -307,6 +315,7 @@ fn run(
         built => built,
     };
     match built {
+        Ok(found) if found.checkpoint.is_partial() => Some(found.checkpoint),
         Ok(found) => {
             tracing::info!(
                 revision = found.manifest.at.0,

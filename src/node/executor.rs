@@ -374,7 +374,7 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
 }
 
 fn storage_use(shared: &Shared) -> StorageUse {
-    let checkpoint = shared.latest.get().map(|found| found.checkpoint);
+    let checkpoint = shared.latest.in_memory();
     let (segment_bytes, live_bytes) =
         checkpoint.as_ref().map_or((0, 0), |checkpoint| checkpoint.segment_bytes());
     let (used, memory) = shared.memory.get();

@@ -25,7 +25,7 @@ use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::{
     Checkpoint, CheckpointLoader, Corruption, FileId, Format, ReadError, Source, ValueSettings,
 };
-use cored_store::probe::probe;
+use cored_store::probe::{probe, probe_if};
 use cored_store::redo::DecodeError;
 use cored_wal::disk::is_full;
 
@@ -61,7 +61,8 @@ const LOADERS_MAX: usize = 8;
 /// Cleaning and copying leave a quarter of the free space to the logs, up to this much.
 const LOG_ROOM_BYTES: u64 = 32 << 20;
 
-/// A checkpoint of the data directory, with the manifest that describes it.
+/// A checkpoint of the data directory, with the manifest that describes it. While the checkpoint
+/// [is partial](Checkpoint::is_partial), the manifest is that of the last complete one.
 #[derive(Clone, Debug)]
 pub struct StoredCheckpoint {
     pub manifest: Arc<Manifest>,
@@ -108,6 +109,8 @@ pub struct Checkpoints {
     path: PathBuf,
     identity: Identity,
     latest: Option<StoredCheckpoint>,
+    /// The manifest whose files are written, while its blocks are being loaded in steps.
+    loading: Option<Manifest>,
     /// Instead of `latest`, if the directory was [opened for repair](Checkpoints::open_for_repair).
     corrupt: Option<Manifest>,
     /// `latest`, for other threads.
@@ -219,6 +222,7 @@ impl Checkpoints {
             path,
             identity: identity.clone(),
             latest: None,
+            loading: None,
             corrupt: None,
             shared: LatestCheckpoint::default(),
             is_replaced: false,
@@ -232,7 +236,7 @@ impl Checkpoints {
 
     fn set_latest(&mut self, found: StoredCheckpoint) {
         self.latest = Some(found);
-        self.shared.set(self.latest.clone());
+        self.shared.set(self.latest.clone(), false);
     }
 
     /// Decodes the latest checkpoint's state, on top of which recovery replays the logs.
@@ -355,20 +359,29 @@ impl Checkpoints {
 
     /// Builds the next checkpoint. On return it is durable and has been read back. Obsolete files,
     /// and any leftovers of a failed attempt, stay until [`Checkpoints::tidy_up`].
+    ///
+    /// If the result [is partial](Checkpoint::is_partial), nothing is published yet. The caller
+    /// releases the old checkpoint, and repeats the call with the partial one in `build`.
     pub fn build(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
         let built = self.build_next(build);
         // Also after a failure, so that a waiting peer requests another build.
-        self.shared.set(self.latest.clone());
+        self.shared.set(self.latest.clone(), self.loading.is_some());
         built
     }
 
     fn build_next(&mut self, build: &CheckpointBuild) -> Result<StoredCheckpoint, BuildError> {
         assert!(self.corrupt.is_none(), "the build would lack the keys of the corrupt checkpoint");
+        // After any failure, the next build starts over.
+        let loading = self.loading.take();
         if self.is_replaced {
             probe("a build follows a copied checkpoint");
             return Err(BuildError::Replaced);
         }
         self.check_in_place().map_err(failed_in(&self.data_dir))?;
+        if build.checkpoint.is_some() {
+            // Then nothing can fail after the publication, and a retry starts from `latest`.
+            self.record_in_identity()?;
+        }
         self.copied.discard_if_superseded(build.at);
         // A reader may have closed an old checkpoint since the last cleanup.
         if self.has_retired_files() {
@@ -378,12 +391,12 @@ impl Checkpoints {
         let held = self.retired.values().filter_map(Weak::upgrade);
         let held_bytes: u64 = held.map(|file| file.len_bytes()).sum();
         let space_bytes = self.space_bytes()?.saturating_sub(held_bytes);
-        let found = match self.try_build(build, space_bytes) {
+        let found = match self.try_build(build, loading, space_bytes) {
             // Others use the disk too. Segments without a live value go even without cleaning.
             Err(error) if error.is_full() => {
                 self.copied.discard();
                 self.tidy_up();
-                self.try_build(build, 0)
+                self.try_build(build, None, 0)
             }
             built => built,
         }?;
@@ -397,15 +410,31 @@ impl Checkpoints {
         Ok(found)
     }
 
+    /// Takes the next step of `loading`, or else writes a checkpoint and takes its first.
     fn try_build(
         &mut self,
         build: &CheckpointBuild,
+        loading: Option<Manifest>,
         space_bytes: u64,
     ) -> Result<StoredCheckpoint, BuildError> {
-        // Never reuse a number: a failed attempt may have left its manifest behind.
-        let number = self.next;
-        self.next += 1;
-        self.make(number, build, space_bytes).inspect_err(|_| self.discard_or_warn(number))
+        let previous = build.checkpoint.as_deref();
+        let Some(manifest) = loading else {
+            probe_if(
+                "a build starts from a partial checkpoint",
+                previous.is_some_and(Checkpoint::is_partial),
+            );
+            // Never reuse a number: a failed attempt may have left its manifest behind.
+            let number = self.next;
+            self.next += 1;
+            return self
+                .make(number, build, space_bytes)
+                .inspect_err(|_| self.discard_or_warn(number));
+        };
+        assert_eq!(manifest.position(), build.at, "a step continues the same build");
+        let number = manifest.number;
+        let loaded = self.load_step(&manifest, previous).map_err(read_back_error);
+        let found = loaded.and_then(|checkpoint| self.end_step(manifest, checkpoint));
+        found.inspect_err(|_| self.discard_or_warn(number))
     }
 
     /// The disk space that new checkpoint files may take.
@@ -446,9 +475,9 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Writes checkpoint `number`, reads it back, and publishes its manifest.
+    /// Writes checkpoint `number`, and takes the first step of reading it back.
     fn make(
-        &self,
+        &mut self,
         number: u64,
         build: &CheckpointBuild,
         space_bytes: u64,
@@ -463,28 +492,39 @@ impl Checkpoints {
         let Identity { cluster, member, .. } = self.identity;
         let manifest = build.manifest(number, cluster, member, contents);
         // Everything that can fail comes before the manifest is published.
-        let checkpoint = self.read_back(&manifest, previous).map_err(|error| match error {
-            ReadError::Corrupt(corruption) => BuildError::ReadBack(corruption),
-            error => error.into(),
-        })?;
-        self.publish(&manifest)?;
-        Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint: Arc::new(checkpoint) })
+        let checkpoint = self.read_back(&manifest, previous).map_err(read_back_error)?;
+        self.end_step(manifest, checkpoint)
     }
 
-    /// Loads the new blocks and verifies the new segments. They were written with `O_DIRECT`, so this
-    /// reads from the disk.
+    /// Publishes `manifest` if `checkpoint` is complete, and otherwise keeps it for the next step.
+    fn end_step(
+        &mut self,
+        manifest: Manifest,
+        checkpoint: Checkpoint,
+    ) -> Result<StoredCheckpoint, BuildError> {
+        let checkpoint = Arc::new(checkpoint);
+        if checkpoint.is_partial() {
+            probe("a checkpoint is loaded in steps");
+            self.loading = Some(manifest);
+            let published = self.latest.as_ref().expect("it has blocks of an earlier checkpoint");
+            // Cleanup keeps only the files of the latest checkpoint.
+            let has = |file| checkpoint.files().contains_key(file);
+            assert!(published.checkpoint.files().keys().all(has), "it has all published files");
+            return Ok(StoredCheckpoint { manifest: Arc::clone(&published.manifest), checkpoint });
+        }
+        self.publish(&manifest)?;
+        Ok(StoredCheckpoint { manifest: Arc::new(manifest), checkpoint })
+    }
+
+    /// Loads the first step of the new blocks, and verifies all new segments. They were written with
+    /// `O_DIRECT`, so this reads from the disk.
     fn read_back(
         &self,
         manifest: &Manifest,
         previous: Option<&Checkpoint>,
     ) -> Result<Checkpoint, ReadError> {
-        let (loader, mut pace) = (self.loader(manifest, previous)?, self.pace());
-        let new = loader.unloaded();
-        for (done, number) in new.iter().enumerate() {
-            loader.load(*number)?;
-            pace.pause((50 + 25 * done / new.len()) as u8);
-        }
-        let checkpoint = loader.finish()?;
+        let checkpoint = self.load_step(manifest, previous)?;
+        let mut pace = self.pace();
         let new: Vec<_> =
             manifest.contents.segments.iter().filter(|row| row.file == manifest.number).collect();
         for (done, row) in new.iter().enumerate() {
@@ -492,6 +532,15 @@ impl Checkpoints {
                 .check(&checkpoint, &mut || pace.pause((75 + 25 * done / new.len()) as u8))?;
         }
         Ok(checkpoint)
+    }
+
+    fn load_step(
+        &self,
+        manifest: &Manifest,
+        previous: Option<&Checkpoint>,
+    ) -> Result<Checkpoint, ReadError> {
+        let mut pace = self.pace();
+        self.loader(manifest, previous)?.step(&mut |percent| pace.pause((50 + percent / 4) as u8))
     }
 
     /// Writes the manifest and renames it into place. All its files must be durable.
@@ -516,6 +565,13 @@ impl Checkpoints {
 
     fn name(&self, number: u64, kind: &str) -> PathBuf {
         named(&self.path, number, kind)
+    }
+}
+
+fn read_back_error(error: ReadError) -> BuildError {
+    match error {
+        ReadError::Corrupt(corruption) => BuildError::ReadBack(corruption),
+        error => error.into(),
     }
 }
 

@@ -55,6 +55,7 @@ pub(super) struct Sizes {
     cache_bytes: u64,
     inline_bytes: usize,
     block_bytes: usize,
+    step_bytes: u64,
     value_segment_bytes: u32,
 }
 
@@ -100,6 +101,8 @@ impl Sizes {
             // Most values have one to three bytes.
             inline_bytes: limit(draws, "inline_bytes", [0, 2, ValueSettings::INLINE_BYTES]),
             block_bytes: limit(draws, "block_bytes", [150, 1000, ValueSettings::BLOCK_BYTES]),
+            step_bytes: limit(draws, "step_bytes", [1, 1000, ValueSettings::STEP_BYTES as usize])
+                as u64,
             value_segment_bytes: limit(draws, "value_segment_bytes", [16, 100, 64 << 20]) as u32,
         }
     }
@@ -134,6 +137,7 @@ impl Sizes {
             cache_bytes: 1 << 20,
             inline_bytes: ValueSettings::INLINE_BYTES,
             block_bytes: ValueSettings::BLOCK_BYTES,
+            step_bytes: ValueSettings::STEP_BYTES,
             value_segment_bytes: 1 << 20,
         }
     }
@@ -155,6 +159,7 @@ impl Sizes {
             cache_bytes: 1 << 20,
             inline_bytes: ValueSettings::INLINE_BYTES,
             block_bytes: ValueSettings::BLOCK_BYTES,
+            step_bytes: ValueSettings::STEP_BYTES,
             value_segment_bytes: 1 << 20,
         }
     }
@@ -165,6 +170,7 @@ impl Sizes {
             inline_bytes: self.inline_bytes,
             segment_bytes: self.value_segment_bytes,
             block_bytes: self.block_bytes,
+            step_bytes: self.step_bytes,
             ..ValueSettings::new(self.cache_bytes)
         }
     }

@@ -32,7 +32,7 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
     let checkpoint = Arc::new(loader.and_then(CheckpointLoader::finish).expect("valid rows"));
     let latest = LatestCheckpoint::default();
     let manifest = Arc::new(Manifest { at, contents, ..Manifest::default() });
-    latest.set(Some(StoredCheckpoint { manifest, checkpoint }));
+    latest.set(Some(StoredCheckpoint { manifest, checkpoint }), false);
     latest
 }
 
@@ -88,7 +88,7 @@ fn a_stalled_backup_of_an_outdated_checkpoint_is_canceled_and_frees_it() {
         let backups = backups(&latest);
         let outdated = Arc::downgrade(&latest.get().expect("a checkpoint").checkpoint);
         let mut stalled = block_on(backups.open(format)).expect("a backup");
-        latest.set(checkpoint(|_| ()).get());
+        latest.set(checkpoint(|_| ()).get(), false);
         let mut current = block_on(backups.open(format)).expect("a backup");
         backups.cancel_outdated();
         wait_until("the checkpoint is freed", || outdated.strong_count() == 0);

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use cored_store::mvcc::checkpoint::Checkpoint;
+
 use super::StoredCheckpoint;
 
 /// The latest checkpoint, published by the background thread.
@@ -14,17 +16,37 @@ struct Published {
     found: Option<StoredCheckpoint>,
     /// Counts the calls of [`LatestCheckpoint::set`], which follows every build, even a failed one.
     builds: u64,
+    /// Whether another step of a build follows.
+    is_loading: bool,
+}
+
+impl Published {
+    fn complete(&self) -> Option<StoredCheckpoint> {
+        self.found.clone().filter(|found| !found.checkpoint.is_partial())
+    }
 }
 
 impl LatestCheckpoint {
-    pub fn set(&self, found: Option<StoredCheckpoint>) {
+    pub fn set(&self, found: Option<StoredCheckpoint>, is_loading: bool) {
         let mut published = self.lock();
-        *published = Published { found, builds: published.builds + 1 };
+        *published = Published { found, builds: published.builds + 1, is_loading };
         self.0.1.notify_all();
     }
 
+    /// Returns `None` while the checkpoint in memory is partial.
     pub fn get(&self) -> Option<StoredCheckpoint> {
-        self.lock().found.clone()
+        self.lock().complete()
+    }
+
+    /// Like [`LatestCheckpoint::get`], but blocks while a build is taking its steps.
+    pub fn wait(&self) -> Option<StoredCheckpoint> {
+        let published = self.0.1.wait_while(self.lock(), |it| it.is_loading);
+        published.unwrap_or_else(PoisonError::into_inner).complete()
+    }
+
+    /// The checkpoint in memory, even if it is partial. For statistics.
+    pub fn in_memory(&self) -> Option<Arc<Checkpoint>> {
+        self.lock().found.as_ref().map(|found| Arc::clone(&found.checkpoint))
     }
 
     pub(super) fn builds(&self) -> u64 {

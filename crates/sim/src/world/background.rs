@@ -31,6 +31,7 @@ const IO_TIMEOUT_MS: u64 = 20_000;
 /// jobs have fewer.
 const CALLS_MAX: u64 = 26;
 const SYNCS_MAX: u64 = 8;
+const STEP_CALLS_MAX: u64 = 6;
 
 /// Jobs run one at a time, in order.
 pub(crate) enum Job {
@@ -96,7 +97,8 @@ impl World {
     pub(super) fn run_jobs(&mut self, at: usize, may_fail: bool) {
         while self.members[at].has_job() && !self.members[at].builds_stalled {
             let has_fault = may_fail && self.is_due(self.settings.job_fault_period);
-            let has_fault = has_fault && self.plan_file_fault(at);
+            let has_fault =
+                has_fault && self.plan_file_fault(at) || may_fail && self.plan_step_fault(at);
             let (trace, member) = (self.trace(), &mut self.members[at]);
             let job = member.jobs.pop_front().expect("it has a job");
             let result = { member.release }.run(|| member.run_job(job, trace));
@@ -135,6 +137,20 @@ impl World {
             _ => return false,
         }
         true
+    }
+
+    /// Sometimes plans an error in the next step of a build. A step makes so few calls that the other
+    /// faults rarely hit it.
+    fn plan_step_fault(&mut self, member: usize) -> bool {
+        let member = &self.members[member];
+        let is_step = matches!(member.jobs.front(), Some(Job::Build(_)))
+            && member.checkpoints.checkpoint().is_some_and(|it| it.is_partial());
+        let has_fault = is_step && self.plan.disk_faults && self.random.one_in(10);
+        if has_fault {
+            let fault = if self.random.coin() { Fault::Error } else { Fault::Full };
+            member.directory.fs.plan(self.random.below(STEP_CALLS_MAX), fault);
+        }
+        has_fault
     }
 
     /// Starts or continues a member's copy of a checkpoint, if it is the next job.
@@ -265,8 +281,9 @@ impl Member {
                 let built = self.checkpoints.build(&build).inspect_err(failed);
                 let checkpoint = built.as_ref().ok().map(|found| found.checkpoint.clone());
                 self.cores[0].inputs.push_back(Input::Built(checkpoint));
-                built?;
-                trace.line(who, format_args!("checkpoint at revision {} is finished", build.at));
+                let state =
+                    if built?.checkpoint.is_partial() { "partly loaded" } else { "finished" };
+                trace.line(who, format_args!("checkpoint at revision {} is {state}", build.at));
                 Ok(JobOutcome::Built)
             }
             Job::TidyUp => {

@@ -181,7 +181,10 @@ impl World {
             if let Some(checkpoint) = shard.store().checkpoint().filter(is_new) {
                 last.checkpoint = Arc::downgrade(checkpoint);
                 last.lanes.clear();
-                compare_blocks(checkpoint, history.states().at(checkpoint.at())?)?;
+                // A partial checkpoint is a state only with the frozen layers, as compared below.
+                if !checkpoint.is_partial() {
+                    compare_blocks(checkpoint, history.states().at(checkpoint.at())?)?;
+                }
             }
             if last.lanes.contains(&lane) {
                 continue;

@@ -48,7 +48,7 @@ pub trait Sink {
 
 /// Builds blocks from versions, in the order of their keys and IDs. It buffers about three blocks.
 ///
-/// Blocks are usually 5/8 to 5/4 of the target size. They can be smaller between reused blocks, and
+/// Blocks are usually 1/2 to 5/4 of the target size. They can be smaller between reused blocks, and
 /// larger if a single version is. A key whose versions exceed the target is split into *parts*,
 /// each in a block of its own.
 pub(super) struct Builder<'s, S> {
@@ -166,6 +166,12 @@ impl<'s, S: Sink> Builder<'s, S> {
         let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
         self.rows.push(BlockRef { first_key, ..block });
         Ok(())
+    }
+
+    /// Writes the buffered keys if they fill half a block. Called where an old block ends, because a
+    /// [step](super::checkpoint::CheckpointLoader::step) needs a boundary that both checkpoints have.
+    pub(super) fn end_block(&mut self) -> Result<(), S::Error> {
+        if self.open.size >= self.block_bytes / 2 { self.flush() } else { Ok(()) }
     }
 
     /// Whether the buffered keys would form an undersized block.

@@ -2,7 +2,7 @@
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
 //! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and summarizes
-//! each one. A block holds the small values, and the places of the others in *segments*.
+//! each one. A block holds the latest small values, and the places of the others in *segments*.
 //!
 //! The blocks are verified when they are [loaded](CheckpointLoader), and a checkpoint with a corrupt
 //! one does not exist in memory. No method here reads from the disk, except those in `values`.
@@ -15,6 +15,7 @@ mod loaded;
 mod open;
 mod packed;
 mod row;
+mod steps;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,7 @@ use super::index::{common_prefix_len, hint};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use loaded::{LoadedBlock, LoadedView};
+use steps::Partial;
 use values::{Faults, Segment};
 
 /// What opening a block costs in the steps of a count.
@@ -54,6 +56,9 @@ const BLOCK_STEPS: usize = 4;
 /// Methods are O(log blocks + log keys per block) unless stated otherwise.
 pub struct Checkpoint {
     at: Revision,
+    /// No version is newer. The same as `at`, unless the checkpoint is partial.
+    latest: Revision,
+    partial: Option<Partial>,
     contents: Contents,
     first_keys: FirstKeys,
     /// One for each of the checkpoint's blocks.
@@ -120,9 +125,20 @@ impl Checkpoint {
     }
 
     /// The checkpoint's revision. It contains everything visible at that revision and nothing
-    /// newer.
+    /// newer, unless it [is partial](Checkpoint::is_partial).
     pub fn at(&self) -> Revision {
         self.at
+    }
+
+    /// Whether it may have versions above `at`.
+    #[inline]
+    pub(super) fn is_newer_than(&self, at: Revision) -> bool {
+        self.latest > at
+    }
+
+    /// The memory of one block.
+    pub(super) fn memory_bytes_of(&self, block: usize) -> u64 {
+        self.loaded[block].memory_bytes()
     }
 
     /// The descriptors of all blocks, in key order.

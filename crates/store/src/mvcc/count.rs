@@ -5,6 +5,8 @@
 //! At an older revision, the creations and deletions since then are undone. Updates do not change
 //! a count.
 
+use std::borrow::Cow;
+
 use super::Store;
 use super::layer::Layer;
 use super::version::Version;
@@ -83,23 +85,28 @@ impl Store {
     }
 
     fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
-        if at >= self.floor() {
-            let raised = self.active.live_delta_at(range, at, steps)?;
-            return Some(raised + self.live_in_lower_layers(range));
-        }
+        let mut live = self.checkpoint.live_at(range, at, steps)?;
         if at < self.checkpoint.at() {
-            return self.checkpoint.live_at(range, at, steps);
+            return Some(live);
         }
-        let parts = self.frozen_parts(range);
-        parts.iter().try_fold(self.checkpoint.live(range), |live, part| {
-            Some(live + part.layer.live_delta_at(&part.clip(range), at, steps)?)
-        })
+        if let Some(unmerged) = self.unmerged(range) {
+            for part in self.frozen_parts(&unmerged) {
+                live += part.layer.live_delta_at(&part.clip(&unmerged), at, steps)?;
+            }
+        }
+        if at >= self.floor() {
+            live += self.active.live_delta_at(range, at, steps)?;
+        }
+        Some(live)
     }
 
-    fn live_in_lower_layers(&self, range: &KeyRange) -> i64 {
-        let parts = self.frozen_parts(range).iter();
-        let frozen: i64 = parts.map(|part| part.layer.live_delta(&part.clip(range))).sum();
-        frozen + self.checkpoint.live(range)
+    /// The part of `range` whose frozen versions the checkpoint does not have, if there is one.
+    fn unmerged<'a>(&self, range: &'a KeyRange) -> Option<Cow<'a, KeyRange>> {
+        let start = self.checkpoint.merged_end();
+        if start <= &range.start[..] {
+            return Some(Cow::Borrowed(range));
+        }
+        range.intersect(&KeyRange { start: start.to_vec(), end: None }).map(Cow::Owned)
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! freeze at R   active          →  frozen up to R, active above
+//! swap          old             →  partial checkpoint; any number of times
 //! swap          frozen, old     →  checkpoint at R
 //! ```
 
@@ -52,11 +53,20 @@ impl Store {
     }
 
     /// Replaces the frozen layer and the old checkpoint with the one built from them, and returns
-    /// both.
+    /// both. A [partial](Checkpoint::is_partial) checkpoint replaces only the old one.
     ///
     /// # Panics
     /// If no layer was frozen at the checkpoint's revision.
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
+        if checkpoint.is_partial() {
+            let layer = Arc::clone(self.frozen().expect("a layer was frozen"));
+            assert_eq!(self.checkpoint.at(), checkpoint.at(), "it continues the old checkpoint");
+            // It may later own keys whose frozen versions it reads from this checkpoint.
+            self.highest = self.highest.max(self.floor());
+            let before = self.checkpoint.set(checkpoint, self.collected());
+            self.tally_new_checkpoint();
+            return ReplacedLayers { layer, referenced: Vec::new(), checkpoint: before };
+        }
         let FrozenView { layer, at, parts, .. } = self.frozen.take().expect("a layer was frozen");
         assert_eq!(at, checkpoint.at(), "the checkpoint has the revision of the frozen layer");
         // Raise `highest` even if this store wrote nothing: it may later take ownership of keys

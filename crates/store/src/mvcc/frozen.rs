@@ -127,13 +127,20 @@ pub(super) struct FrozenCursor<'a> {
     cursor: Option<LayerCursor<'a>>,
     parts: std::slice::Iter<'a, FrozenPart>,
     range: &'a KeyRange,
+    from: &'a [u8],
     relevant_only: bool,
 }
 
 impl<'a> FrozenCursor<'a> {
-    /// All `parts` must overlap `range`.
-    pub(super) fn new(parts: &'a [FrozenPart], range: &'a KeyRange, relevant_only: bool) -> Self {
-        let mut cursor = FrozenCursor { cursor: None, parts: parts.iter(), range, relevant_only };
+    /// All `parts` must overlap `range`. The keys before `from` are skipped.
+    pub(super) fn new(
+        parts: &'a [FrozenPart],
+        range: &'a KeyRange,
+        from: &'a [u8],
+        relevant_only: bool,
+    ) -> Self {
+        let mut cursor =
+            FrozenCursor { cursor: None, parts: parts.iter(), range, from, relevant_only };
         cursor.next_part();
         cursor
     }
@@ -159,7 +166,7 @@ impl<'a> FrozenCursor<'a> {
 
     fn next_part(&mut self) {
         let cursor = |part: &'a FrozenPart| {
-            let start = (&part.range.start).max(&self.range.start);
+            let start = part.range.start.as_slice().max(&self.range.start).max(self.from);
             let end = [&part.range.end, &self.range.end].into_iter().flatten().min();
             part.layer.cursor(start, end.map(Vec::as_slice), self.relevant_only)
         };

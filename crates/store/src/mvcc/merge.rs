@@ -28,7 +28,12 @@ impl<'a> LayerMerge<'a> {
     ) -> LayerMerge<'a> {
         LayerMerge {
             active: store.active.cursor(&range.start, range.end.as_deref(), relevant_only),
-            frozen: FrozenCursor::new(store.frozen_parts(range), range, relevant_only),
+            frozen: FrozenCursor::new(
+                store.frozen_parts(range),
+                range,
+                store.checkpoint.merged_end(),
+                relevant_only,
+            ),
             checkpoint: store.checkpoint.keys(range),
             compared_bytes: 0,
         }

@@ -67,7 +67,14 @@ impl OwnedCheckpoint {
         self.checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at())
     }
 
-    /// Size of the owned blocks, including garbage.
+    /// Scans and counts must skip the frozen versions of the keys before this one, because a partial
+    /// checkpoint has them too.
+    #[inline]
+    pub(super) fn merged_end(&self) -> &[u8] {
+        self.checkpoint.as_ref().map_or(&[], |checkpoint| checkpoint.merged_end())
+    }
+
+    /// Memory of the owned blocks, including garbage.
     pub(super) fn block_bytes(&self) -> usize {
         self.sizes.block_bytes as usize
     }
@@ -85,7 +92,11 @@ impl OwnedCheckpoint {
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub(super) fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
         let checkpoint = self.of(key)?;
-        if at >= checkpoint.at() { checkpoint.latest(key) } else { checkpoint.get_at(key, at) }
+        if checkpoint.is_newer_than(at) {
+            checkpoint.get_at(key, at)
+        } else {
+            checkpoint.latest(key)
+        }
     }
 
     pub(super) fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
@@ -106,6 +117,9 @@ impl OwnedCheckpoint {
     /// O(blocks in the range + their versions above `at`).
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let Some(checkpoint) = &self.checkpoint else { return Some(0) };
+        if !checkpoint.is_newer_than(at) {
+            return Some(self.live(range));
+        }
         let undo = |live, part: &KeyRange| Some(live - checkpoint.change_since(part, at, steps)?);
         self.parts(range).iter().try_fold(self.live(range), undo)
     }
@@ -182,18 +196,23 @@ impl OwnedCheckpoint {
         let Some(checkpoint) = &self.checkpoint else { return };
         let mut sizes = OwnedSizes::default();
         for range in &self.owned {
-            let blocks = checkpoint.blocks();
-            let first = blocks.partition_point(|row| row.first_key[..] < range.start[..]);
-            let own =
-                |row: &&BlockRef| range.end.as_deref().is_none_or(|end| &row.first_key[..] < end);
-            for row in blocks[first..].iter().take_while(own) {
-                sizes.block_bytes += u64::from(row.len);
+            for number in starting_in(checkpoint.blocks(), range) {
+                sizes.block_bytes += checkpoint.memory_bytes_of(number);
+            }
+            let blocks = checkpoint.complete_blocks();
+            for row in &blocks[starting_in(blocks, range)] {
                 sizes.logical_bytes += row.bytes;
                 sizes.bytes_in_use += row.bytes - garbage_bytes(row, collected);
             }
         }
         self.sizes = sizes;
     }
+}
+
+/// The blocks whose first key is in `range`, which must not be empty.
+fn starting_in(blocks: &[BlockRef], range: &KeyRange) -> std::ops::Range<usize> {
+    let before = |key: &[u8]| blocks.partition_point(|row| &row.first_key[..] < key);
+    before(&range.start)..range.end.as_deref().map_or(blocks.len(), before)
 }
 
 /// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.

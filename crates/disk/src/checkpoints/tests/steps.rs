@@ -117,3 +117,38 @@ fn a_kill_at_any_step_leaves_the_old_or_the_new_checkpoint() {
     }
     assert!(found[1] > 6 && found[2] > 0, "old and new were found {found:?} times");
 }
+
+/// Builds a checkpoint that changes every block, with a step for each, as the engine would.
+#[test]
+fn a_build_in_steps_frees_the_old_blocks_and_survives_a_failure_at_any_point() {
+    for failing in 0.. {
+        let mut disk = TestDirectory::new();
+        disk.settings.step_bytes = 1;
+        let (disk, mut checkpoints) = disk.fill(KEYS);
+        let shared = checkpoints.shared();
+        let mut build = changes(&checkpoints, [0, KEYS / 2, KEYS - 1, KEYS], 2, true);
+        let mut partial = 0;
+        steps::plan(Some((failing, Fault::Full)));
+        let found = loop {
+            let found = checkpoints.build(&build).expect("a full disk is retried");
+            let old = build.checkpoint.replace(Arc::clone(&found.checkpoint)).expect("the first");
+            assert!(Arc::into_inner(old).is_some(), "nothing else holds the old blocks");
+            if !found.checkpoint.is_partial() {
+                break found;
+            }
+            partial += 1;
+            assert!(shared.get().is_none(), "a partial checkpoint is not copied");
+            assert_eq!(assert_intact(&disk), 1);
+        };
+        let taken = steps::taken();
+        steps::plan(None);
+        checkpoints.tidy_up();
+        assert!(partial >= 2, "{partial}");
+        assert_eq!(assert_intact(&disk), found.manifest.number);
+        assert_eq!(value(&shared.wait().expect("complete"), KEYS / 2), Some(2));
+        scrub(&checkpoints).expect("intact");
+        if taken <= failing {
+            break;
+        }
+    }
+}

@@ -19,6 +19,8 @@ use crate::request::DefragmentResult;
 pub struct Defragmentation {
     pub clients: Vec<Origin>,
     stage: Stage,
+    /// Whether the last complete checkpoint had anything to defragment when it was replaced.
+    was_fragmented: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -55,6 +57,15 @@ impl Defragmentation {
         previous: Option<&Checkpoint>,
         built: &Checkpoint,
     ) -> Option<DefragmentResult> {
+        if let Some(previous) = previous
+            && !previous.is_partial()
+        {
+            self.was_fragmented =
+                matches!(self.stage, Stage::Through(it) if previous.is_fragmented(it));
+        }
+        if built.is_partial() {
+            return None;
+        }
         let is_first = self.stage == Stage::First;
         let through = match self.stage {
             Stage::Requested => return None,
@@ -70,7 +81,7 @@ impl Defragmentation {
             return None;
         }
         // Garbage that only `built` has revealed comes from writes after the request.
-        if previous.is_some_and(|it| !is_first && it.is_fragmented(through)) {
+        if self.was_fragmented {
             Some(DefragmentResult::NoRoom)
         } else {
             Some(DefragmentResult::Done)

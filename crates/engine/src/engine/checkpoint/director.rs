@@ -12,6 +12,7 @@ use cored_store::redo::{self, Record};
 use cored_store::types::{LaneId, Revision};
 
 use super::defragmentation::Defragmentation;
+use super::stage::Stage;
 use super::write_limit;
 use crate::engine::core::Core;
 use crate::engine::message::Origin;
@@ -20,7 +21,6 @@ use crate::engine::turn::{
     BackgroundWork, CheckpointBuild, Decision, Effects, LogEvent, Memory, Pressure,
 };
 use crate::lane::Cut;
-use crate::order::Pin;
 use crate::request::{DefragmentResult, Reply, ReplyBody};
 
 const RETRY_MS: u64 = 5_000;
@@ -118,37 +118,6 @@ pub struct CheckpointDirector {
     stopping: u16,
     /// At shutdown, the deadline for the checkpoint in progress.
     stop_ms: Option<u64>,
-}
-
-enum Stage {
-    Idle,
-    /// Waiting to freeze the shards.
-    Wanted,
-    /// Waiting for all cores to freeze their shards. The pin keeps the checkpoint's history
-    /// until then, in case a core applies a later compaction first.
-    Freezing {
-        missing: u16,
-        build: CheckpointBuild,
-        /// The release whose formats the checkpoint uses.
-        release: Release,
-        _pin: Pin,
-    },
-    /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
-    Building {
-        build: CheckpointBuild,
-        retry_at_ms: Option<u64>,
-    },
-    /// Waiting to swap in the new checkpoint, which has these cuts.
-    Built {
-        checkpoint: Arc<Checkpoint>,
-        cuts: Arc<[Cut]>,
-    },
-    /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
-    /// replaced.
-    Swapping {
-        missing: u16,
-        dropped: Vec<ReplacedLayers>,
-    },
 }
 
 impl CheckpointDirector {
@@ -519,13 +488,17 @@ impl CheckpointDirector {
         // A hand-over may be waiting.
         core.want_turn();
         let build = build.clone();
+        self.start_build(build, fx);
+    }
+
+    fn start_build(&mut self, build: CheckpointBuild, fx: &mut Effects) {
         fx.start(BackgroundWork::Build(Box::new(build.clone())));
         fx.start(BackgroundWork::Hurry(self.build_percent()));
         self.stage = Stage::Building { build, retry_at_ms: None };
     }
 
-    /// Handles the build result: a durable checkpoint, or `None` on failure, in which case the
-    /// layers stay frozen for the retry.
+    /// Handles the build result: a durable checkpoint, a partial one, or `None` on failure, in which
+    /// case the layers stay frozen for the retry.
     pub fn built(
         &mut self,
         core: &mut Core,
@@ -543,17 +516,26 @@ impl CheckpointDirector {
             }
             return self.limit_writes(core, fx);
         };
+        let cuts = Arc::clone(&build.cuts);
+        if checkpoint.is_partial() {
+            let rest =
+                CheckpointBuild { checkpoint: Some(Arc::clone(&checkpoint)), ..build.clone() };
+            self.stage = Stage::Built { checkpoint, cuts, rest: Some(rest) };
+            return;
+        }
         // The versions count toward the index until it is swapped in.
         self.frozen = Growth { index_bytes: self.frozen.index_bytes, ..Growth::default() };
         self.compacted = build.compacted;
-        self.stage = Stage::Built { checkpoint, cuts: Arc::clone(&build.cuts) };
+        self.stage = Stage::Built { checkpoint, cuts, rest: None };
         self.limit_writes(core, fx);
     }
 
     /// Switches all shards to the new checkpoint, if one is ready.
     pub fn swap(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Stage::Built { checkpoint, cuts } = &self.stage else { return };
-        let (checkpoint, cuts) = (Arc::clone(checkpoint), Arc::clone(cuts));
+        let Stage::Built { checkpoint, cuts, rest } = &mut self.stage else { return };
+        let checkpoint = Arc::clone(checkpoint);
+        let cuts = Arc::clone(cuts);
+        let rest = rest.take();
         let previous = self.latest.replace(Arc::clone(&checkpoint));
         if let Some(mut defragmentation) = self.defragmentation.take() {
             match defragmentation.end_step(previous.as_deref(), &checkpoint) {
@@ -561,8 +543,10 @@ impl CheckpointDirector {
                 None => self.defragmentation = Some(defragmentation),
             }
         }
-        self.frozen.index_bytes = 0;
-        self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new() };
+        if rest.is_none() {
+            self.frozen.index_bytes = 0;
+        }
+        self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new(), rest };
         let is_early = self.is_early;
         let swap = || Message::Swap {
             checkpoint: Arc::clone(&checkpoint),
@@ -580,7 +564,7 @@ impl CheckpointDirector {
         mut replaced: Vec<ReplacedLayers>,
         fx: &mut Effects,
     ) {
-        let Stage::Swapping { missing, dropped } = &mut self.stage else {
+        let Stage::Swapping { missing, dropped, rest } = &mut self.stage else {
             unreachable!("cores swap only when asked")
         };
         dropped.append(&mut replaced);
@@ -589,6 +573,11 @@ impl CheckpointDirector {
             return;
         }
         fx.start(BackgroundWork::Drop(std::mem::take(dropped)));
+        if let Some(build) = rest.take() {
+            // A hand-over may be waiting.
+            core.want_turn();
+            return self.start_build(build, fx);
+        }
         self.stage = Stage::Idle;
         self.shrink_at_ms = core.now_ms() + SHRINK_INTERVAL_MS;
         core.want_turn();
@@ -638,7 +627,7 @@ impl CheckpointDirector {
 
     /// Updates the write limit; see [`backpressure`](crate::engine::requests::backpressure).
     fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
-        let is_building = matches!(self.stage, Stage::Building { retry_at_ms: None, .. });
+        let is_building = self.stage.is_building();
         let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
         let mut limit = limit.filter(|_| is_building);
         if self.memory.pressure >= Pressure::Moderate {

@@ -13,6 +13,10 @@
 //! core 0   Swap ─▶ all cores        shards swap both for the new checkpoint; cores recycle logs
 //! ```
 //!
+//! If many blocks have changed, the thread first returns *partial* checkpoints, each of which
+//! replaces some more of the old blocks. The cores swap those in too, but keep their frozen layers
+//! and logs, and the build then continues.
+//!
 //! No step needs a quorum or depends on the member's role. `Freeze` and `Swap` wait only for keys
 //! in transit between two shards. A failed build is retried after a few seconds. At shutdown, a
 //! member waits up to five seconds for the checkpoint, and only if it is still the leader and the
@@ -30,5 +34,6 @@
 mod defragmentation;
 pub mod director;
 pub mod growth;
+mod stage;
 pub mod steps;
 pub mod write_limit;

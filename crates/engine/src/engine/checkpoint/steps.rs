@@ -30,6 +30,7 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 
 /// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. For the
 /// sake of other members, the lanes may keep up to `copied_bytes_max` of older entries in memory.
+/// A partial checkpoint is not durable, so it frees no entries.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -39,10 +40,15 @@ pub fn swap(
     fx: &mut Effects,
 ) {
     let mut dropped = Vec::new();
+    for state in &mut core.lanes {
+        dropped.push(state.shard.swap(Arc::clone(checkpoint)));
+    }
+    if checkpoint.is_partial() {
+        return core.send(from, Message::Swapped { dropped }, fx);
+    }
     let is_copied = core.order.is_copied(core.now_ms());
     let has_too_many = core.order.entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {
-        dropped.push(state.shard.swap(Arc::clone(checkpoint)));
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
         // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks them.

@@ -16,7 +16,7 @@ use super::{Builder, Cleaning, Sink, is_garbage, with_next};
 use crate::types::{KeyRange, Revision};
 
 /// The input of a build. The layers must have disjoint keys, and their versions must be newer than
-/// the previous checkpoint's.
+/// the previous checkpoint's. If that is partial, it must be from a build of the same layers.
 pub struct Build<'a> {
     pub previous: Option<&'a Checkpoint>,
     pub layers: &'a [&'a Layer],
@@ -72,8 +72,7 @@ impl<'a> Build<'a> {
         places.sort();
         let builder = Builder::new(sink, self.settings.block_bytes);
         let moves = Moves { emptied, places, used: BTreeSet::new() };
-        let mut merge =
-            BlockMerge { build: self, builder, layers: SortedMerge::new(self.layers), moves };
+        let mut merge = BlockMerge { build: self, builder, layers: self.new_keys(), moves };
         if let Some(checkpoint) = self.previous {
             merge.add_checkpoint(checkpoint, &files)?;
         }
@@ -95,7 +94,7 @@ impl<'a> Build<'a> {
     ) -> Result<SegmentUse, S::Error> {
         let stores_old_values = self.has_space_for_old_values();
         let mut values = Vec::new();
-        for entry in SortedMerge::new(self.layers) {
+        for entry in self.new_keys() {
             let superseded = self.previous.and_then(|checkpoint| checkpoint.latest(entry.key()));
             for (version, next) in with_next(superseded.into_iter().chain(versions(entry)), None) {
                 let Value::Loaded(bytes) = version.value else { continue };
@@ -117,6 +116,11 @@ impl<'a> Build<'a> {
         }
         let bytes = values.iter().map(|(_, bytes, _)| bytes.len() as u64).sum();
         Ok(SegmentUse { values: values.len() as u64, bytes })
+    }
+
+    /// The layers' keys, except those whose versions the previous checkpoint has.
+    fn new_keys(&self) -> SortedMerge<'a> {
+        SortedMerge::new(self.layers, self.previous.map_or(&[], Checkpoint::merged_end))
     }
 
     /// Moving a small value to a segment saves memory, but takes more disk space, which a build on
@@ -164,6 +168,7 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
             if is_outdated || self.layers.key_before(until).is_some() || self.builder.is_small() {
                 let start = row.first_key.to_vec();
                 self.rewrite(checkpoint, &KeyRange { start, end: until.map(<[u8]>::to_vec) })?;
+                self.builder.end_block()?;
             } else {
                 self.reuse(checkpoint, number)?;
             }
@@ -249,8 +254,8 @@ struct SortedMerge<'a> {
 }
 
 impl<'a> SortedMerge<'a> {
-    fn new(layers: &[&'a Layer]) -> SortedMerge<'a> {
-        let cursors: Vec<_> = layers.iter().map(|layer| layer.cursor(&[], None, false)).collect();
+    fn new(layers: &[&'a Layer], start: &[u8]) -> SortedMerge<'a> {
+        let cursors: Vec<_> = layers.iter().map(|layer| layer.cursor(start, None, false)).collect();
         let next = cursors.iter().enumerate();
         let next = next.filter_map(|(number, it)| Some(Reverse((it.peek()?.key(), number))));
         SortedMerge { next: next.collect(), cursors }

@@ -197,6 +197,46 @@ fn an_old_version_takes_few_bytes_of_memory() {
 }
 
 #[test]
+fn a_checkpoint_in_which_every_block_changes_is_loaded_in_small_steps() {
+    const STEP_BYTES: u64 = 100_000;
+    let mut checkpoints = Checkpoints::of(10_000);
+    checkpoints.settings.step_bytes = STEP_BYTES;
+    let old = store((0..20_000).map(|n| 2 * n), 50, 2);
+    let mut before = checkpoints.build(old.highest(), &[&old.active], Revision::ZERO);
+    let new = store((0..40_000).step_by(7), 50, 30_000);
+    let mut steps = 0;
+    while before.at() < new.highest() {
+        let after = checkpoints.step(new.highest(), &[&new.active], new.highest());
+        let added =
+            (0..after.blocks().len()).filter(|it| !before.blocks().contains(&after.blocks()[*it]));
+        let added_bytes: u64 = added.map(|it| after.memory_bytes_of(it)).sum();
+        assert!(added_bytes < STEP_BYTES + 25_000, "{added_bytes}");
+        assert!(after.index_bytes() < before.index_bytes() + STEP_BYTES / 2, "it frees old blocks");
+        before = after;
+        steps += 1;
+    }
+    assert!(steps > 15, "{steps}");
+}
+
+#[test]
+fn a_long_history_that_moves_to_another_file_keeps_its_memory() {
+    let mut store = Store::default();
+    for at in 2..1_000 {
+        store.put((Revision(at), 0), b"key", &[1; 8], LeaseId::NONE);
+    }
+    let mut checkpoints = Checkpoints::of(2_000);
+    let before = checkpoints.build(store.highest(), &[&store.active], Revision::ZERO);
+    before.report_faulty(before.blocks()[0].file_id());
+    let after = checkpoints.build(store.highest(), &[], Revision::ZERO);
+    assert!(after.blocks().len() > 10 && after.blocks().iter().all(|row| row.file == 2));
+    let addresses = |checkpoint: &Checkpoint| -> Vec<_> {
+        let history = checkpoint.history(&[KeyRange::all()], Revision::ZERO, Revision::MAX);
+        history.map(|version| version.value.bytes().as_ptr()).collect()
+    };
+    assert_eq!(addresses(&after), addresses(&before));
+}
+
+#[test]
 fn large_values_get_oversized_blocks() {
     let mut store = Store::default();
     for n in 0..40_i64 {

@@ -46,6 +46,10 @@ impl LoadedBlock {
         })
     }
 
+    pub(super) fn has_same_versions(&self, other: &LoadedBlock) -> bool {
+        self.latest == other.latest && self.history == other.history
+    }
+
     /// The archive, which has the keys.
     #[inline]
     pub(super) fn bytes(&self) -> &Bytes {

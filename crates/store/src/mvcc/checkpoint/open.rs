@@ -59,6 +59,9 @@ pub struct ValueSettings {
     pub segment_bytes: u32,
     /// The target size of a block on disk.
     pub block_bytes: usize,
+    /// The memory of the blocks that one [step](CheckpointLoader::step) loads, unless the index is
+    /// large.
+    pub step_bytes: u64,
 }
 
 impl ValueSettings {
@@ -68,12 +71,15 @@ impl ValueSettings {
     /// need little memory.
     pub const BLOCK_BYTES: usize = 256 << 10;
 
+    pub const STEP_BYTES: u64 = 4 << 20;
+
     pub fn new(cache_bytes: u64) -> ValueSettings {
         ValueSettings {
             cache: Arc::new(ValueCache::new(cache_bytes)),
             inline_bytes: Self::INLINE_BYTES,
             segment_bytes: 64 << 20,
             block_bytes: Self::BLOCK_BYTES,
+            step_bytes: Self::STEP_BYTES,
         }
     }
 
@@ -94,13 +100,15 @@ impl Default for ValueSettings {
 /// A checkpoint whose blocks are being loaded. Several threads can share that work.
 pub struct CheckpointLoader<'a> {
     at: Revision,
-    contents: Contents,
-    settings: &'a ValueSettings,
-    previous: Option<&'a Checkpoint>,
-    files: BTreeMap<FileId, Arc<dyn Source>>,
+    pub(super) contents: Contents,
+    pub(super) settings: &'a ValueSettings,
+    pub(super) previous: Option<&'a Checkpoint>,
+    pub(super) files: BTreeMap<FileId, Arc<dyn Source>>,
     /// The segments whose files are missing or too short.
     lost: Vec<Corruption>,
-    loaded: Vec<OnceLock<LoadedBlock>>,
+    pub(super) loaded: Vec<OnceLock<LoadedBlock>>,
+    /// The blocks of `previous`, to recognize one that has only moved to another file.
+    by_hash: HashMap<u64, &'a LoadedBlock>,
 }
 
 impl<'a> CheckpointLoader<'a> {
@@ -153,7 +161,8 @@ impl<'a> CheckpointLoader<'a> {
             None => OnceLock::new(),
         };
         let loaded = contents.blocks.iter().map(share).collect();
-        Ok(CheckpointLoader { at, contents, settings, previous, files, lost, loaded })
+        let by_hash = known.into_values().map(|block| (block.hash, block)).collect();
+        Ok(CheckpointLoader { at, contents, settings, previous, files, lost, loaded, by_hash })
     }
 
     /// The numbers of the blocks that are not loaded yet.
@@ -161,13 +170,18 @@ impl<'a> CheckpointLoader<'a> {
         (0..self.loaded.len()).filter(|number| self.loaded[*number].get().is_none()).collect()
     }
 
-    /// Reads and verifies a block. Blocks.
-    pub fn load(&self, number: usize) -> Result<(), ReadError> {
+    /// Reads and verifies a block, and returns the memory that it adds. Blocks.
+    pub fn load(&self, number: usize) -> Result<u64, ReadError> {
         let row = &self.contents.blocks[number];
         let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
         let block = LoadedBlock::new(bytes, row, self.at).map_err(|why| row.corruption(why))?;
-        self.loaded[number].get_or_init(|| block);
-        Ok(())
+        if let Some(&known) = self.by_hash.get(&block.hash)
+            && known.has_same_versions(&block)
+        {
+            self.loaded[number].get_or_init(|| known.clone());
+            return Ok(0);
+        }
+        Ok(self.loaded[number].get_or_init(|| block).memory_bytes())
     }
 
     /// Loads the remaining blocks.
@@ -221,6 +235,8 @@ impl<'a> CheckpointLoader<'a> {
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
         Checkpoint {
             at,
+            latest: at,
+            partial: None,
             first_keys: FirstKeys::of(rows),
             live_before,
             keys: sum(|row| row.keys.into()),

@@ -11,6 +11,7 @@ use crate::types::{LeaseId, Revision};
 
 /// The order of a block's V versions, and the contents of all but the latest of each of its K keys.
 /// Keys and versions have the same indexes as on disk.
+#[derive(PartialEq)]
 pub(super) struct PackedHistory {
     /// For each key the index of its first version, and then V.
     firsts: Table<1>,

@@ -11,7 +11,7 @@ use crate::types::Revision;
 
 /// A descriptor does not hold a longer first key, so that the manifest and the memory for it do not
 /// grow with the length of keys.
-const FIRST_KEY_BYTES_MAX: usize = 1024;
+pub(super) const FIRST_KEY_BYTES_MAX: usize = 1024;
 
 /// A block starts with the length of its first key, followed by that key.
 const FIRST_KEY_AT: usize = size_of::<u32>();

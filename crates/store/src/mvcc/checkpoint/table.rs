@@ -2,6 +2,7 @@
 
 /// Rows of `N` integers. A column stores the difference to its lowest value, in as many bits as the
 /// highest needs, so one whose values are all equal takes no space. Reading a value is O(1).
+#[derive(PartialEq)]
 pub(super) struct Table<const N: usize> {
     columns: [Column; N],
     row_bits: usize,
@@ -10,7 +11,7 @@ pub(super) struct Table<const N: usize> {
     words: Box<[u64]>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Column {
     lowest: i64,
     /// Has as many low bits as the column.

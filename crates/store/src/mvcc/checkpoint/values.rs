@@ -108,6 +108,10 @@ impl Faults {
             faults.bad_value.get_or_init(|| *fault);
         }
         drop(new);
+        // A build is the repair that its first checkpoint has asked for, but a later step is none.
+        if previous.is_some_and(|it| it.is_partial() && it.needs_repair()) {
+            faults.needs_repair.store(true, Relaxed);
+        }
         faults
     }
 

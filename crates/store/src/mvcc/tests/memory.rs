@@ -24,6 +24,8 @@ pub(in crate::mvcc) struct Checkpoints {
     pub cleaning: Cleaning,
     pub disk: Disk,
     checkpoint: Option<Arc<Checkpoint>>,
+    /// What [`Checkpoints::step`] is loading. Clearing it stands for a failure.
+    pub loading: Option<Contents>,
 }
 
 impl Default for Checkpoints {
@@ -40,6 +42,7 @@ impl Checkpoints {
             cleaning: Cleaning::ORDINARY,
             disk: Disk::default(),
             checkpoint: None,
+            loading: None,
         }
     }
 
@@ -58,7 +61,7 @@ impl Checkpoints {
             space_bytes: if random.percent(70) { u64::MAX } else { random.scaled(1 << 16) },
             defragments_through: random.percent(20).then(|| random.below(self.disk.checkpoint + 1)),
         };
-        if self.checkpoint.is_some() && random.percent(20) {
+        if self.checkpoint.as_ref().is_some_and(|it| !it.is_partial()) && random.percent(20) {
             self.reopen();
         }
     }
@@ -75,6 +78,32 @@ impl Checkpoints {
         layers: &[&Layer],
         compacted: Revision,
     ) -> Arc<Checkpoint> {
+        let contents = self.write(layers, compacted);
+        let checkpoint = self.open(at, contents);
+        self.disk.files.retain(|id, _| checkpoint.files().contains_key(id));
+        checkpoint
+    }
+
+    /// Like [`Checkpoints::build`], but the result may be partial. The next call then continues.
+    pub fn step(
+        &mut self,
+        at: Revision,
+        layers: &[&Layer],
+        compacted: Revision,
+    ) -> Arc<Checkpoint> {
+        let contents = self.loading.take().unwrap_or_else(|| self.write(layers, compacted));
+        let checkpoint = self.loader(at, contents.clone()).step(&mut |_| ()).expect("intact");
+        self.loading = checkpoint.is_partial().then_some(contents);
+        Arc::clone(self.checkpoint.insert(Arc::new(checkpoint)))
+    }
+
+    /// Returns to the last complete checkpoint, as after a crash.
+    pub fn reset(&mut self, checkpoint: Option<Arc<Checkpoint>>) {
+        self.checkpoint = checkpoint;
+        self.loading = None;
+    }
+
+    fn write(&mut self, layers: &[&Layer], compacted: Revision) -> Contents {
         let build = Build::new(self.checkpoint.as_deref(), layers, compacted, &self.settings);
         self.disk.checkpoint += 1;
         let contents = Build { cleaning: self.cleaning, ..build }.run(&mut self.disk);
@@ -82,11 +111,7 @@ impl Checkpoints {
         if self.omits_ids {
             contents.omit_ids();
         }
-        let blocks = contents.blocks.iter().map(|row| row.file_id());
-        let used: Vec<_> =
-            blocks.chain(contents.segments.iter().map(|row| row.file_id())).collect();
-        self.disk.files.retain(|id, _| used.contains(id));
-        self.open(at, contents)
+        contents
     }
 
     /// Loads the latest checkpoint as after a restart.
@@ -96,16 +121,14 @@ impl Checkpoints {
     }
 
     fn open(&mut self, at: Revision, contents: Contents) -> Arc<Checkpoint> {
-        let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn Source>);
-        let loader = CheckpointLoader::new(
-            at,
-            contents,
-            (&self.settings, self.checkpoint.as_deref()),
-            &open,
-        );
-        let checkpoint =
-            loader.and_then(CheckpointLoader::finish).expect("the builder's rows are valid");
+        let checkpoint = self.loader(at, contents).finish().expect("the builder's rows are valid");
         Arc::clone(self.checkpoint.insert(Arc::new(checkpoint)))
+    }
+
+    fn loader(&self, at: Revision, contents: Contents) -> CheckpointLoader<'_> {
+        let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn Source>);
+        CheckpointLoader::new(at, contents, (&self.settings, self.checkpoint.as_deref()), &open)
+            .expect("all files exist")
     }
 }
 

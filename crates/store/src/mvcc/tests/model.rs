@@ -10,6 +10,7 @@ use cored_proto::mvccpb::KeyValue;
 use cored_random::Random;
 use prost::Message;
 
+use super::super::checkpoint::Checkpoint;
 use super::super::{HashWalk, Store, VersionId, VersionRef};
 use super::{Checkpoints, Row, read_missing, row};
 use crate::redo::Change;
@@ -88,7 +89,9 @@ impl Model {
 /// Every other seed has a cache.
 fn checkpoints(seed: u64) -> Checkpoints {
     let block_bytes = [2 << 10, 500, 100][seed as usize % 3];
-    Checkpoints::with_small_segments(block_bytes, seed % 2 * 8_000)
+    let mut checkpoints = Checkpoints::with_small_segments(block_bytes, seed % 2 * 8_000);
+    checkpoints.settings.step_bytes = [1, 2_000, 100_000][seed as usize / 2 % 3];
+    checkpoints
 }
 
 struct World {
@@ -102,6 +105,8 @@ struct World {
     floor: Revision,
     swaps: usize,
     checkpoints: Checkpoints,
+    /// The latest checkpoint that is not partial.
+    complete: Option<Arc<Checkpoint>>,
     /// The range and the revision of a list that is being read in pages.
     list: (KeyRange, Revision),
 }
@@ -118,6 +123,7 @@ impl World {
             floor: Revision::ZERO,
             swaps: 0,
             checkpoints: checkpoints(seed),
+            complete: None,
             list: (KeyRange::all(), Revision::FIRST),
         }
     }
@@ -230,7 +236,8 @@ impl World {
         assert!(self.store.highest() <= through);
     }
 
-    /// Freezes the active layer, or, if one is frozen, swaps in a new checkpoint.
+    /// Freezes the active layer, or, if one is frozen, swaps in a new checkpoint, which may be
+    /// partial.
     fn checkpoint(&mut self) {
         let Some(frozen) = self.store.frozen().cloned() else {
             let at = self.readable().max(self.floor).max(self.store.collected());
@@ -239,16 +246,33 @@ impl World {
             return;
         };
         let compacted = self.model.compacted.min(self.floor);
-        self.checkpoints.vary(&mut self.random);
-        let checkpoint = self.checkpoints.build(self.floor, &[&*frozen], compacted);
-        let layer = self.store.swap(checkpoint).layer;
-        assert!(Arc::ptr_eq(&layer, &frozen));
-        self.swaps += 1;
+        loop {
+            if self.checkpoints.loading.is_none() || self.random.percent(5) {
+                self.checkpoints.loading = None;
+                self.checkpoints.vary(&mut self.random);
+            }
+            let checkpoint = self.checkpoints.step(self.floor, &[&*frozen], compacted);
+            let sizes = |store: &Store| (store.logical_bytes(), store.bytes_in_use());
+            let before = sizes(&self.store);
+            let layer = self.store.swap(Arc::clone(&checkpoint)).layer;
+            assert!(Arc::ptr_eq(&layer, &frozen));
+            if !checkpoint.is_partial() {
+                self.complete = Some(checkpoint);
+                self.swaps += 1;
+                return;
+            }
+            assert_eq!(sizes(&self.store), before, "no version counts twice");
+            self.check();
+            if self.random.percent(5) {
+                return;
+            }
+        }
     }
 
     /// Rebuilds the store from the latest checkpoint by replaying all later versions.
     fn restart(&mut self) {
-        let checkpoint = self.store.checkpoint().cloned();
+        let checkpoint = self.complete.clone();
+        self.checkpoints.reset(checkpoint.clone());
         self.floor = checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at());
         self.store = Store::default();
         if let Some(checkpoint) = checkpoint {

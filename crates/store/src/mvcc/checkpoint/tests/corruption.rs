@@ -65,7 +65,7 @@ fn load(
     number: usize,
 ) -> Result<(), CorruptionKind> {
     let loaded = loader(at, rows.to_vec(), bytes.to_vec()).and_then(|it| it.load(number));
-    loaded.map_err(|error| corruption(error).why)
+    loaded.map(drop).map_err(|error| corruption(error).why)
 }
 
 fn set_checksums(row: &mut BlockRef, block: &[u8]) {

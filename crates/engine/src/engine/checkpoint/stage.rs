@@ -1,0 +1,45 @@
+//! The stages of one checkpoint, as the [director](super::director) tracks them.
+
+use std::sync::Arc;
+
+use cored_store::format_version::Release;
+use cored_store::mvcc::ReplacedLayers;
+use cored_store::mvcc::checkpoint::Checkpoint;
+
+use crate::engine::turn::CheckpointBuild;
+use crate::lane::Cut;
+use crate::order::Pin;
+
+pub(super) enum Stage {
+    Idle,
+    /// Waiting to freeze the shards.
+    Wanted,
+    /// Waiting for all cores to freeze their shards. The pin keeps the checkpoint's history
+    /// until then, in case a core applies a later compaction first.
+    Freezing {
+        missing: u16,
+        build: CheckpointBuild,
+        /// The release whose formats the checkpoint uses.
+        release: Release,
+        _pin: Pin,
+    },
+    /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
+    Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
+    /// Waiting to swap in the new checkpoint, which has these cuts. If it is partial, the build
+    /// continues with `rest` afterwards.
+    Built { checkpoint: Arc<Checkpoint>, cuts: Arc<[Cut]>, rest: Option<CheckpointBuild> },
+    /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
+    /// replaced.
+    Swapping { missing: u16, dropped: Vec<ReplacedLayers>, rest: Option<CheckpointBuild> },
+}
+
+impl Stage {
+    /// Whether a build is making progress.
+    pub(super) fn is_building(&self) -> bool {
+        match self {
+            Stage::Building { retry_at_ms, .. } => retry_at_ms.is_none(),
+            Stage::Built { rest, .. } | Stage::Swapping { rest, .. } => rest.is_some(),
+            Stage::Idle | Stage::Wanted | Stage::Freezing { .. } => false,
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Loads a new checkpoint in steps, so that its blocks and those they replace are never all in memory.
+//!
+//! Each step but the last yields a *partial* checkpoint: the new blocks before some key, and the old
+//! ones from there on. The stores swap it in, which frees the old blocks before that key.
+//!
+//! ```text
+//!            a        h        p
+//! old        [ old  ] [ old  ] [ old  ]     the frozen layers add their versions to all keys
+//! step 1     [ new  ] [ old  ] [ old  ]     only to those from h on
+//! step 2     [ new  ] [ new  ] [ old  ]     only to those from p on
+//! step 3     [ new  ] [ new  ] [ new  ]     complete: the frozen layers are dropped
+//! ```
+//!
+//! Together with the frozen layers, each of these has the same keys and versions, apart from garbage.
+//! A partial checkpoint has no manifest, and is never copied. If a step fails, the next build starts
+//! from it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::row::FIRST_KEY_BYTES_MAX;
+use super::{BlockRef, Checkpoint, CheckpointLoader, ReadError};
+
+/// A step loads at least this fraction (1/n) of the index, because it takes O(blocks).
+const STEPS_MAX: u64 = 32;
+
+/// What distinguishes a partial checkpoint.
+pub(super) struct Partial {
+    /// The keys before this one have their frozen versions.
+    end: Bytes,
+    /// The descriptors of the last complete checkpoint, with long first keys truncated.
+    complete_blocks: Arc<[BlockRef]>,
+}
+
+/// A key at which both the old and the new blocks can be divided.
+struct Boundary {
+    /// The number of new blocks before it.
+    new_blocks: usize,
+    /// The number of old blocks before it. It is the first key of the next one.
+    old_blocks: usize,
+}
+
+impl Checkpoint {
+    pub fn is_partial(&self) -> bool {
+        self.partial.is_some()
+    }
+
+    /// The keys before this one have their frozen versions. It is empty unless the checkpoint is
+    /// partial.
+    #[inline]
+    pub(in crate::mvcc) fn merged_end(&self) -> &[u8] {
+        self.partial.as_ref().map_or(&[], |partial| &partial.end)
+    }
+
+    /// Descriptors of the versions up to [`Checkpoint::at`], for sizes that must not count a frozen
+    /// version twice.
+    pub(in crate::mvcc) fn complete_blocks(&self) -> &[BlockRef] {
+        self.partial.as_ref().map_or(self.blocks(), |partial| &partial.complete_blocks)
+    }
+}
+
+impl CheckpointLoader<'_> {
+    /// Loads about [`step_bytes`](super::ValueSettings::step_bytes) of blocks. Returns a partial
+    /// checkpoint if more remain, which is the `previous` one of the next step. Calls `pause` after
+    /// each block, with the progress of all steps in percent.
+    ///
+    /// A step does not end inside a key. Few blocks of a long history change in one build.
+    pub fn step(self, pause: &mut dyn FnMut(usize)) -> Result<Checkpoint, ReadError> {
+        let index_bytes = self.previous.map_or(0, Checkpoint::index_bytes);
+        let step_bytes = self.settings.step_bytes.max(index_bytes / STEPS_MAX);
+        let mut loaded_bytes = 0;
+        for number in self.unloaded() {
+            let block_bytes = self.load(number)?;
+            if loaded_bytes >= step_bytes
+                && let Some(boundary) = self.boundary_before(number)
+            {
+                return self.finish_partial(&boundary);
+            }
+            loaded_bytes += block_bytes;
+            pause(100 * number / self.loaded.len());
+        }
+        self.finish()
+    }
+
+    /// The boundary between block `number` and the one before it, if no old block spans that gap.
+    /// Both must be loaded.
+    fn boundary_before(&self, number: usize) -> Option<Boundary> {
+        let keys = |number: usize| Some(self.loaded[number].get()?.view(&[]).keys);
+        let last_key = keys(number.checked_sub(1)?)?.last_key();
+        let old = self.previous?.blocks();
+        let old_blocks = old.partition_point(|row| &row.first_key[..] <= last_key);
+        if &old.get(old_blocks)?.first_key[..] > keys(number)?.key(0) {
+            return None;
+        }
+        Some(Boundary { new_blocks: number, old_blocks })
+    }
+
+    fn finish_partial(mut self, boundary: &Boundary) -> Result<Checkpoint, ReadError> {
+        let previous = self.previous.expect("it has a boundary");
+        let old_rows = &previous.blocks()[boundary.old_blocks..];
+        self.contents.blocks.truncate(boundary.new_blocks);
+        self.contents.blocks.extend_from_slice(old_rows);
+        self.loaded.truncate(boundary.new_blocks);
+        self.loaded
+            .extend(previous.loaded[boundary.old_blocks..].iter().map(|it| it.clone().into()));
+        let segments = previous.contents.segments.iter().chain(&self.contents.segments);
+        let segments: BTreeMap<_, _> = segments.map(|row| (row.number, *row)).collect();
+        self.contents.segments = segments.into_values().collect();
+        self.files.extend(previous.files.clone());
+        let mut checkpoint = self.finish()?;
+        // After a failure, the steps of the next build start over.
+        let end = Bytes::copy_from_slice(previous.merged_end().max(&old_rows[0].first_key));
+        let complete_blocks = match &previous.partial {
+            Some(partial) => Arc::clone(&partial.complete_blocks),
+            None => previous.blocks().iter().map(detached).collect(),
+        };
+        checkpoint.partial = Some(Partial { end, complete_blocks });
+        checkpoint.at = previous.at;
+        Ok(checkpoint)
+    }
+}
+
+/// A copy of `row` that does not keep its block in memory.
+fn detached(row: &BlockRef) -> BlockRef {
+    let mut row = row.clone();
+    if row.long_key.is_some() {
+        row.first_key = Bytes::copy_from_slice(&row.first_key[..FIRST_KEY_BYTES_MAX]);
+    }
+    row
+}
