@@ -318,8 +318,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a lease keeps keys that are now attached to another lease",
         rule: "R13",
         file: "crates/store/src/lease/index.rs",
-        replace: "            self.detach(before, key);",
-        with: "            let _ = (before, Self::detach);",
+        replace: "            self.keys.remove(&(before, key));",
+        with: "            drop(key);",
     },
     Mutant {
         name: "a key stays attached to its lease after its own transaction has deleted it",

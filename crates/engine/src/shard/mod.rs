@@ -103,7 +103,7 @@ impl Shard {
 
     /// This shard's keys attached to `lease`, in order.
     pub fn keys_of(&self, lease: LeaseId) -> Vec<bytes::Bytes> {
-        self.attached.keys(lease).cloned().collect()
+        self.attached.keys(lease).map(lease::AttachedKey::to_bytes).collect()
     }
 
     /// Whether a key in `range` is attached to one of `leases`, or to any lease if `None`.
@@ -182,7 +182,7 @@ impl Shard {
             let checkpoint =
                 self.store.checkpoint().filter(|_| key.len() > self.limits.copied_key_bytes);
             match checkpoint.and_then(|checkpoint| checkpoint.held_key(key)) {
-                Some(key) => self.attached.insert((key, lease)),
+                Some(key) => self.attached.insert((lease::AttachedKey::held(key), lease)),
                 None => self.attached.bind(key, lease),
             }
         });

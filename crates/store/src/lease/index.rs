@@ -1,6 +1,10 @@
 //! A shard's index of the keys attached to each lease.
 
+use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -10,7 +14,72 @@ use crate::types::{KeyRange, LeaseId};
 const SHARE_STEPS: usize = 4096;
 
 /// A key and its lease.
-pub type Binding = (Bytes, LeaseId);
+pub type Binding = (AttachedKey, LeaseId);
+
+/// A shared key that is half as large as [`Bytes`], and needs one allocation instead of two. It
+/// compares by its bytes.
+#[derive(Clone, Debug)]
+pub enum AttachedKey {
+    Copied(Arc<[u8]>),
+    /// Part of a checkpoint's block.
+    Held(Arc<Bytes>),
+}
+
+const _: () = assert!(size_of::<AttachedKey>() == 16, "part of the cost of a leased key");
+
+impl AttachedKey {
+    pub fn held(key: Bytes) -> AttachedKey {
+        AttachedKey::Held(Arc::new(key))
+    }
+
+    /// Does not copy the key.
+    pub fn to_bytes(&self) -> Bytes {
+        match self {
+            AttachedKey::Copied(key) => Bytes::from_owner(Arc::clone(key)),
+            AttachedKey::Held(key) => Bytes::clone(key),
+        }
+    }
+}
+
+impl Deref for AttachedKey {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            AttachedKey::Copied(key) => key,
+            AttachedKey::Held(key) => key,
+        }
+    }
+}
+
+impl Borrow<[u8]> for AttachedKey {
+    #[inline]
+    fn borrow(&self) -> &[u8] {
+        self
+    }
+}
+
+impl Ord for AttachedKey {
+    #[inline]
+    fn cmp(&self, other: &AttachedKey) -> Ordering {
+        self[..].cmp(&other[..])
+    }
+}
+
+impl PartialOrd for AttachedKey {
+    fn partial_cmp(&self, other: &AttachedKey) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for AttachedKey {
+    fn eq(&self, other: &AttachedKey) -> bool {
+        self[..] == other[..]
+    }
+}
+
+impl Eq for AttachedKey {}
 
 /// A two-way map between leases and a shard's keys.
 ///
@@ -19,10 +88,11 @@ pub type Binding = (Bytes, LeaseId);
 /// [those in the checkpoint](AttachedKeys::share), once it has the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachedKeys {
-    keys: BTreeMap<LeaseId, BTreeSet<Bytes>>,
-    leases: BTreeMap<Bytes, LeaseId>,
+    /// One set for all leases, because many have a single key, and a set takes at least a node.
+    keys: BTreeSet<(LeaseId, AttachedKey)>,
+    leases: BTreeMap<AttachedKey, LeaseId>,
     /// The key at which [`AttachedKeys::share`] continues, until it has visited all.
-    unshared: Option<Bytes>,
+    unshared: Option<AttachedKey>,
 }
 
 impl AttachedKeys {
@@ -33,24 +103,29 @@ impl AttachedKeys {
             return;
         }
         if before.is_some() {
-            self.leases.remove(key);
-            self.detach(before, key);
+            let (key, _) = self.leases.remove_entry(key).expect("it has a lease");
+            self.keys.remove(&(before, key));
         }
         if lease.is_some() {
-            self.insert((Bytes::copy_from_slice(key), lease));
+            self.attach(AttachedKey::Copied(key.into()), lease);
         }
     }
 
     /// Like [`AttachedKeys::bind`], but keeps the given bytes instead of a copy.
     pub fn insert(&mut self, (key, lease): Binding) {
         self.bind(&key, LeaseId::NONE);
-        self.keys.entry(lease).or_default().insert(key.clone());
+        self.attach(key, lease);
+    }
+
+    /// The key must have no lease.
+    fn attach(&mut self, key: AttachedKey, lease: LeaseId) {
+        self.keys.insert((lease, key.clone()));
         self.leases.insert(key, lease);
     }
 
     /// Makes [`AttachedKeys::share`] start over, because there is a new checkpoint.
     pub fn restart_sharing(&mut self) {
-        self.unshared = (!self.is_empty()).then(Bytes::new);
+        self.unshared = (!self.is_empty()).then(|| AttachedKey::Copied(Arc::default()));
     }
 
     pub fn has_unshared(&self) -> bool {
@@ -70,7 +145,7 @@ impl AttachedKeys {
             steps += 1;
             if key.len() > copied_bytes_max {
                 steps += 256.max(key.len() / 256);
-                shared.extend(find(key).map(|key| (key, lease)));
+                shared.extend(find(key).map(|key| (AttachedKey::held(key), lease)));
             }
         }
         shared.into_iter().for_each(|binding| self.insert(binding));
@@ -85,8 +160,13 @@ impl AttachedKeys {
     }
 
     /// The keys attached to `lease`, in key order.
-    pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
-        self.keys.get(&lease).into_iter().flatten()
+    pub fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &AttachedKey> {
+        self.keys_from(lease, Arc::default())
+    }
+
+    fn keys_from(&self, lease: LeaseId, start: Arc<[u8]>) -> impl Iterator<Item = &AttachedKey> {
+        let later = self.keys.range((lease, AttachedKey::Copied(start))..);
+        later.take_while(move |(of, _)| *of == lease).map(|(_, key)| key)
     }
 
     /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
@@ -94,12 +174,15 @@ impl AttachedKeys {
         if range.is_empty() {
             return false;
         }
-        let bounds = range.bounds();
         match lease {
-            None => self.leases.range::<[u8], _>(bounds).next().is_some(),
+            None => self.leases.range::<[u8], _>(range.bounds()).next().is_some(),
             Some(lease) => {
-                let keys = self.keys.get(&lease);
-                keys.is_some_and(|keys| keys.range::<[u8], _>(bounds).next().is_some())
+                // The start may be long, so it is copied only if a key of the lease is before it.
+                let mut first = self.keys(lease).next();
+                if first.is_some_and(|key| key[..] < range.start[..]) {
+                    first = self.keys_from(lease, range.start[..].into()).next();
+                }
+                first.is_some_and(|key| range.contains(key))
             }
         }
     }
@@ -118,15 +201,6 @@ impl AttachedKeys {
         }
         (taken, all)
     }
-
-    fn detach(&mut self, lease: LeaseId, key: &[u8]) {
-        if let Some(keys) = self.keys.get_mut(&lease) {
-            keys.remove(key);
-            if keys.is_empty() {
-                self.keys.remove(&lease);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -143,6 +217,7 @@ mod tests {
         };
         assert!(holds(None, "a", "c") && holds(None, "c", "\0") && !holds(None, "c", "d"));
         assert!(holds(Some(LeaseId(1)), "a", "c") && !holds(Some(LeaseId(2)), "a", "c"));
+        assert!(!holds(Some(LeaseId(1)), "c", "\0") && holds(Some(LeaseId(2)), "d", "e"));
         assert!(!holds(Some(LeaseId(3)), "\0", "\0") && !holds(None, "d", "b"));
     }
 
@@ -151,9 +226,13 @@ mod tests {
         let (one, two) = (LeaseId(1), LeaseId(-2));
         let mut index = AttachedKeys::default();
         ["b", "a", "c", "a"].iter().for_each(|key| index.bind(key.as_bytes(), one));
-        assert_eq!(index.keys(one).collect::<Vec<_>>(), ["a", "b", "c"]);
+        assert_eq!(index.keys(one).map(AttachedKey::to_bytes).collect::<Vec<_>>(), ["a", "b", "c"]);
         index.bind(b"b", two);
-        assert_eq!(index.keys(one).collect::<Vec<_>>(), ["a", "c"], "a key has one lease");
+        assert_eq!(
+            index.keys(one).map(AttachedKey::to_bytes).collect::<Vec<_>>(),
+            ["a", "c"],
+            "a key has one lease"
+        );
         assert_eq!([b"a", b"b", b"z"].map(|key| index.lease(key)), [one, two, LeaseId::NONE]);
 
         ["a", "c", "b", "never bound"]
@@ -176,7 +255,10 @@ mod tests {
         assert_eq!((taken.len(), all), (1, true));
         assert_eq!(index.take(&range, 2), (Vec::new(), true));
         assert_eq!(index.take(&KeyRange::from_request(b"e", b"b"), 2), (Vec::new(), true));
-        assert_eq!(index.keys(LeaseId(1)).collect::<Vec<_>>(), ["a", "e"]);
+        assert_eq!(
+            index.keys(LeaseId(1)).map(AttachedKey::to_bytes).collect::<Vec<_>>(),
+            ["a", "e"]
+        );
         assert_eq!(index.keys(LeaseId(2)).count(), 0);
     }
 }

@@ -12,5 +12,5 @@ mod index;
 mod table;
 
 pub use clock::{Clock, Renewal};
-pub use index::{AttachedKeys, Binding};
+pub use index::{AttachedKey, AttachedKeys, Binding};
 pub use table::{LoggedLease, Table};

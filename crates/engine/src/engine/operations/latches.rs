@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_store::lease::AttachedKey;
 use cored_store::limits::Limits;
 use cored_store::types::{LaneId, LeaseId};
 
@@ -92,7 +93,7 @@ impl Core {
         let ranges = &claim.ranges;
         let held = |key: &[u8]| ranges.is_empty() || ranges.iter().any(|r| r.contains(key));
         let end = ranges.last().and_then(|last| last.end.as_deref());
-        let is_before_end = |key: &&Bytes| end.is_none_or(|end| key[..] < *end);
+        let is_before_end = |key: &&AttachedKey| end.is_none_or(|end| key[..] < *end);
         let attached = self.lanes[index].shard.attached();
         let (mut count, mut found) = (0, Vec::new());
         for &lease in leases {
@@ -103,8 +104,8 @@ impl Core {
             // them or attach them to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
             let keys_max =
-                first_keys(keys().map(AsRef::as_ref), &self.limits).unwrap_or(usize::MAX);
-            let keys: Vec<Bytes> = keys().take(keys_max).cloned().collect();
+                first_keys(keys().map(|key| &key[..]), &self.limits).unwrap_or(usize::MAX);
+            let keys: Vec<Bytes> = keys().take(keys_max).map(AttachedKey::to_bytes).collect();
             count += keys.len();
             found.push(keys);
         }
