@@ -250,7 +250,7 @@ fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
     // A debug build fills a core with a fraction of the load.
     limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
-    limits.deleted_key_bytes = cored_disk::sizing::index_bytes_max(memory_bytes) as usize;
+    limits.deleted_key_bytes = cored_disk::sizing::deleted_key_bytes(memory_bytes);
     limits
 }
 

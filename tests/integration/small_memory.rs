@@ -24,6 +24,9 @@ const RUN_KEYS: usize = 400_000;
 
 const CLIENTS: usize = 4;
 
+/// Long keys fill the index sooner.
+const KEY_SUFFIX_BYTES: usize = 200;
+
 /// Keys that a client writes with one request.
 const TXN_KEYS: usize = 100;
 
@@ -40,7 +43,7 @@ fn write(port: u16, run: usize) -> usize {
                         return;
                     }
                     let put = |n| {
-                        let key = b64(format!("{run}/{client}/{txn:06}/{n:02}"));
+                        let key = b64(format!("{run}/{client}/{txn:06}/{n:0KEY_SUFFIX_BYTES$}"));
                         json!({ "request_put": { "key": key, "value": b64("12345678") } })
                     };
                     let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();

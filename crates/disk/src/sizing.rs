@@ -1,7 +1,7 @@
 //! How much memory a member needs for an index of a given size. Everything else that it uses is
-//! measured while it runs, but these two questions must be answered in advance.
+//! measured while it runs, but these questions must be answered in advance.
 
-use cored_store::mvcc::checkpoint::{Contents, Format};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format};
 
 use crate::Error;
 
@@ -9,30 +9,43 @@ use crate::Error;
 const PROCESS_BYTES: u64 = 32 << 20;
 
 /// What a member keeps for the process, its clients and new writes, however small it is.
-const WORKING_BYTES: u64 = 96 << 20;
+const WORKING_BYTES: u64 = 48 << 20;
 
-/// The memory that the index of a checkpoint takes. 0 for the oldest format, whose blocks have the
-/// values too, and are not loaded as they are.
+/// An old version takes about this much less in memory than in its block on disk.
+const PACKING_SAVES_BYTES: u64 = 45;
+
+/// An estimate of the memory that the index of a checkpoint takes, rather too low than too high. 0
+/// for the oldest format, whose blocks have the values too, and are not loaded as they are.
 pub fn index_bytes(contents: &Contents) -> u64 {
     if contents.format == Format::Inline {
         return 0;
     }
-    contents.blocks.iter().map(|block| u64::from(block.len)).sum()
+    let packed_bytes = |block: &BlockRef| {
+        let old_versions = u64::from(block.versions.saturating_sub(block.keys));
+        u64::from(block.len).saturating_sub(old_versions * PACKING_SAVES_BYTES)
+    };
+    contents.blocks.iter().map(packed_bytes).sum()
 }
 
 /// The size of the index at which a member with this much memory is full.
 pub fn index_bytes_max(memory_bytes: u64) -> u64 {
-    (memory_bytes.saturating_sub(WORKING_BYTES) / 5 * 2).clamp(memory_bytes / 16, memory_bytes / 4)
+    (memory_bytes.saturating_sub(WORKING_BYTES) / 2).max(memory_bytes / 16)
 }
 
 /// The least memory with which a member is not full. The inverse of [`index_bytes_max`].
 pub fn memory_to_write(index_bytes: u64) -> u64 {
-    (WORKING_BYTES + index_bytes.div_ceil(2) * 5).clamp(index_bytes * 4, index_bytes * 16)
+    (WORKING_BYTES + 2 * index_bytes).min(16 * index_bytes)
 }
 
 /// The least memory with which a member can load this index and create checkpoints.
 pub fn memory_to_start(index_bytes: u64) -> u64 {
-    PROCESS_BYTES + 2 * index_bytes
+    PROCESS_BYTES + index_bytes + index_bytes / 8
+}
+
+/// The value of `Limits::deleted_key_bytes`: a deletion's two copies of its keys and the index may
+/// take three quarters of what a member does not need anyway.
+pub fn deleted_key_bytes(memory_bytes: u64) -> usize {
+    (index_bytes_max(memory_bytes) / 4 * 3) as usize
 }
 
 /// Fails with [`Error::IndexMemory`] unless this process has `needed` bytes.

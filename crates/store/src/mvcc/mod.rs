@@ -117,7 +117,6 @@ pub struct Store {
     attempt: Attempt,
     put_bytes: u64,
     grown_bytes: u64,
-    grown_index_bytes: u64,
 }
 
 impl fmt::Debug for Store {
@@ -371,11 +370,6 @@ impl Store {
         self.grown_bytes
     }
 
-    /// What those versions add to the index of a checkpoint, at most.
-    pub fn grown_index_bytes(&self) -> u64 {
-        self.grown_index_bytes
-    }
-
     /// Key and value bytes of all versions, including garbage that only a checkpoint removes. O(1).
     pub fn logical_bytes(&self) -> usize {
         self.active.logical_bytes()
@@ -418,9 +412,6 @@ impl Store {
         assert!(at.0 > self.floor(), "{at:?} is not above the frozen layer");
         let value_bytes = version.stats().value_bytes as usize;
         self.grown_bytes += (VERSION_BYTES + key.len() + value_bytes) as u64;
-        let is_inline = value_bytes <= checkpoint::ValueSettings::INLINE_BYTES;
-        let in_block = if is_inline { value_bytes } else { value::PLACE_BYTES };
-        self.grown_index_bytes += (checkpoint::VERSION_COST + key.len() + in_block) as u64;
         let (slot, changes_key_set) = self.active.push(at, key, found, version, lower);
         self.recent.set(slot);
         if changes_key_set {

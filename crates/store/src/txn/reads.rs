@@ -56,7 +56,7 @@ pub struct TxnReads {
     paused: Option<Visit>,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
-    /// Half of the memory that their deletion needs, and of the index, which a checkpoint doubles.
+    /// Half of the memory that their deletion needs, and of the index.
     listed_bytes: usize,
     index_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
@@ -302,8 +302,10 @@ impl TxnReads {
             let mut chunk = Chunk::default();
             let next = budget.list(store, &range, &mut |key| chunk.delete(key));
             self.listed_bytes += chunk.bytes().len() + chunk.count() * VERSION_BYTES / 2;
-            self.index_bytes =
+            let half_bytes =
                 store.checkpoint().map_or(0, |checkpoint| checkpoint.index_bytes() as usize / 2);
+            // However full the member is, its keys can be deleted in steps.
+            self.index_bytes = half_bytes.min(self.state.limits.deleted_key_bytes / 8 * 7);
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }

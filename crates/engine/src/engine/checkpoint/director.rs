@@ -220,16 +220,12 @@ impl CheckpointDirector {
         self.latest.as_ref().is_some_and(|it| it.needs_cleaning())
     }
 
-    /// Whether the keys have outgrown the memory. The next checkpoint may drop many of the newer
-    /// versions, so those count only beyond half of the limit. Keys that the latest revision has
-    /// deleted do not count, or deleting and compacting would not be enough for puts to resume.
+    /// Whether the index has reached its limit. Keys that the latest revision has deleted do not
+    /// count, or deleting and compacting would not be enough for puts to resume.
     fn is_index_full(&self) -> bool {
-        let needed = |checkpoint: &Checkpoint| {
-            checkpoint.index_bytes().saturating_sub(checkpoint.last_deleted_bytes())
-        };
-        let limit = self.memory.index_bytes_max;
-        let now = self.latest.as_deref().map_or(0, needed);
-        now + (self.frozen.index_bytes + self.grown.index_bytes).saturating_sub(limit / 2) > limit
+        let Some(latest) = &self.latest else { return false };
+        let needed_bytes = latest.index_bytes().saturating_sub(latest.last_deleted_bytes());
+        needed_bytes > self.memory.index_bytes_max
     }
 
     /// Why this member has no memory for further writes, if it has none.
@@ -355,7 +351,7 @@ impl CheckpointDirector {
                     (may_shrink && self.needs_cleaning(), "the segments have much garbage"),
                     (may_shrink && is_short && more, "memory is short after a compaction"),
                     (
-                        may_shrink && is_full && (more || self.grown.index_bytes > 0),
+                        may_shrink && is_full && (more || self.grown.memory_bytes > 0),
                         "the memory is full",
                     ),
                     (
@@ -420,7 +416,7 @@ impl CheckpointDirector {
     }
 
     fn decide(&mut self, reason: &'static str, core: &mut Core, fx: &mut Effects) {
-        let Growth { log_bytes, memory_bytes, .. } = self.grown;
+        let Growth { log_bytes, memory_bytes } = self.grown;
         let decision = Decision::Checkpoint { reason, log_bytes, memory_bytes };
         fx.log_events.push(LogEvent::Decision(decision));
         (self.is_early, self.stage) = (false, Stage::Wanted);
@@ -523,8 +519,7 @@ impl CheckpointDirector {
             self.stage = Stage::Built { checkpoint, cuts, rest: Some(rest) };
             return;
         }
-        // The versions count toward the index until it is swapped in.
-        self.frozen = Growth { index_bytes: self.frozen.index_bytes, ..Growth::default() };
+        self.frozen = Growth::default();
         self.compacted = build.compacted;
         self.stage = Stage::Built { checkpoint, cuts, rest: None };
         self.limit_writes(core, fx);
@@ -542,9 +537,6 @@ impl CheckpointDirector {
                 Some(result) => self.defragmented = Some((defragmentation, result)),
                 None => self.defragmentation = Some(defragmentation),
             }
-        }
-        if rest.is_none() {
-            self.frozen.index_bytes = 0;
         }
         self.stage = Stage::Swapping { missing: core.core_count, dropped: Vec::new(), rest };
         let is_early = self.is_early;
@@ -621,7 +613,6 @@ impl CheckpointDirector {
         Growth {
             log_bytes: self.checkpoint_bytes.max(scaled_bytes),
             memory_bytes: affordable.clamp(most / DUE_SHRINKS_BY_MAX, most),
-            index_bytes: 0,
         }
     }
 

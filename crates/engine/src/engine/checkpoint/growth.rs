@@ -60,7 +60,6 @@ impl GrowthMeter {
         Growth {
             log_bytes: now.log_bytes - before.log_bytes,
             memory_bytes: now.memory_bytes - before.memory_bytes,
-            index_bytes: now.index_bytes - before.index_bytes,
         }
     }
 
@@ -69,7 +68,6 @@ impl GrowthMeter {
         Growth {
             log_bytes: self.total.log_bytes,
             memory_bytes: stores().map(Store::grown_bytes).sum(),
-            index_bytes: stores().map(Store::grown_index_bytes).sum(),
         }
     }
 }

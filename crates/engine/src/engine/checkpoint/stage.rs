@@ -24,13 +24,24 @@ pub(super) enum Stage {
         _pin: Pin,
     },
     /// A background thread is building the checkpoint. A failed build is retried at `retry_at_ms`.
-    Building { build: CheckpointBuild, retry_at_ms: Option<u64> },
+    Building {
+        build: CheckpointBuild,
+        retry_at_ms: Option<u64>,
+    },
     /// Waiting to swap in the new checkpoint, which has these cuts. If it is partial, the build
     /// continues with `rest` afterwards.
-    Built { checkpoint: Arc<Checkpoint>, cuts: Arc<[Cut]>, rest: Option<CheckpointBuild> },
+    Built {
+        checkpoint: Arc<Checkpoint>,
+        cuts: Arc<[Cut]>,
+        rest: Option<CheckpointBuild>,
+    },
     /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
     /// replaced.
-    Swapping { missing: u16, dropped: Vec<ReplacedLayers>, rest: Option<CheckpointBuild> },
+    Swapping {
+        missing: u16,
+        dropped: Vec<ReplacedLayers>,
+        rest: Option<CheckpointBuild>,
+    },
 }
 
 impl Stage {

@@ -20,7 +20,7 @@ const HEADROOM_MS: u64 = 2_000;
 /// `due` is the growth that triggers a checkpoint, `frozen` is what the current build will replace,
 /// and `grown` is the usage since it started.
 pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Option<u64> {
-    let Growth { log_bytes, memory_bytes, .. } = grown;
+    let Growth { log_bytes, memory_bytes } = grown;
     let memory_max = (due.memory_bytes.saturating_mul(3).saturating_sub(frozen.memory_bytes))
         .min(due.memory_bytes.saturating_add(due.memory_bytes / 2));
     let log_max = due.log_bytes.saturating_add(due.log_bytes.max(LOG_HEADROOM_BYTES));
@@ -56,11 +56,10 @@ pub fn build_percent(due: Growth, grown: Growth) -> u8 {
 mod tests {
     use super::*;
 
-    const DUE: Growth = Growth { log_bytes: 256 << 20, memory_bytes: 64 << 20, index_bytes: 0 };
+    const DUE: Growth = Growth { log_bytes: 256 << 20, memory_bytes: 64 << 20 };
 
     fn limit(frozen_mib: (u64, u64), grown_mib: (u64, u64)) -> Option<u64> {
-        let growth =
-            |(log, memory)| Growth { log_bytes: log << 20, memory_bytes: memory << 20, ..DUE };
+        let growth = |(log, memory)| Growth { log_bytes: log << 20, memory_bytes: memory << 20 };
         bytes_per_s(DUE, growth(frozen_mib), growth(grown_mib), 1).map(|bytes| bytes >> 20)
     }
 
@@ -75,7 +74,7 @@ mod tests {
     #[test]
     fn a_checkpoint_should_be_ready_when_writes_would_be_limited() {
         let percent = |(log, memory): (u64, u64)| {
-            build_percent(DUE, Growth { log_bytes: log << 20, memory_bytes: memory << 20, ..DUE })
+            build_percent(DUE, Growth { log_bytes: log << 20, memory_bytes: memory << 20 })
         };
         let grown = [(0, 15), (0, 16), (0, 32), (0, 48), (64, 0), (128, 0), (999, 999)];
         assert_eq!(grown.map(percent), [0, 33, 66, 100, 50, 100, 100]);

@@ -47,14 +47,11 @@ pub struct Growth {
     /// Memory of the added versions, including those since removed, because recovery needs memory
     /// for them too.
     pub memory_bytes: u64,
-    /// What those versions add to the index, at most.
-    pub index_bytes: u64,
 }
 
 impl Growth {
     pub fn add(&mut self, later: Growth) {
         self.log_bytes += later.log_bytes;
         self.memory_bytes += later.memory_bytes;
-        self.index_bytes += later.index_bytes;
     }
 }
