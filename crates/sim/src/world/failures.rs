@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use cored_disk::Error;
 use cored_engine::Input;
+use cored_engine::lane::CorruptLane;
 use cored_engine::replay::RecoverError;
 use cored_store::format_version::Release;
 use cored_store::types::LaneId;
@@ -78,9 +79,13 @@ impl World {
         let drift_ppm = self.random.below(self.settings.drift_ppm + 1);
         self.members[member].clock = Clock { started_ms: self.now_ms, drift_ppm };
         let known = match self.members[member].start(self.plan, &mut self.random) {
-            // It has logged a well-formed entry that was sent for the wrong lane. Rejecting that log
-            // is all it can do, so the run ends.
-            Err(Error::Recover(RecoverError::Order { .. })) if self.plan.malformed => {
+            // It has logged a well-formed entry that was sent for the wrong lane, or with a wrong
+            // term that contradicts its checkpoint. Rejecting that log is all it can do, so the run
+            // ends.
+            Err(Error::Recover(
+                RecoverError::Order { .. }
+                | RecoverError::Lane { source: CorruptLane::Truncated { .. }, .. },
+            )) if self.plan.malformed => {
                 (self.members[member].is_removed, self.plan.until_ms) = (true, 0);
                 return;
             }
