@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common;
 use crate::common::certificates::Authority;
-use crate::common::client::Client;
+use crate::common::client::{Client, Failure};
 use crate::common::cluster::Cluster;
 use crate::common::dns::nameserver;
 use crate::common::http::{b64, number};
@@ -219,6 +219,7 @@ fn a_new_member_serves_its_first_client() {
 /// The leader retains only a limited number of log entries for an unresponsive follower.
 #[test]
 fn a_paused_follower_costs_little_memory_and_catches_up() {
+    const UNAVAILABLE: i32 = 14;
     if common::is_other_server() {
         return;
     }
@@ -227,9 +228,15 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
     let leader = cluster.leader(&[0, 1, 2]);
     let (process, follower) = (&cluster.members[leader].process, (leader + 1) % 3);
     let most = process.anonymous_bytes() + (32 << 20);
-    let mut waiting = Http::connect(cluster.members[follower].place.client);
-    waiting.put("before", "x").expect("a response").expect("a put is accepted");
+    // An HTTP/1.1 connection would be closed as idle if the pause takes 30 s.
+    let mut waiting = Client::of(cluster.members[follower].place.client, TIMEOUT);
+    let mut put_at_follower = move || {
+        let put = pb::PutRequest { key: "c".into(), ..<_>::default() };
+        waiting.call::<pb::PutResponse>("/etcdserverpb.KV/Put", &put)
+    };
+    put_at_follower().expect("a put is accepted");
     cluster.members[follower].process.signal(libc::SIGSTOP);
+    let pending = std::thread::spawn(put_at_follower);
     let mut client = Client::of(cluster.members[leader].place.client, TIMEOUT);
     let put = pb::PutRequest { key: "a".into(), value: vec![7; 1 << 20].into(), ..<_>::default() };
     let mut revision = 0;
@@ -247,12 +254,10 @@ fn a_paused_follower_costs_little_memory_and_catches_up() {
         process.anonymous_bytes() < most
     });
     // Once resumed, the follower copies a checkpoint and restarts from it. It must first respond to
-    // this pending put, with an error if it cannot know whether the leader executed it.
-    let put = json!({ "key": b64("c"), "value": b64("x") }).to_string();
-    waiting.send("POST", "/v3/kv/put", put.as_bytes()).expect("the connection exists");
+    // the pending put, with an error if it cannot know whether the leader executed it.
     cluster.members[follower].process.signal(libc::SIGCONT);
-    let response = waiting.response().expect("a response, not a closed connection");
-    assert!([200, 503].contains(&response.status), "{}", response.text());
+    let response = pending.join().expect("no panic");
+    assert!(matches!(response, Ok(_) | Err(Failure::Status(UNAVAILABLE, _))), "{response:?}");
     let port = cluster.members[follower].place.client;
     let range = json!({ "key": b64("a"), "keys_only": true, "serializable": true });
     let revision = revision.to_string();
