@@ -134,6 +134,11 @@ impl<W> Latches<W> {
         self.is_idle() || self.index.blocker(claim, None, ClaimKind::First, u64::MAX).is_none()
     }
 
+    /// Whether an operation holds a latch that conflicts with `claim`.
+    pub fn is_held(&self, claim: &Claim) -> bool {
+        self.index.blocker(claim, None, ClaimKind::Later, u64::MAX).is_some()
+    }
+
     /// Queues a single-shard write that may not run yet.
     pub fn wait(&mut self, claim: Claim, waiter: W) {
         let (kind, waiter) = (ClaimKind::First, Some(waiter));

@@ -3,7 +3,7 @@
 use crate::engine::core::loads::{LoadWaiter, ParkedOperation};
 use crate::engine::message::operations::{self, ClaimResult};
 use crate::engine::message::reads::{self, PartRead, ShardReadReply, ShardsReply};
-use crate::engine::requests::shard;
+use crate::engine::requests::shard::{self, Arrival};
 use crate::engine::{Engine, core::Core, turn::Effects};
 use crate::request::{Error, ReadLimits};
 use crate::route::Claim;
@@ -23,7 +23,7 @@ impl Engine {
             core.lane(lane).shard.hold(held);
             match waiter {
                 LoadWaiter::Request(origin, request) => {
-                    shard::process(core, origin, lane, request, fx)
+                    shard::process(core, origin, lane, request, Arrival::WithValues, fx)
                 }
                 LoadWaiter::Part(from, part) => shard::process_read(core, from, part, fx),
                 // The keys are already latched.

@@ -6,7 +6,7 @@ use cored_store::types::LaneId;
 use crate::engine::core::replies::is_forwarded;
 use crate::engine::core::work::{Class, Work};
 use crate::engine::message::Origin;
-use crate::engine::requests::shard;
+use crate::engine::requests::shard::{self, Arrival};
 use crate::engine::{Engine, turn::Effects};
 use crate::request::{Error, Request, RequestId};
 
@@ -27,7 +27,7 @@ impl Engine {
         }
         // The drive loop stops taking its own clients' requests when the turn's time is up.
         self.core.meter.begin_timed_step();
-        shard::process(&mut self.core, origin, lane, request, fx);
+        shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
         self.core.meter.end_timed_step();
     }
 
@@ -65,7 +65,7 @@ impl Engine {
         self.core.meter.begin_step();
         match work {
             Work::Request(origin, lane, request) => {
-                shard::process(&mut self.core, origin, lane, request, fx);
+                shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
             }
             Work::Read(from, part) => shard::process_read(&mut self.core, from, part, fx),
             Work::Operation(message) => super::on_operation_step(self, message, fx),

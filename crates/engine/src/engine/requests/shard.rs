@@ -23,11 +23,21 @@ use crate::shard::{Coverage, RangeTooLarge, Rows};
 /// reads it first and then registers again.
 const REGISTER_BYTES_MAX: usize = 1 << 20;
 
+/// Whether a request has been at its shard before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Arrival {
+    First,
+    /// It has had its turn, but lacked values. It does not queue behind other waiters again: it
+    /// would lose the values meanwhile, and two writes could displace each other forever.
+    WithValues,
+}
+
 pub fn process(
     core: &mut Core,
     origin: Origin,
     lane: LaneId,
     mut request: Request,
+    arrival: Arrival,
     fx: &mut Effects,
 ) {
     let index = core.lane_index(lane);
@@ -39,7 +49,12 @@ pub fn process(
         let claim = Claim { ranges, binds: request.attached_leases(), ..Claim::default() };
         let latches = &mut core.lanes[index].latches;
         // Reads ignore latches, because they see nothing above the watermark.
-        if !matches!(request, Request::Range(_) | Request::Slice(_)) && !latches.may_pass(&claim) {
+        let is_read = matches!(request, Request::Range(_) | Request::Slice(_));
+        let is_blocked = || match arrival {
+            Arrival::First => !latches.may_pass(&claim),
+            Arrival::WithValues => latches.is_held(&claim),
+        };
+        if !is_read && is_blocked() {
             probe_if("a write with a lease waits for a latch", !claim.binds.is_empty());
             return latches.wait(claim, LatchWaiter::Request(origin, request));
         }

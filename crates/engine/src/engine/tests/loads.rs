@@ -162,3 +162,25 @@ fn a_small_read_is_not_queued_behind_a_large_one() {
     assert!(node.replies.contains_key(&small) && !node.replies.contains_key(&large));
     assert_eq!(values(node.resume(large)).len(), 11);
 }
+
+/// Each turn resumes one waiter, so the others are still waiting when its value arrives.
+#[test]
+fn writes_that_waited_for_a_latch_do_not_displace_each_other() {
+    let mut node = stored(&["a", "x"]);
+    let limits = cored_store::limits::Limits { turn_work_keys: 1, ..node.engines[0].core.limits };
+    node.engines[0].core.meter = crate::engine::core::work::TurnMeter::new(&limits);
+    let compare = pb::Compare { key: "a".into(), range_end: "y".into(), ..Default::default() };
+    node.send(0, Request::Txn(pb::TxnRequest { compare: vec![compare], ..Default::default() }));
+    // It now holds its latch here, and waits for core 1.
+    (0..5).for_each(|_| node.turn(0, Vec::new()));
+    let writes = [(); 3].map(|()| node.send(0, replace("a")));
+    assert!(node.reads.is_empty(), "they wait for the latch");
+    for _ in 0..100 {
+        node.persist_and_turn(1);
+        match node.reads.pop_front() {
+            Some((_, id, read)) => node.turn(0, vec![Input::Read(id, read.run().ok())]),
+            None => node.persist_and_turn(0),
+        }
+    }
+    assert!(writes.iter().all(|id| node.replies.contains_key(id)));
+}
