@@ -7,7 +7,7 @@ use cored_engine::{Decision, LogEvent, MembershipChange, Step};
 use cored_metrics::slow_requests::SlowRequest;
 use cored_os::timestamp;
 use cored_proto::Method;
-use cored_proto::etcdserverpb::AlarmType;
+use cored_proto::etcdserverpb::{AlarmMember, AlarmType};
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::{ClusterVersion, Downgrade};
 use cored_store::redo::FULL_MEMBER;
@@ -15,22 +15,7 @@ use cored_store::standby::is_fence;
 
 pub(super) fn log(event: LogEvent) {
     match event {
-        LogEvent::Alarm { alarm, on } => {
-            let from = format!("{:x}", alarm.member_id);
-            let alarm = match AlarmType::try_from(alarm.alarm) {
-                Ok(_) if is_fence(&alarm) => {
-                    "FENCED, because another cluster takes over".to_owned()
-                }
-                Ok(known) => known.as_str_name().to_owned(),
-                Err(_) if alarm.alarm == FULL_MEMBER => "NOSPACE (full disk or memory)".to_owned(),
-                Err(_) => alarm.alarm.to_string(),
-            };
-            if on {
-                tracing::warn!(alarm, from, "alarm raised");
-            } else {
-                tracing::warn!(alarm, from, "alarm disarmed");
-            }
-        }
+        LogEvent::Alarm { alarm, on } => log_alarm(alarm, on),
         LogEvent::Election { term, why_lost } => {
             let reason = match why_lost {
                 Some(why) => format!("the previous leader lost leadership: {why}"),
@@ -86,6 +71,21 @@ pub(super) fn log(event: LogEvent) {
             tracing::info!(%member, "the memory of another member has room again");
         }
         LogEvent::AutoCompaction { at, retention, step } => log_compaction(at.0, retention, step),
+    }
+}
+
+fn log_alarm(alarm: AlarmMember, on: bool) {
+    let from = format!("{:x}", alarm.member_id);
+    let alarm = match AlarmType::try_from(alarm.alarm) {
+        Ok(_) if is_fence(&alarm) => "FENCED, because another cluster takes over".to_owned(),
+        Ok(known) => known.as_str_name().to_owned(),
+        Err(_) if alarm.alarm == FULL_MEMBER => "NOSPACE (full disk or memory)".to_owned(),
+        Err(_) => alarm.alarm.to_string(),
+    };
+    if on {
+        tracing::warn!(alarm, from, "alarm raised");
+    } else {
+        tracing::warn!(alarm, from, "alarm disarmed");
     }
 }
 

@@ -123,8 +123,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let has_started = receive_signals(&events)?;
     let machine = limits::check(config.cores)?;
     let io = IoMethods::choose(config.io)?;
-    // Bind before replaying the logs, which may take minutes, so that a port conflict is reported
-    // immediately.
+    // Replaying the logs may take minutes, and a port conflict should be reported immediately.
     let listeners = listen::listeners(&config)?;
     let issuer = Arc::new(auth::issuer(&config)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
@@ -158,8 +157,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
     let limits = front_limits(&config, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
-        has_initial_corrupt_check: config.features.has(INITIAL_CORRUPT_CHECK)
-            && members.others().next().is_some(),
+        has_initial_corrupt_check: has_initial_corrupt_check(&config, &members),
         clock: Clock::start(),
         order,
         memory_bytes: cored_os::memory_bytes(),
@@ -184,14 +182,10 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
     let (acceptor, incoming) = start_acceptor(&shared, listeners, tls)?;
-    let clients = incoming.iter().map(Incoming::client_memory).collect();
-    let core_0 = bell();
-    let started = governor.start(shared.backups.clone(), clients, move || core_0.wake(0));
-    started.map_err(system("start the memory governor"))?;
+    start_governor(governor, &shared, &incoming, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
-    start_cores(&shared, logs, connections, (background, requests, reserve), &events)?;
-    drop(events);
+    start_cores(&shared, logs, connections, (background, requests, reserve), events)?;
     supervise(&shared, acceptor, &received)
 }
 
@@ -236,8 +230,23 @@ fn reseeder(events: &Sender<Event>) -> impl Fn() + Send + Sync + 'static {
     move || _ = events.send(Event::Reseeding)
 }
 
+fn has_initial_corrupt_check(config: &Config, members: &Members) -> bool {
+    config.features.has(INITIAL_CORRUPT_CHECK) && members.others().next().is_some()
+}
+
 fn ring(bell: CoreWaker<CoreMessage>) -> impl Fn() + Send + Sync + 'static {
     move || bell.ring()
+}
+
+fn start_governor(
+    governor: Governor,
+    shared: &Shared,
+    incoming: &[Incoming],
+    bell: CoreWaker<CoreMessage>,
+) -> Result<(), Failure> {
+    let clients = incoming.iter().map(Incoming::client_memory).collect();
+    let started = governor.start(shared.backups.clone(), clients, move || bell.wake(0));
+    started.map_err(system("start the memory governor"))
 }
 
 fn start_background(
@@ -294,7 +303,7 @@ fn start_cores(
     logs: Logs<DirectDisk>,
     connections: impl Iterator<Item = ((Mesh<CoreMessage>, LinksSetup), Incoming)>,
     (background, mut requests, reserve): (Background, Option<standby::EngineRequests>, DiskReserve),
-    events: &Sender<Event>,
+    events: Sender<Event>,
 ) -> Result<(), Failure> {
     let mut background = Some(background);
     let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus(), limits::usable_cpus());

@@ -15,7 +15,7 @@ use cored_disk::logs::{Logs, WalDirectory};
 use cored_disk::sizing;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
-use cored_store::mvcc::checkpoint::Checkpoint;
+use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use cored_wal::disk::direct::DirectDisk;
 
 use super::failure::Failure;
@@ -52,19 +52,7 @@ impl StoredState {
         settings.segment_bytes =
             settings.segment_bytes.min(disk_reserve::value_segment_bytes_max(data_dir.path()));
         let mut began = Instant::now();
-        let open = |data_dir: &DataDirectory| {
-            // `open` reports what is wrong with the directory.
-            if let Ok(index_bytes) = Checkpoints::index_bytes(data_dir.path(), data_dir.identity())
-            {
-                sizing::require(index_bytes, sizing::memory_to_start(index_bytes))?;
-            }
-            Checkpoints::open(
-                Arc::new(OsFileSystem),
-                data_dir.path(),
-                data_dir.identity(),
-                &settings,
-            )
-        };
+        let open = |data_dir: &DataDirectory| open_checkpoints(data_dir, &settings);
         let mut opened = open(&data_dir);
         if let Err(error @ cored_disk::Error::Index { .. }) = &opened
             && !config.force_new_cluster
@@ -112,6 +100,18 @@ impl StoredState {
         let members = Arc::new(data_dir.members(config, &logs.recovery.start)?);
         Ok(StoredState { data_dir, checkpoints, logs, members, took: began.elapsed() })
     }
+}
+
+/// Loads the latest checkpoint, unless its index cannot fit in memory.
+fn open_checkpoints(
+    data_dir: &DataDirectory,
+    settings: &ValueSettings,
+) -> Result<Checkpoints, cored_disk::Error> {
+    // `open` reports what is wrong with the directory.
+    if let Ok(index_bytes) = sizing::stored_index_bytes(data_dir) {
+        sizing::require(index_bytes, sizing::memory_to_start(index_bytes))?;
+    }
+    Checkpoints::open(Arc::new(OsFileSystem), data_dir.path(), data_dir.identity(), settings)
 }
 
 /// Replaces a checkpoint whose index is corrupt by a peer's. Returns false if there are no peers.

@@ -112,6 +112,6 @@ pub const LOAD: &[Mutant] = &[Mutant {
     name: "the write limit ignores the versions that a checkpoint has frozen",
     rule: "load",
     file: "crates/engine/src/engine/checkpoint/write_limit.rs",
-    replace: "let Growth { log_bytes, memory_bytes, .. } = grown;",
+    replace: "let Growth { log_bytes, memory_bytes } = grown;",
     with: "let (Growth { log_bytes, memory_bytes, .. }, frozen) = (grown, Growth::default());",
 }];

@@ -49,9 +49,9 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R1",
         file: "crates/engine/src/engine/requests/shard.rs",
         replace: "let watermark = core.revision();
-        let revision = read_revision(request, watermark, core.control.compacted)?;",
+    let revision = read_revision(request, watermark, core.control.compacted)?;",
         with: "let watermark = core.order.counter().revision;
-        let revision = read_revision(request, watermark, core.control.compacted)?;",
+    let revision = read_revision(request, watermark, core.control.compacted)?;",
     },
     Mutant {
         name: "the second batch of a core overwrites its bound",
@@ -223,8 +223,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "newly releasable events wait for an unrelated turn",
         rule: "R11",
         file: "crates/engine/src/engine/mod.rs",
-        replace: "self.update_awaited() && self.requests.is_empty()",
-        with: "self.requests.is_empty()",
+        replace: "self.update_awaited() && self.work.is_empty()",
+        with: "self.work.is_empty()",
     },
     Mutant {
         name: "a watcher receives duplicates of events it read from the history",

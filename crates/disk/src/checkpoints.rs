@@ -30,8 +30,8 @@ use cored_store::redo::DecodeError;
 use cored_wal::disk::is_full;
 
 use super::data_dir::{self, Identity};
-use super::file_system::{Access, File, FileSystem, OsFileSystem};
-use crate::{Error, sizing};
+use super::file_system::{Access, File, FileSystem};
+use crate::Error;
 
 mod inline;
 pub mod latest;
@@ -184,14 +184,6 @@ impl Checkpoints {
         Ok(checkpoints)
     }
 
-    /// The memory of the index that [`Checkpoints::open`] would load. Reads only the manifest.
-    pub fn index_bytes(data_dir: &Path, identity: &Identity) -> Result<u64, Error> {
-        let fs = Arc::new(OsFileSystem);
-        let checkpoints = Checkpoints::empty(fs, data_dir, identity, &ValueSettings::default())?;
-        let manifest = checkpoints.latest_manifest()?;
-        Ok(manifest.map_or(0, |it| sizing::index_bytes(&it.contents)))
-    }
-
     /// Like [`Checkpoints::open`], but changes nothing on disk.
     pub fn read(
         fs: Arc<dyn FileSystem>,
@@ -207,7 +199,7 @@ impl Checkpoints {
     }
 
     /// The directory before its latest checkpoint is loaded.
-    fn empty(
+    pub(crate) fn empty(
         fs: Arc<dyn FileSystem>,
         data_dir: &Path,
         identity: &Identity,
@@ -290,7 +282,7 @@ impl Checkpoints {
         }
     }
 
-    fn latest_manifest(&self) -> Result<Option<Manifest>, Error> {
+    pub(crate) fn latest_manifest(&self) -> Result<Option<Manifest>, Error> {
         let numbers = published(&*self.fs, &self.path).map_err(Error::directory(&self.path))?;
         let Some(&number) = numbers.last() else {
             if self.identity.checkpoint {

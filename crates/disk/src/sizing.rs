@@ -1,9 +1,14 @@
 //! How much memory a member needs for an index of a given size. Everything else that it uses is
-//! measured while it runs, but these questions must be answered in advance.
+//! measured while it runs, but this must be known in advance.
 
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format};
+use std::sync::Arc;
+
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, ValueSettings};
 
 use crate::Error;
+use crate::checkpoints::Checkpoints;
+use crate::data_dir::DataDirectory;
+use crate::file_system::OsFileSystem;
 
 /// What a member without data needs.
 const PROCESS_BYTES: u64 = 32 << 20;
@@ -25,6 +30,15 @@ pub fn index_bytes(contents: &Contents) -> u64 {
         u64::from(block.len).saturating_sub(old_versions * PACKING_SAVES_BYTES)
     };
     contents.blocks.iter().map(packed_bytes).sum()
+}
+
+/// The same for the latest checkpoint of a directory. Reads only its manifest.
+pub fn stored_index_bytes(data_dir: &DataDirectory) -> Result<u64, Error> {
+    let fs = Arc::new(OsFileSystem);
+    let settings = ValueSettings::default();
+    let checkpoints = Checkpoints::empty(fs, data_dir.path(), data_dir.identity(), &settings)?;
+    let manifest = checkpoints.latest_manifest()?;
+    Ok(manifest.map_or(0, |it| index_bytes(&it.contents)))
 }
 
 /// The size of the index at which a member with this much memory is full.

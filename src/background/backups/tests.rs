@@ -43,7 +43,8 @@ fn backups(latest: &LatestCheckpoint) -> Backups {
 #[test]
 fn etcd_format_has_all_versions_in_revision_order() {
     let latest = checkpoint(|_| ());
-    let mut backup = block_on(backups(&latest).open(Format::Etcd)).expect("a backup");
+    let backups = backups(&latest);
+    let mut backup = block_on(backups.open(Format::Etcd)).expect("a backup");
     let chunks = std::iter::repeat_with(|| block_on(backup.read()).expect("a chunk"));
     let file: Vec<u8> = chunks.take_while(|chunk| !chunk.is_empty()).flatten().collect();
     assert_eq!(file.len() as u64, backup.len_bytes());
@@ -64,7 +65,8 @@ fn etcd_format_has_all_versions_in_revision_order() {
 #[test]
 fn a_corrupt_checkpoint_is_not_converted() {
     let latest = checkpoint(|bytes| bytes[3_000_000] ^= 1);
-    let mut backup = block_on(backups(&latest).open(Format::Etcd)).expect("the index is intact");
+    let backups = backups(&latest);
+    let mut backup = block_on(backups.open(Format::Etcd)).expect("the index is intact");
     let mut chunks = std::iter::repeat_with(|| block_on(backup.read()));
     let end = chunks.find(|chunk| !chunk.as_ref().is_ok_and(|it| !it.is_empty()));
     let error = end.expect("it ends").expect_err("a corrupt value");

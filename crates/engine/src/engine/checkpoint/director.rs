@@ -1,6 +1,8 @@
 //! The coordinator's side of checkpoints: decides when to start one and drives all cores through
 //! the steps. The parent module lists the steps.
 
+mod memory;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -67,13 +69,6 @@ const EARLY_BYTES_PER_MS: u64 = 1_000;
 /// Clients are considered to be writing once the logs have grown by this much since the last
 /// checkpoint.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
-
-/// Until a checkpoint is complete, the versions can grow to three times the size that made it due.
-/// After a crash, their entries are in memory too.
-const ROOM_PER_DUE_BYTE: u64 = 6;
-
-/// With little room, checkpoints are up to this many times as frequent.
-const DUE_SHRINKS_BY_MAX: u64 = 8;
 
 /// The coordinator's checkpoint state: the checkpoint in progress, and the triggers for the next
 /// one.
@@ -220,31 +215,6 @@ impl CheckpointDirector {
         self.latest.as_ref().is_some_and(|it| it.needs_cleaning())
     }
 
-    /// Whether the index has reached its limit. Keys that the latest revision has deleted do not
-    /// count, or deleting and compacting would not be enough for puts to resume.
-    fn is_index_full(&self) -> bool {
-        let Some(latest) = &self.latest else { return false };
-        let needed_bytes = latest.index_bytes().saturating_sub(latest.last_deleted_bytes());
-        needed_bytes > self.memory.index_bytes_max
-    }
-
-    /// Why this member has no memory for further writes, if it has none.
-    pub fn full_memory(&self) -> Option<&'static str> {
-        if self.is_index_full() {
-            return Some("the index has reached its limit");
-        }
-        if self.memory.pressure == Pressure::Full {
-            return Some("the process has nearly reached its limit");
-        }
-        None
-    }
-
-    pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
-        self.memory = memory;
-        core.order.usage().set_short_of_memory(memory.pressure >= Pressure::High);
-        self.limit_writes(core, fx);
-    }
-
     /// Frees the logs and the garbage on a full disk. `is_new` is set if the disk has just become
     /// full.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
@@ -313,11 +283,7 @@ impl CheckpointDirector {
         if std::mem::replace(&mut self.is_behind, is_behind) != is_behind {
             core.order.pins().set_behind(is_behind);
         }
-        // Revokes pins also on a member whose own clients do not write.
-        core.order.usage().make_space(0);
-        if self.memory.pressure >= Pressure::High {
-            core.order.pins().give_way();
-        }
+        self.revoke_pins(core);
         let compacted = core.order.pins().limit_collection(core.control.compacted);
         let in_use = u64::try_from(core.order.usage().bytes_in_use()).unwrap_or(0);
         let is_memory_due = self.grown.memory_bytes >= self.due().memory_bytes;
@@ -607,12 +573,9 @@ impl CheckpointDirector {
     /// The growth at which the next checkpoint is due.
     fn due(&self) -> Growth {
         let scaled_bytes = if self.scales_wal_limit { self.latest_bytes() } else { 0 };
-        let pending_bytes = self.frozen.memory_bytes + self.grown.memory_bytes;
-        let affordable = self.memory.room_bytes.saturating_add(pending_bytes) / ROOM_PER_DUE_BYTE;
-        let most = self.memory.versions_bytes_max;
         Growth {
             log_bytes: self.checkpoint_bytes.max(scaled_bytes),
-            memory_bytes: affordable.clamp(most / DUE_SHRINKS_BY_MAX, most),
+            memory_bytes: self.due_memory_bytes(),
         }
     }
 

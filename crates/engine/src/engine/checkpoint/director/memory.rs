@@ -1,0 +1,56 @@
+//! How the [measured memory](Memory) changes what the director does.
+
+use super::CheckpointDirector;
+use crate::engine::core::Core;
+use crate::engine::turn::{Effects, Memory, Pressure};
+
+/// Until a checkpoint is complete, the versions can grow to three times the size that made it due.
+/// After a crash, their entries are in memory too.
+const ROOM_PER_DUE_BYTE: u64 = 6;
+
+/// With little room, checkpoints are up to this many times as frequent.
+const DUE_SHRINKS_BY_MAX: u64 = 8;
+
+impl CheckpointDirector {
+    /// Whether the index has reached its limit. Keys that the latest revision has deleted do not
+    /// count, or deleting and compacting would not be enough for puts to resume.
+    fn is_index_full(&self) -> bool {
+        let Some(latest) = &self.latest else { return false };
+        let needed_bytes = latest.index_bytes().saturating_sub(latest.last_deleted_bytes());
+        needed_bytes > self.memory.index_bytes_max
+    }
+
+    /// Why this member has no memory for further writes, if it has none.
+    pub fn full_memory(&self) -> Option<&'static str> {
+        if self.is_index_full() {
+            return Some("the index has reached its limit");
+        }
+        if self.memory.pressure == Pressure::Full {
+            return Some("the process has nearly reached its limit");
+        }
+        None
+    }
+
+    pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
+        self.memory = memory;
+        core.order.usage().set_short_of_memory(memory.pressure >= Pressure::High);
+        self.limit_writes(core, fx);
+    }
+
+    /// The memory of new versions at which the next checkpoint is due.
+    pub(super) fn due_memory_bytes(&self) -> u64 {
+        let pending_bytes = self.frozen.memory_bytes + self.grown.memory_bytes;
+        let affordable = self.memory.room_bytes.saturating_add(pending_bytes) / ROOM_PER_DUE_BYTE;
+        let most = self.memory.versions_bytes_max;
+        affordable.clamp(most / DUE_SHRINKS_BY_MAX, most)
+    }
+
+    /// Revokes the pins that keep garbage, if the quota or the memory needs the room. A member
+    /// whose own clients do not write has no other occasion to.
+    pub(super) fn revoke_pins(&self, core: &Core) {
+        core.order.usage().make_space(0);
+        if self.memory.pressure >= Pressure::High {
+            core.order.pins().give_way();
+        }
+    }
+}
