@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 
+use cored_proto::etcdserverpb::AlarmType;
 use cored_store::probe::probe;
 use cored_store::txn::cost;
 
@@ -80,6 +81,10 @@ impl Backpressure {
     pub fn rejects(&mut self, core: &Core, message: &PeerMessage) -> bool {
         let is_used_up = self.bytes_per_s.is_some_and(|left| left <= WRITE_BYTES_MIN);
         if !is_used_up || core.is_leading() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
+            return false;
+        }
+        // The leader logs nothing that needs space then, and its deletions are the remedy.
+        if core.control.alarms.is_raised(AlarmType::Nospace) {
             return false;
         }
         probe("a follower throttles entries");

@@ -232,7 +232,7 @@ fn a_follower_keeps_no_lease_timers() {
 #[test]
 fn a_follower_drops_entries_when_it_is_out_of_memory() {
     let mut node = following(None);
-    let mut append = |limit, index, len| {
+    let append = |node: &mut Node, limit, index, len| {
         let Engine { core, backpressure, .. } = &mut node.engines[0];
         backpressure.limit(core, limit);
         let entry = Entry { index, term: 5, data: vec![0; len].into(), ..Entry::default() };
@@ -249,10 +249,12 @@ fn a_follower_drops_entries_when_it_is_out_of_memory() {
         node.hear(LEADER, PeerMessage::Raft(LaneId(0), message));
         node.engines[0].core.lanes[0].group.last_index()
     };
-    assert_eq!(append(Some(0), 1, 10_000), 0);
-    assert_eq!(append(Some(0), 1, 100), 1, "a new leader needs small ones");
-    assert_eq!(append(Some(10 << 20), 2, 10_000), 2);
-    assert_eq!(append(None, 3, 10_000), 3);
+    assert_eq!(append(&mut node, Some(0), 1, 10_000), 0);
+    assert_eq!(append(&mut node, Some(0), 1, 100), 1, "a new leader needs small ones");
+    assert_eq!(append(&mut node, Some(10 << 20), 2, 10_000), 2);
+    assert_eq!(append(&mut node, None, 3, 10_000), 3);
+    node.engines[0].core.control.alarms.set(redo::FULL_MEMBER, 1, true);
+    assert_eq!(append(&mut node, Some(0), 4, 10_000), 4, "only deletions are logged now");
 }
 
 #[test]
