@@ -27,8 +27,8 @@ pub const STOP_NOTICE: u64 = 1 << 61;
 /// limit their own clients, but this member does not rely on that.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 
-/// The limit for writes that need space, while memory is short. They are throttled then, and the
-/// followers that send them may have far more memory.
+/// The limit on the keys and values of forwarded writes, while memory is short. They are throttled
+/// then, and the followers that send them may have far more memory.
 const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
 
 pub fn is_forwarded(id: RequestId) -> bool {
@@ -70,6 +70,8 @@ pub enum RequestStage {
 struct ForwardedRequest {
     from: u64,
     requester: RemoteOrigin,
+    /// What it may add to the store.
+    written_bytes: usize,
     /// The approximate memory for the request and its reply.
     bytes: usize,
 }
@@ -80,6 +82,7 @@ pub struct Replies {
     /// Requests forwarded by other members. On a follower, these are only digest requests.
     forwarded: BTreeMap<RequestId, ForwardedRequest>,
     forwarded_bytes: usize,
+    forwarded_written_bytes: usize,
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
     latest_request: RequestId,
@@ -93,6 +96,7 @@ impl Replies {
             confirming: PendingConfirmations::default(),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
+            forwarded_written_bytes: 0,
             as_follower: BTreeMap::new(),
             intake: Intake::default(),
             latest_request: RequestId::of_member(0),
@@ -116,15 +120,17 @@ impl Replies {
         request: &Request,
         is_short_of_memory: bool,
     ) -> Option<RequestId> {
-        let yields = is_short_of_memory && request.cost_bytes().is_some_and(|bytes| bytes > 0);
-        let bytes_max = if yields { FORWARDED_BYTES_WHEN_SHORT } else { FORWARDED_BYTES_MAX };
-        if self.forwarded_bytes >= bytes_max {
+        let written_bytes = request.cost_bytes().unwrap_or(0) as usize;
+        let has_many_writes = self.forwarded_written_bytes >= FORWARDED_BYTES_WHEN_SHORT;
+        let yields = is_short_of_memory && has_many_writes && written_bytes > 0;
+        if yields || self.forwarded_bytes >= FORWARDED_BYTES_MAX {
             return None;
         }
         let id = RequestId { number: FORWARDED | number, ..requester.id };
         let bytes = request.memory_bytes(id.allowance);
         self.forwarded_bytes += bytes;
-        self.forwarded.insert(id, ForwardedRequest { from, requester, bytes });
+        self.forwarded_written_bytes += written_bytes;
+        self.forwarded.insert(id, ForwardedRequest { from, requester, written_bytes, bytes });
         Some(id)
     }
 
@@ -169,9 +175,11 @@ impl Replies {
         }
         if !is_forwarded(id) {
             fx.replies.push((id, reply));
-        } else if let Some(ForwardedRequest { from, requester, bytes }) = self.forwarded.remove(&id)
+        } else if let Some(ForwardedRequest { from, requester, written_bytes, bytes }) =
+            self.forwarded.remove(&id)
         {
             self.forwarded_bytes -= bytes;
+            self.forwarded_written_bytes -= written_bytes;
             fx.peers.push((from, PeerMessage::Reply { requester, reply, others: self.others }));
         }
     }
@@ -221,6 +229,7 @@ impl Replies {
     pub fn fail(&mut self, fx: &mut Effects) {
         fx.rare.push(Effect::Fail(self.latest_request, Error::LeaderChanged));
         self.forwarded_bytes = 0;
+        self.forwarded_written_bytes = 0;
         for ForwardedRequest { from, requester, .. } in
             std::mem::take(&mut self.forwarded).into_values()
         {
