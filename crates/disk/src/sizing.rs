@@ -16,8 +16,9 @@ const PROCESS_BYTES: u64 = 32 << 20;
 /// What a member keeps for the process, its clients and new writes, however small it is.
 const WORKING_BYTES: u64 = 48 << 20;
 
-/// An old version takes about this much less in memory than in its block on disk.
-const PACKING_SAVES_BYTES: u64 = 45;
+/// An old version takes up to this much less in memory than in its block on disk. It takes least if
+/// its key is always written with the same value.
+const PACKING_SAVES_BYTES: u64 = 56;
 
 /// An estimate of the memory that the index of a checkpoint takes, rather too low than too high. 0
 /// for the oldest format, whose blocks have the values too, and are not loaded as they are.
