@@ -235,7 +235,11 @@ impl World {
                 }
                 Ok(UploadStep::Done) => download.upload = None,
                 Err(error) => {
-                    assert!(self.is_corrupt, "cannot send an intact checkpoint: {error}");
+                    let is_short = sender.order.usage().is_short_of_memory();
+                    assert!(
+                        self.is_corrupt || is_short,
+                        "cannot send an intact checkpoint: {error}"
+                    );
                     download.upload = None;
                 }
             }

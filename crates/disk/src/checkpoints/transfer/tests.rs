@@ -100,6 +100,21 @@ fn a_member_resumes_from_a_peers_checkpoint() {
 }
 
 #[test]
+fn an_outdated_checkpoint_is_not_sent_while_memory_is_short() {
+    let (_from, own) = TestDirectory::with(10);
+    let (_other, newer) = TestDirectory::with(20);
+    let order = Arc::new(Order::new(2, 1, Position::START));
+    let request = Request::new(JOIN, Position::START);
+    let mut upload = own.source(Arc::clone(&order)).upload(request, Release::OWN, 0);
+    order.usage().set_short_of_memory(true);
+    for _ in 0..2 {
+        assert!(matches!(upload.step(0), Ok(UploadStep::Send(_))), "it is the latest");
+    }
+    own.shared().set(newer.shared().get(), false);
+    assert!(upload.step(0).expect_err("it is outdated").to_string().contains("memory"));
+}
+
+#[test]
 fn a_checkpoint_is_never_replaced_by_an_older_one() {
     let (_from, mut older) = TestDirectory::with(10);
     let (_to, mut own) = TestDirectory::with_corrupt_block(20);

@@ -1,7 +1,7 @@
 //! The sending side of a transfer, as a state machine that neither waits nor reads the clock.
 
 use std::io::{self, Read, Write};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -90,7 +90,7 @@ enum Stage {
     },
     Declining,
     /// Holding the checkpoint keeps its files on the disk.
-    Sending(PartStream),
+    Sending(PartStream, Weak<Checkpoint>),
     /// The number of requested values that were sent.
     SendingValues(Arc<Checkpoint>, usize),
     Done,
@@ -109,7 +109,8 @@ pub enum UploadStep {
 }
 
 impl Upload {
-    /// Fails if a file cannot be read or is corrupt. The caller then closes the connection.
+    /// Fails if a file cannot be read or is corrupt, or if memory is short and a newer checkpoint
+    /// exists. The caller then closes the connection.
     pub fn step(&mut self, now_ms: u64) -> io::Result<UploadStep> {
         let order = &self.source.order;
         match &mut self.stage {
@@ -122,7 +123,14 @@ impl Upload {
                 self.stage = Stage::Done;
                 Ok(UploadStep::Send(vec![NO_CHECKPOINT].into()))
             }
-            Stage::Sending(parts) => {
+            Stage::Sending(parts, sent) => {
+                let is_latest = |latest: Arc<Checkpoint>| Arc::as_ptr(&latest) == sent.as_ptr();
+                if order.usage().is_short_of_memory()
+                    && !self.source.latest.in_memory().is_some_and(is_latest)
+                {
+                    // The peer asks again, and keeps the segments that it has received.
+                    return Err(io::Error::other("memory is too short to keep an outdated index"));
+                }
                 order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
                 Ok(parts.next_chunk()?.map_or(UploadStep::Done, UploadStep::Send))
             }
@@ -160,7 +168,8 @@ impl Upload {
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
                 let is_wanted = |row: &_| !self.request.omits(row);
-                (Stage::Sending(PartStream::new(found.checkpoint, is_wanted)), bytes.concat())
+                let sent = Arc::downgrade(&found.checkpoint);
+                (Stage::Sending(PartStream::new(found.checkpoint, is_wanted), sent), bytes.concat())
             }
             None if now_ms < until_ms => {
                 order.request_checkpoint();

@@ -89,10 +89,10 @@ impl Engine {
         if ticks_all {
             timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
         }
-        let most = if core.order.usage().is_short_of_memory() {
-            self.kept_bytes_max / SHORT_OF_MEMORY_DIVISOR
-        } else if core.order.is_copied(now_ms) {
+        let most = if core.order.is_copied(now_ms) {
             self.copied_bytes_max
+        } else if core.order.usage().is_short_of_memory() {
+            self.kept_bytes_max / SHORT_OF_MEMORY_DIVISOR
         } else {
             self.kept_bytes_max
         };
