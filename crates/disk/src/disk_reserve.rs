@@ -192,7 +192,11 @@ impl DiskReserve {
     pub fn set_checkpoint(&self, checkpoint: &Checkpoint) {
         let (_, value_bytes) = checkpoint.segment_bytes();
         self.state.checkpoint_bytes.store(checkpoint.block_bytes() + value_bytes, SeqCst);
-        self.state.recovery_bytes.store(checkpoint.recovery_bytes(), SeqCst);
+        // No compaction can remove the latest tombstones before the next write, so they must not be
+        // the reason why writes are rejected.
+        let tombstone_bytes = checkpoint.last_deleted_bytes();
+        let recovery_bytes = checkpoint.recovery_bytes().saturating_sub(tombstone_bytes);
+        self.state.recovery_bytes.store(recovery_bytes, SeqCst);
         if self.state.lacks_room_for_index() {
             self.release();
         }
