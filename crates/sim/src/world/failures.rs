@@ -84,7 +84,10 @@ impl World {
             // ends.
             Err(Error::Recover(
                 RecoverError::Order { .. }
-                | RecoverError::Lane { source: CorruptLane::Truncated { .. }, .. },
+                | RecoverError::Lane {
+                    source: CorruptLane::Truncated { .. } | CorruptLane::Gap { .. },
+                    ..
+                },
             )) if self.plan.malformed => {
                 (self.members[member].is_removed, self.plan.until_ms) = (true, 0);
                 return;
