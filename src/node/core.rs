@@ -223,8 +223,10 @@ impl<D: Disk> DriveLoop<D> {
                 watch.tick(now_ms);
             }
             self.load.adapt(metrics, now_ms);
-            self.sampler.tick(engine, metrics, now_ms);
-            reserve.set_store_bytes(metrics.allocated_bytes.get());
+            let stats = engine.stats();
+            self.sampler.tick(engine, &stats, metrics, now_ms);
+            reserve.set_store_bytes(stats.allocated_bytes as u64);
+            reserve.set_new_recovery_bytes(stats.recovery_bytes);
             links.tick();
             metrics.foreign_handshakes.set(links.foreign_handshakes());
             *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();

@@ -52,11 +52,11 @@ impl MetricsSampler {
     pub(super) fn tick(
         &mut self,
         engine: &Engine,
+        stats: &CoreStats,
         metrics: &cored_metrics::CoreMetrics,
         now_ms: u64,
     ) {
-        let stats = engine.stats();
-        note_stats(metrics, &stats);
+        note_stats(metrics, stats);
         *metrics.alarms.lock().unwrap_or_else(PoisonError::into_inner) = engine.alarms();
         if self.compacted.replace(stats.compacted).is_some_and(|before| before != stats.compacted) {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

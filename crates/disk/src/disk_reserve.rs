@@ -37,13 +37,17 @@ use std::time::{Duration, Instant};
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::is_full;
-use cored_wal::{Disk, Log, Options, segment};
+use cored_wal::{Options, segment};
 
 use super::file_system::{FileSystem as _, OsFileSystem};
 use super::files::{self, FILE_MODE};
 
+mod index_room;
+mod log_reserve;
 mod sizing;
 
+use index_room::IndexRoom;
+pub use log_reserve::LogReserve;
 pub use sizing::{fit_to_disk, value_segment_bytes_max};
 
 pub const RESERVE: &str = "reserve";
@@ -69,13 +73,6 @@ const STEP_BYTES: u64 = 1 << 20;
 
 /// Interval for polling free space after the reserve was released.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-/// A log fails if it cannot write for this long. Until then, a new checkpoint or an operator may
-/// free space.
-const STUCK_MS: u64 = 30_000;
-
-/// Retry interval when a log cannot open its next segment because of the descriptor limit.
-const OPEN_RETRY_MS: u64 = 100;
 
 /// A handle to the reserves. Clones share the same state.
 #[derive(Clone)]
@@ -106,8 +103,7 @@ struct State {
     store_bytes: AtomicU64,
     /// The size of the latest checkpoint's live data. At startup, no core has reported its share yet.
     checkpoint_bytes: AtomicU64,
-    /// See [`DiskReserve::set_checkpoint`].
-    recovery_bytes: AtomicU64,
+    index: IndexRoom,
     wal_dir: PathBuf,
 }
 
@@ -192,12 +188,9 @@ impl DiskReserve {
     pub fn set_checkpoint(&self, checkpoint: &Checkpoint) {
         let (_, value_bytes) = checkpoint.segment_bytes();
         self.state.checkpoint_bytes.store(checkpoint.block_bytes() + value_bytes, SeqCst);
-        // No compaction can remove the latest tombstones before the next write, so they must not be
-        // the reason why writes are rejected.
-        let tombstone_bytes = checkpoint.last_deleted_bytes();
-        let recovery_bytes = checkpoint.recovery_bytes().saturating_sub(tombstone_bytes);
-        self.state.recovery_bytes.store(recovery_bytes, SeqCst);
-        if self.state.lacks_room_for_index() {
+        self.state.measure_index_room();
+        self.state.index.set_checkpoint(checkpoint);
+        if self.state.index.is_lacking() {
             self.release();
         }
     }
@@ -219,6 +212,7 @@ impl ReserveThread {
         if !state.is_full.load(SeqCst) {
             state.make();
         }
+        state.measure_index_room();
         let manage = move || {
             // Wait until a fixed deadline. A timeout that restarted at each wake-up might never
             // expire while the store grows.
@@ -252,20 +246,15 @@ impl State {
         self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the disk lacks the space to shrink the index, beside a complete reserve.
-    fn lacks_room_for_index(&self) -> bool {
+    /// Measures the free space beside a complete reserve.
+    fn measure_index_room(&self) {
         let reserves = self.reserves();
         // The first one is in the data directory.
-        let Some(reserve) = reserves.first() else { return false };
-        let Ok(space) = space(&reserve.directory) else { return false };
-        let Ok(free_bytes) = OsFileSystem.free_bytes(&reserve.directory) else { return false };
-        let recovery_bytes = self.recovery_bytes.load(SeqCst);
-        // For a small index, the reserve is enough.
-        if recovery_bytes <= RESERVE_BYTES_MIN {
-            return false;
-        }
+        let Some(reserve) = reserves.first() else { return };
+        let Ok(space) = space(&reserve.directory) else { return };
+        let Ok(free_bytes) = OsFileSystem.free_bytes(&reserve.directory) else { return };
         let missing_bytes = reserve.wanted(self.used(), space.size).saturating_sub(reserve.bytes());
-        free_bytes < recovery_bytes + missing_bytes
+        self.index.set_free_bytes(free_bytes.saturating_sub(missing_bytes));
     }
 
     /// Releases all reserves because the disk is full. Returns whether there were any.
@@ -293,9 +282,12 @@ impl State {
     /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks
     /// whether the disk is still full.
     fn poll(&self) {
-        if self.is_full.load(SeqCst) && self.lacks_room_for_index() {
-            self.space_generation.fetch_add(1, SeqCst);
-            return;
+        if self.is_full.load(SeqCst) {
+            self.measure_index_room();
+            if self.index.is_lacking() {
+                self.space_generation.fetch_add(1, SeqCst);
+                return;
+            }
         }
         // Allocation can fail although space is reported as free, for example because of user
         // quotas.
@@ -465,111 +457,6 @@ impl Reserve {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             removed => removed.map(|()| bytes),
         }
-    }
-}
-
-/// Connects a core's log to the reserves.
-pub struct LogReserve {
-    reserve: DiskReserve,
-    /// Closes client connections when the log has no descriptor for its next segment.
-    yield_descriptors: Box<dyn Fn()>,
-    /// The last value reported by [`LogReserve::take_change`].
-    is_full: bool,
-    space_generation: u64,
-    rejected: u64,
-    /// Number of segments that the log has started.
-    segments: u64,
-    /// This core's share of [`State::store_bytes`].
-    store_bytes: u64,
-    /// Whether a checkpoint has completed since `store_bytes` was set.
-    has_checkpointed: bool,
-    keeps_spares: bool,
-    stuck_since_ms: Option<u64>,
-    open_retry_at_ms: u64,
-}
-
-impl LogReserve {
-    pub fn new(reserve: DiskReserve, yield_descriptors: Box<dyn Fn()>) -> LogReserve {
-        let (space_generation, rejected, segments) = (0, 0, 0);
-        LogReserve {
-            reserve,
-            yield_descriptors,
-            is_full: false,
-            space_generation,
-            rejected,
-            segments,
-            store_bytes: 0,
-            has_checkpointed: false,
-            keeps_spares: true,
-            stuck_since_ms: None,
-            open_retry_at_ms: 0,
-        }
-    }
-
-    /// Call once per turn. Notifies the thread if the log has grown or has no space for its next
-    /// segment, and makes the log retry when space may be available. Fails if the log has failed or
-    /// has waited too long for space.
-    pub fn turn<D: Disk>(&mut self, log: &mut Log<D>, now_ms: u64) -> Result<(), cored_wal::Error> {
-        let state = &self.reserve.state;
-        let stats = log.stats();
-        if stats.segments_failed > self.rejected {
-            self.rejected = stats.segments_failed;
-            self.reserve.found_full();
-        }
-        if stats.segments > self.segments {
-            self.segments = stats.segments;
-            state.grown.store(true, SeqCst);
-            self.reserve.wake();
-        }
-        // Load this before `short`. If the reserves are released between the two loads, the next
-        // turn still sees the generation change and retries.
-        let space_generation = state.space_generation.load(SeqCst);
-        if self.keeps_spares == state.short.load(SeqCst) {
-            self.keeps_spares = !self.keeps_spares;
-            log.keep_spares(self.keeps_spares)?;
-        }
-        if space_generation > self.space_generation {
-            self.space_generation = space_generation;
-            log.retry_prepare_next()?;
-        } else if log.is_out_of_descriptors() && now_ms >= self.open_retry_at_ms {
-            self.open_retry_at_ms = now_ms + OPEN_RETRY_MS;
-            (self.yield_descriptors)();
-            log.retry_prepare_next()?;
-        }
-        // The timeout runs while records are waiting for the next segment. It must not restart on
-        // each retry, during which `is_stuck` is false.
-        if !log.is_prepare_blocked() || !log.pending() || log.in_flight() > 0 {
-            self.stuck_since_ms = None;
-            return Ok(());
-        }
-        let since_ms = *self.stuck_since_ms.get_or_insert(now_ms);
-        if log.is_stuck() && now_ms >= since_ms + STUCK_MS { log.give_up() } else { Ok(()) }
-    }
-
-    /// Call after each checkpoint, to let the log and the reserves shrink.
-    pub fn end_cycle<D: Disk>(&mut self, log: &mut Log<D>) -> Result<(), cored_wal::Error> {
-        self.has_checkpointed = true;
-        log.end_cycle()
-    }
-
-    /// Reports the memory and checkpoint bytes of this core's share of the store. Called several
-    /// times a second.
-    pub fn set_store_bytes(&mut self, bytes: u64) {
-        let has_checkpointed = std::mem::take(&mut self.has_checkpointed);
-        if has_checkpointed || bytes >= self.store_bytes + self.store_bytes / 8 + STEP_BYTES {
-            let state = &self.reserve.state;
-            let before = std::mem::replace(&mut self.store_bytes, bytes);
-            state.store_bytes.fetch_add(bytes.wrapping_sub(before), SeqCst);
-            state.may_shrink.fetch_or(has_checkpointed, SeqCst);
-            state.grown.store(true, SeqCst);
-            self.reserve.wake();
-        }
-    }
-
-    /// Returns whether the disk is full, if that has changed since the last call.
-    pub fn take_change(&mut self) -> Option<bool> {
-        let is_full = self.reserve.state.is_full.load(SeqCst);
-        (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(is_full)
     }
 }
 

@@ -1,7 +1,9 @@
 //! Tests of allocating and releasing reserves, and of how logs react.
 
+use cored_wal::Log;
 use cored_wal::testing::MemoryDisk;
 
+use super::log_reserve::*;
 use super::*;
 
 fn directory() -> tempfile::TempDir {
@@ -68,6 +70,20 @@ fn a_reserve_scales_with_segments_and_store_until_released() {
     assert_eq!(mib(), 32, "it shrinks after a checkpoint");
     assert!(reserve.release());
     assert_eq!(mib(), 0);
+}
+
+#[test]
+fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
+    let reserve = DiskReserve::without_reserve();
+    reserve.state.index.set_free_bytes(100 << 20);
+    let mut cores = [(); 2].map(|()| LogReserve::new(reserve.clone(), Box::new(|| ())));
+    cores[0].set_new_recovery_bytes(50 << 20);
+    cores[1].set_new_recovery_bytes(20 << 20);
+    assert!(!reserve.state.wanted.load(SeqCst));
+    cores[1].set_new_recovery_bytes(30 << 20);
+    assert!(reserve.state.wanted.load(SeqCst), "the thread releases the reserve");
+    cores[0].set_new_recovery_bytes(0);
+    assert!(!reserve.state.index.is_lacking());
 }
 
 /// Returns a log whose disk has room for only one segment and has failed to allocate the next.

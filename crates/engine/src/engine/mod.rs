@@ -572,6 +572,7 @@ impl Engine {
             stats.cache_misses += misses;
             stats.put_bytes += state.shard.store().put_bytes();
             stats.allocated_bytes += state.shard.store().bytes();
+            stats.recovery_bytes += state.shard.store().recovery_bytes();
             stats.bytes += state.shard.store().logical_bytes();
             stats.bytes_in_use += state.shard.store().bytes_in_use();
             stats.raft_index += state.group.last_index();

@@ -8,6 +8,8 @@ pub struct CoreStats {
     /// Memory for versions plus this core's share of the checkpoint's blocks, including indexes and other
     /// overhead.
     pub allocated_bytes: usize,
+    /// The disk space that it would take to delete the keys that no checkpoint has yet.
+    pub recovery_bytes: u64,
     /// `dbSize`: bytes of keys and values, including the garbage in segments. Overhead is excluded,
     /// because operators read the difference from `bytes_in_use` as what defragmentation would free.
     pub bytes: usize,

@@ -187,8 +187,7 @@ impl Checkpoint {
     /// tombstones survive a compaction at its own revision, which takes more if values are small.
     pub fn recovery_bytes(&self) -> u64 {
         let rewritten_bytes = self.block_bytes.saturating_sub(self.last_deleted_bytes);
-        let deleted_bytes = 2 * self.live_key_bytes + self.live() * VERSION_COST as u64;
-        rewritten_bytes.max(deleted_bytes)
+        rewritten_bytes.max(deletion_bytes(self.live(), self.live_key_bytes))
     }
 
     /// The first value that was found to be lost.
@@ -404,6 +403,12 @@ impl Checkpoint {
         let view = self.view(number);
         view.versions_of(0).map_while(move |v| view.version(0, v))
     }
+}
+
+/// The disk space that the deletion of `keys` keys takes in the log and as tombstones. `key_bytes` is
+/// their total length.
+pub(super) fn deletion_bytes(keys: u64, key_bytes: u64) -> u64 {
+    2 * key_bytes + keys * VERSION_COST as u64
 }
 
 impl FirstKeys {

@@ -11,6 +11,7 @@
 
 use std::fmt;
 
+use super::checkpoint::deletion_bytes;
 use super::hidden_bytes::HiddenBytes;
 use super::index::{self, Bits, Index, InsertPath, Visit};
 use super::revisions::Revisions;
@@ -31,6 +32,8 @@ pub struct Layer {
     heap_bytes: usize,
     /// Key and value bytes of all versions.
     logical_bytes: usize,
+    /// See [`Layer::recovery_bytes`].
+    recovery_bytes: u64,
     /// Sizes of the lower-layer values that this layer's keys shadow.
     hidden: HiddenBytes,
 }
@@ -90,6 +93,12 @@ impl Layer {
 
     pub fn logical_bytes(&self) -> usize {
         self.logical_bytes
+    }
+
+    /// How much the keys that were created here add to the next checkpoint's
+    /// [`recovery_bytes`](super::checkpoint::Checkpoint::recovery_bytes), at most.
+    pub(super) fn recovery_bytes(&self) -> u64 {
+        self.recovery_bytes
     }
 
     /// Key and value bytes in the layers below that this layer's versions have made garbage.
@@ -163,6 +172,8 @@ impl Layer {
                 self.index.insert(&path, slot, bits, &self.slots);
                 if lower.live {
                     self.hidden.insert(slot, lower.bytes);
+                } else {
+                    self.recovery_bytes += deletion_bytes(1, key.len() as u64);
                 }
                 (slot, lower.live)
             }

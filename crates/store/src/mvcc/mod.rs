@@ -360,6 +360,12 @@ impl Store {
             + self.checkpoint.block_bytes()
     }
 
+    /// How much the keys that no checkpoint has yet will add to its
+    /// [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes), at most. O(1).
+    pub fn recovery_bytes(&self) -> u64 {
+        self.active.recovery_bytes() + self.frozen().map_or(0, |layer| layer.recovery_bytes())
+    }
+
     /// Total key and value bytes put since startup.
     pub fn put_bytes(&self) -> u64 {
         self.put_bytes
