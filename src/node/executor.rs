@@ -242,15 +242,14 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             history_bytes: WATCH_HISTORY_BYTES,
         },
         auto_compaction: shared.config.auto_compaction,
-        limits: engine_limits(shared.memory_bytes),
+        limits: engine_limits(),
     }
 }
 
-fn engine_limits(memory_bytes: u64) -> cored_store::limits::Limits {
+fn engine_limits() -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
     // A debug build fills a core with a fraction of the load.
     limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
-    limits.deleted_key_bytes = cored_disk::sizing::deleted_key_bytes(memory_bytes);
     limits
 }
 

@@ -140,6 +140,10 @@ fn a_full_member_follows_its_limit_and_says_what_it_needs_to_start() {
     wait_until("the alarm clears", || alarms(&server)["alarms"].is_null());
     server.put("key", "value");
 
+    let all = json!({ "key": b64("\0"), "range_end": b64("\0") });
+    let (status, deleted) = server.call("/v3/kv/deleterange", &all);
+    assert_eq!(status, 200, "too large for the first limit only: {deleted}");
+
     assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
     server.stop();
     let small = Cgroup::with_memory("lowered", 36 << 20).expect("as before");

@@ -57,12 +57,6 @@ pub fn memory_to_start(index_bytes: u64) -> u64 {
     PROCESS_BYTES + index_bytes + index_bytes / 8
 }
 
-/// The value of `Limits::deleted_key_bytes`: a deletion's two copies of its keys and the index may
-/// take three quarters of what a member does not need anyway.
-pub fn deleted_key_bytes(memory_bytes: u64) -> usize {
-    (index_bytes_max(memory_bytes) / 4 * 3) as usize
-}
-
 /// Fails with [`Error::IndexMemory`] unless this process has `needed` bytes.
 pub fn require(index_bytes: u64, needed: u64) -> Result<(), Error> {
     let limit = cored_os::memory_bytes();

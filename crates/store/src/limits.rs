@@ -22,7 +22,7 @@ pub struct Limits {
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
     /// Bytes of keys that one request may delete, less half of the index. They are in memory about
-    /// twice until it is applied, so a member derives this from its memory limit.
+    /// twice until it is applied, so a member derives this from its current memory limit.
     pub deleted_key_bytes: usize,
     /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
     /// split only if it alone has that many.

@@ -2,7 +2,7 @@
 //! changes at the end of a turn.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use cored_store::tenants::MeterTable;
 
@@ -18,6 +18,7 @@ pub struct Usage {
     quota_bytes: AtomicI64,
     is_short_of_memory: AtomicBool,
     is_memory_full: AtomicBool,
+    index_bytes_max: AtomicU64,
     /// The use of the limits per user and prefix.
     pub meters: MeterTable,
     pub(super) pins: Arc<Pins>,
@@ -31,6 +32,7 @@ impl Default for Usage {
             quota_bytes: (-1).into(),
             is_short_of_memory: false.into(),
             is_memory_full: false.into(),
+            index_bytes_max: u64::MAX.into(),
             meters,
             pins,
         }
@@ -60,6 +62,16 @@ impl Usage {
 
     pub fn set_short_of_memory(&self, is_short: bool) {
         self.is_short_of_memory.store(is_short, Relaxed);
+    }
+
+    /// See `Limits::deleted_key_bytes`. A deletion's two copies of its keys and the index may take
+    /// three quarters of what a member does not need anyway.
+    pub fn deleted_key_bytes(&self) -> usize {
+        (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
+    }
+
+    pub fn set_index_bytes_max(&self, bytes: u64) {
+        self.index_bytes_max.store(bytes, Relaxed);
     }
 
     /// Whether this member's memory is full. Only the resulting alarm rejects writes.

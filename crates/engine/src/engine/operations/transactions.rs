@@ -91,7 +91,8 @@ impl CrossShardTransactions {
         let claims = Claims::new(core, Vec::new());
         let op = claims.op;
         let left = parts.clone().into_iter();
-        let limits = origin.id.allowance.restrict(&txn, core.limits);
+        let mut limits = origin.id.allowance.restrict(&txn, core.limits);
+        limits.deleted_key_bytes = core.order.usage().deleted_key_bytes();
         let reads = Arc::new(TxnReads::new(txn, footprint, limits));
         let queried_lane = lowest;
         let running =

@@ -102,6 +102,7 @@ fn the_index_is_full_until_a_compaction_has_made_room() {
 
     let delete =
         pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+    measure(&mut node, Memory::ample(2000));
     node.call(0, Request::DeleteRange(delete)).expect("a delete");
     let revision = node.order.watermark().0;
     node.call(0, Request::Compact { revision, physical: false }).expect("compacted");

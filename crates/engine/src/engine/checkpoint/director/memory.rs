@@ -33,7 +33,9 @@ impl CheckpointDirector {
 
     pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
         self.memory = memory;
-        core.order.usage().set_short_of_memory(memory.pressure >= Pressure::High);
+        let usage = core.order.usage();
+        usage.set_short_of_memory(memory.pressure >= Pressure::High);
+        usage.set_index_bytes_max(memory.index_bytes_max);
         self.limit_writes(core, fx);
     }
 
