@@ -165,7 +165,7 @@ def write_report(options, title, body, problems):
         facts.append(subprocess.check_output([f"{options.etcd_dir}/etcd", "--version"], text=True).splitlines()[0])
     command = " ".join([f"perf/{os.path.basename(sys.argv[0])}", *sys.argv[1:]])
     # Paths mean nothing on another machine.
-    facts.append("`" + re.sub(r" --(cored|loadgen|etcd-dir|report)[= ]\S+", "", command) + "`")
+    facts.append("`" + re.sub(r" --(cored|loadgen|etcd-dir|report|baseline)[= ]\S+", "", command) + "`")
     text = f"# {title}, {time.strftime('%Y-%m-%d')}\n\n" + "".join(f"- {fact}\n" for fact in facts) + f"\n{body}"
     if problems:
         text += "\n## Problems\n\n" + "".join(f"- {problem}\n" for problem in problems)

@@ -198,3 +198,34 @@ fn a_leak_in_a_follower_stops_the_writes_before_it_is_killed() {
     drop(leak);
     wait_until("puts resume", || cluster.call(small, "/v3/kv/put", &put).0 == 200);
 }
+
+#[test]
+fn a_watcher_of_more_deleted_values_than_the_memory_holds_is_canceled() {
+    let Some(cgroup) = Cgroup::with_memory("watched", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let mut server = Server::start_with(|command| cgroup.add(command));
+    let value = "v".repeat(1 << 20);
+    for n in 0..MEMORY_BYTES >> 20 {
+        server.put_large(&format!("a/{n}"), &value);
+    }
+    let watch = |prev_kv: bool, fragment: bool| {
+        let create = json!({
+            "key": b64("a/"), "range_end": b64("a0"), "prev_kv": prev_kv, "fragment": fragment,
+        });
+        let stream = server.http().stream("/v3/watch", &json!({ "create_request": create }));
+        let mut stream = stream.expect("a stream");
+        stream.next().expect("it is created");
+        stream
+    };
+    let greedy = [watch(true, false), watch(true, true)];
+    let mut modest = watch(false, false);
+    server.call("/v3/kv/deleterange", &json!({ "key": b64("a/"), "range_end": b64("a0") }));
+    for mut stream in greedy {
+        let response = stream.next().expect("connected").expect("a response");
+        assert_eq!(response["result"]["cancel_reason"], cored_store::watch::NO_MEMORY);
+    }
+    let response = modest.next().expect("connected").expect("a response");
+    assert_eq!(response["result"]["events"].as_array().map(Vec::len), Some(128));
+    server.assert_serves();
+}

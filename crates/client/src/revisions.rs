@@ -25,6 +25,7 @@ use std::time::Duration;
 use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 pub use cored_proto::history::{ALL, Changes, Error, Step, read_at};
 use cored_proto::mvccpb::Event;
+use cored_store::watch::{NO_MEMORY, TOO_LARGE};
 use futures_lite::future::or;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -229,7 +230,7 @@ fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
     match next {
         Err(CallError::TooLarge { .. }) => true,
         Err(CallError::Status { message, .. }) => message.contains("message larger than max"),
-        Ok(Some(response)) => response.cancel_reason == cored_store::watch::TOO_LARGE,
+        Ok(Some(response)) => [TOO_LARGE, NO_MEMORY].contains(&&*response.cancel_reason),
         _ => false,
     }
 }

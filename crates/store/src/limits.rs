@@ -63,6 +63,9 @@ pub struct Limits {
     /// Soft limit on watchers × events that a core's shards queue in one turn; see
     /// [`Limits::exceeds_deliveries`].
     pub turn_deliveries: usize,
+    /// Bytes of previous values that a core's shards copy into events in one turn. Watchers read
+    /// further ones from the history, because a small request can delete more than the memory holds.
+    pub turn_previous_bytes: usize,
     /// Operations per second up to which one core holds all keys. The core is then about half busy
     /// with Kubernetes' transactions, of which it can do 29,000 a second.
     pub one_core_operations: u32,
@@ -97,6 +100,7 @@ impl Limits {
         digest_versions: 256,
         value_reads: 16,
         turn_deliveries: 1 << 18,
+        turn_previous_bytes: 4 << 20,
         one_core_operations: 14_000,
         turn_messages: u64::MAX,
     };
@@ -119,6 +123,7 @@ impl Limits {
         log_backlog_bytes: 1 << 10,
         digest_versions: 8,
         value_reads: 2,
+        turn_previous_bytes: 512,
         turn_messages: 1 << 20,
         ..Limits::SERVER
     };

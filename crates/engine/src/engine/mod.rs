@@ -200,7 +200,7 @@ impl Engine {
     /// watermark (R11).
     pub fn begin(&mut self) {
         self.core.begin_turn();
-        self.core.outgoing.deliveries = 0;
+        self.core.outgoing.begin_turn();
     }
 
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {

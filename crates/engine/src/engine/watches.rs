@@ -133,6 +133,7 @@ impl Watches {
         let mut actions = Vec::new();
         match read {
             WatcherRead::History(events, next) => {
+                self.hub.set_spare_memory_bytes(core.order.usage().spare_memory_bytes());
                 self.hub.history(watcher, events, next, &mut actions);
             }
             WatcherRead::Registered(events) => self.hub.registered(watcher, events, &mut actions),

@@ -16,7 +16,8 @@ pub struct Usage {
     bytes: AtomicI64,
     /// Negative if there is no quota.
     quota_bytes: AtomicI64,
-    is_short_of_memory: AtomicBool,
+    /// See [`Usage::spare_memory_bytes`].
+    spare_memory_bytes: AtomicU64,
     is_memory_full: AtomicBool,
     index_bytes_max: AtomicU64,
     /// The use of the limits per user and prefix.
@@ -30,7 +31,7 @@ impl Default for Usage {
         Usage {
             bytes: 0.into(),
             quota_bytes: (-1).into(),
-            is_short_of_memory: false.into(),
+            spare_memory_bytes: u64::MAX.into(),
             is_memory_full: false.into(),
             index_bytes_max: u64::MAX.into(),
             meters,
@@ -57,11 +58,16 @@ impl Usage {
 
     /// Whether this member must release old state, as far as it can.
     pub fn is_short_of_memory(&self) -> bool {
-        self.is_short_of_memory.load(Relaxed)
+        self.spare_memory_bytes() == 0
     }
 
-    pub fn set_short_of_memory(&self, is_short: bool) {
-        self.is_short_of_memory.store(is_short, Relaxed);
+    /// The memory that is left until this member is full, or 0 once it is short.
+    pub fn spare_memory_bytes(&self) -> u64 {
+        self.spare_memory_bytes.load(Relaxed)
+    }
+
+    pub fn set_spare_memory_bytes(&self, bytes: u64) {
+        self.spare_memory_bytes.store(bytes, Relaxed);
     }
 
     /// See `Limits::deleted_key_bytes`. A deletion's two copies of its keys and the index may take

@@ -18,10 +18,17 @@ pub struct OutgoingEvents {
     pub events: Vec<(CoreId, MatchedEvent)>,
     /// Watchers × events in this turn.
     pub deliveries: usize,
+    /// Bytes of previous values in this turn's events.
+    previous_bytes: usize,
     matching: Vec<(WatcherId, bool)>,
 }
 
 impl OutgoingEvents {
+    pub fn begin_turn(&mut self) {
+        self.deliveries = 0;
+        self.previous_bytes = 0;
+    }
+
     /// Adds an event for the watchers in `matching`.
     fn push(&mut self, event: &Event) {
         self.matching.sort_unstable_by_key(|(watcher, _)| *watcher);
@@ -140,7 +147,11 @@ impl Shard {
         let before = if wants_previous { self.store.before(key, at) } else { None };
         // A change cannot wait for the disk. Watchers that need the value read it from the history.
         let complete = match before {
-            Some(before) => self.store.read_cached(before, |before| event(&version, Some(&before))),
+            Some(_) if outgoing.previous_bytes > self.limits.turn_previous_bytes => None,
+            Some(before) => {
+                outgoing.previous_bytes += before.value.len();
+                self.store.read_cached(before, |before| event(&version, Some(&before)))
+            }
             None => Some(event(&version, None)),
         };
         let event = complete.unwrap_or_else(|| {

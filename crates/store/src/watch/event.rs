@@ -20,7 +20,7 @@ pub struct Event {
     pub revision: Revision,
     pub sub: u32,
     pub delete: bool,
-    /// Whether a requested `prev_kv` is missing, because it is on the disk or in a corrupt block.
+    /// Whether a requested `prev_kv` is missing, for example because it is on the disk.
     pub lacks_previous: bool,
     /// An encoded `mvccpb.Event`. The first `plain_bytes` hold the type and `kv`, and the rest
     /// holds `prev_kv`, if any. The event without `prev_kv` is therefore a prefix.

@@ -164,6 +164,8 @@ pub struct Hub {
     reads: BTreeSet<u64>,
     /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
+    /// See [`Hub::set_spare_memory_bytes`].
+    spare_memory_bytes: u64,
     /// `Queued` watchers that reached a large revision while another was being read.
     awaiting_assembly: RoundRobin,
     pins: HistoryPins,
@@ -184,11 +186,17 @@ impl Hub {
     pub fn new(core: CoreId, config: HubConfig) -> Hub {
         let memory = ResponseMemory::default();
         let shares = Shares::new(config.responses_bytes_max, config.watchers_max, memory.clone());
-        Hub { core, config, memory, shares, ..Hub::default() }
+        Hub { core, config, memory, shares, spare_memory_bytes: u64::MAX, ..Hub::default() }
     }
 
     pub fn set_term(&mut self, term: u64) {
         self.term = term;
+    }
+
+    /// Sets how much more memory the member can use. A watcher is canceled with
+    /// [`NO_MEMORY`](super::NO_MEMORY) if a single revision's events need more.
+    pub fn set_spare_memory_bytes(&mut self, bytes: u64) {
+        self.spare_memory_bytes = bytes;
     }
 
     /// Keeps the history from `pin` on readable, so that live watchers can read the large revision

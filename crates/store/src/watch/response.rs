@@ -157,6 +157,8 @@ pub(super) struct LargeResponse {
     /// The message being built; empty until it has an event.
     last: BytesMut,
     pub(super) events: u64,
+    /// The encoded length of those events.
+    pub(super) bytes: usize,
 }
 
 impl LargeResponse {
@@ -168,7 +170,7 @@ impl LargeResponse {
         fragment_bytes: Option<usize>,
     ) -> Self {
         let (fragments, last) = (Vec::new(), BytesMut::new());
-        LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0 }
+        LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0, bytes: 0 }
     }
 
     /// Appends an event. Returns false if the message would exceed gRPC's size limit.
@@ -187,8 +189,14 @@ impl LargeResponse {
             self.reserve(more);
             event.put_field(&mut self.last, self.previous);
             self.events += 1;
+            self.bytes += more;
         }
         fits
+    }
+
+    /// The length of the message being built: the whole response, or its latest fragment.
+    pub(super) fn message_bytes(&self) -> usize {
+        self.last.len()
     }
 
     /// Makes room for `more` bytes. Growing a buffer copies it within one turn, which took half a

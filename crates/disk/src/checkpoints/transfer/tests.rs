@@ -106,7 +106,7 @@ fn an_outdated_checkpoint_is_not_sent_while_memory_is_short() {
     let order = Arc::new(Order::new(2, 1, Position::START));
     let request = Request::new(JOIN, Position::START);
     let mut upload = own.source(Arc::clone(&order)).upload(request, Release::OWN, 0);
-    order.usage().set_short_of_memory(true);
+    order.usage().set_spare_memory_bytes(0);
     for _ in 0..2 {
         assert!(matches!(upload.step(0), Ok(UploadStep::Send(_))), "it is the latest");
     }

@@ -2,13 +2,16 @@
 //!
 //! A client gets a revision in one response, or in fragments with nothing in between, so nothing is
 //! sent until the whole revision is encoded. That can take a lot of memory, so a core does it for
-//! one watcher at a time.
+//! one watcher at a time, and cancels one for which the member has too little.
 
 use super::super::response::LargeResponse;
 use super::super::watcher::Phase;
-use super::super::{Event, TOO_LARGE, WatcherId};
+use super::super::{Event, NO_MEMORY, TOO_LARGE, WatcherId};
 use super::{Action, Hub, send};
 use crate::sizes;
+
+/// A revision of up to this size is delivered however short the memory is.
+const ALWAYS_SENT_BYTES: usize = 8 << 20;
 
 /// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]
@@ -47,9 +50,19 @@ impl Hub {
         if !wanted.all(|event| assembly.response.push(event)) {
             return self.unreadable(watcher, TOO_LARGE, out);
         }
+        if !self.can_afford(&assembly.response) {
+            return self.unreadable(watcher, NO_MEMORY, out);
+        }
         self.assembly = Some(assembly);
         self.reads.insert(watcher.number);
         out.push(self.read_from(index, next_sub));
+    }
+
+    /// Whether the response may grow further. The spare memory is measured, so it shrinks as the
+    /// response grows. It must still hold a copy of one message in JSON, which is a third larger.
+    fn can_afford(&self, response: &LargeResponse) -> bool {
+        let copy_bytes = response.message_bytes() as u64 / 2 * 3;
+        response.bytes <= ALWAYS_SENT_BYTES || copy_bytes < self.spare_memory_bytes
     }
 
     /// Completes and sends a large revision. `events` starts with its remaining events.

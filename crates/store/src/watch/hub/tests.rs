@@ -10,6 +10,7 @@ use super::*;
 use crate::mvcc::{Value, VersionRef};
 use crate::types::LeaseId;
 
+mod assembly;
 mod model;
 mod runs;
 mod shares;

@@ -34,7 +34,8 @@ impl CheckpointDirector {
     pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
         self.memory = memory;
         let usage = core.order.usage();
-        usage.set_short_of_memory(memory.pressure >= Pressure::High);
+        let is_short = memory.pressure >= Pressure::High;
+        usage.set_spare_memory_bytes(if is_short { 0 } else { memory.room_bytes.max(1) });
         usage.set_index_bytes_max(memory.index_bytes_max);
         self.limit_writes(core, fx);
     }
