@@ -204,23 +204,40 @@ fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// member's core used between two of those responses, which other load on the machine does not add to.
 /// It is `Duration::MAX` if the member stops responding.
 pub fn with_busy_cpu<T>(process: &Process, port: u16, attack: impl FnOnce() -> T) -> (T, Duration) {
+    // From another address, because the attacker's own connections have to wait for it.
+    let socket = connect_from("127.0.0.2", ([127, 0, 0, 1], port).into());
+    let mut http = Http { stream: BufReader::new(socket) };
+    with_probed_busy_cpu(process, || http.request("GET", "/version", b"").is_ok(), attack)
+}
+
+/// The same for the busiest core, between two calls of `probe`, which returns whether the member has
+/// responded.
+pub fn with_probed_busy_cpu<T>(
+    process: &Process,
+    mut probe: impl FnMut() -> bool + Send,
+    attack: impl FnOnce() -> T,
+) -> (T, Duration) {
     let process = procfs::process::Process::new(process.child.id() as i32).expect("it runs");
-    let mut threads = process.tasks().expect("its threads").flatten();
-    let core = threads.find(|it| it.stat().is_ok_and(|it| it.comm == "core-0")).expect("a core");
-    let cpu = || {
+    let threads = process.tasks().expect("its threads").flatten();
+    let cores: Vec<_> =
+        threads.filter(|it| it.stat().is_ok_and(|it| it.comm.starts_with("core-"))).collect();
+    assert!(!cores.is_empty(), "a member has a core");
+    let cpu_of = |core: &procfs::process::Task| {
         let stat = core.stat().ok()?;
         Some(Duration::from_secs(stat.utime + stat.stime) / procfs::ticks_per_second() as u32)
     };
-    // From another address, because the attacker's own connections have to wait for it.
-    let socket = connect_from("127.0.0.2", ([127, 0, 0, 1], port).into());
-    let (is_over, mut http) = (AtomicBool::new(false), Http { stream: BufReader::new(socket) });
+    let is_over = AtomicBool::new(false);
     let poll = || {
         let mut most = Duration::ZERO;
         while !is_over.load(Ordering::SeqCst) {
-            let before = cpu()?;
+            let before: Vec<_> = cores.iter().map(cpu_of).collect();
             pace(Duration::from_millis(5));
-            http.request("GET", "/version", b"").ok()?;
-            most = most.max(cpu()? - before);
+            if !probe() {
+                return None;
+            }
+            for (core, before) in cores.iter().zip(before) {
+                most = most.max(cpu_of(core)? - before?);
+            }
         }
         Some(most)
     };

@@ -10,7 +10,7 @@ use prost::Message;
 use crate::common::grpc::frame;
 
 pub const LEASE: i64 = 7;
-pub const TXN: &str = "/etcdserverpb.KV/Txn";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Just below the default `--max-request-bytes`.
 const REQUEST_BYTES: usize = 1_400_000;
@@ -70,6 +70,15 @@ impl Region {
     pub fn count(&self) -> pb::RangeRequest {
         let (key, range_end) = (vec![self.name].into(), vec![self.name + 1].into());
         pb::RangeRequest { key, range_end, count_only: true, ..Default::default() }
+    }
+
+    /// Counts of single keys from all parts of the region, which are load for the balancer.
+    pub fn spread_reads(&self) -> pb::TxnRequest {
+        let count = |part| {
+            let key = self.key(self.keys * part / LIST_OPERATIONS, 0);
+            Op::RequestRange(pb::RangeRequest { key, count_only: true, ..Default::default() })
+        };
+        txn((0..LIST_OPERATIONS).cycle().take(1000).map(count).collect(), Vec::new())
     }
 
     pub fn puts(&self) -> impl Iterator<Item = pb::TxnRequest> {
@@ -263,7 +272,7 @@ pub struct Call {
 }
 
 impl Call {
-    fn of(path: &'static str, request: &impl Message) -> Call {
+    pub fn of(path: &'static str, request: &impl Message) -> Call {
         Call { path, body: frame(0, &request.encode_to_vec()), is_stream: false }
     }
 
