@@ -581,7 +581,10 @@ impl World {
         if !self.is_checked() {
             return Ok(());
         }
-        self.check_response(place, id, &reply)?;
+        let is_retried = self.has_exceeded_allowance(id, &reply);
+        if !is_retried {
+            self.check_response(place, id, &reply)?;
+        }
         let request = self.checker.request(id);
         self.users.on_reply(id, request, reply.as_ref().ok())?;
         self.restarts.on_reply(id, &reply)?;
@@ -607,6 +610,8 @@ impl World {
             self.checker.lost(id, self.now_ms);
             return Ok(());
         }
+        // What a member would retry must have had no effect, as without a leader.
+        let reply = if is_retried { Err(Error::NoLeader) } else { reply };
         self.checker.on_reply(id, reply, self.now_ms)
     }
 

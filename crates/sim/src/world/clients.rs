@@ -1,9 +1,10 @@
 //! Client and operator actions in the simulated cluster.
 
 use cored_engine::Input;
-use cored_engine::request::{Request, RequestId};
+use cored_engine::request::{Error, Reply, Request, RequestId};
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
+use cored_store::txn::{Allowance, TxnError};
 use cored_store::types::KeyRange;
 use cored_store::watch::{StreamId, WatchInput};
 use pb::watch_request::RequestUnion;
@@ -22,6 +23,14 @@ const BURST_MAX: u64 = 8;
 
 /// More open streams would cost time without adding new cases.
 const STREAMS_MAX: usize = 12;
+
+/// About two rows.
+const SMALL_ALLOWANCE_BYTES: usize = 256;
+
+/// Whether the client's member has reserved little for this write, as it does under load.
+fn has_small_allowance(id: u64, request: &Request) -> bool {
+    id.is_multiple_of(4) && matches!(request, Request::Txn(_) | Request::DeleteRange(_))
+}
 
 impl World {
     pub(super) fn client_acts(&mut self) {
@@ -96,9 +105,20 @@ impl World {
         let auth = &self.members[place.0].cores[place.1].engine.control().auth;
         self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
-        self.record_request(place, RequestId::new(id, permit), &request);
-        self.members[place.0].cores[place.1].request(RequestId::new(id, permit), request);
+        let core = &self.members[place.0].cores[place.1];
+        let mut request_id = RequestId::new(id, permit);
+        if has_small_allowance(id, &request) && core.engine.version().release.has_allowances() {
+            request_id.allowance = Allowance::small(SMALL_ALLOWANCE_BYTES);
+        }
+        self.record_request(place, request_id, &request);
+        self.members[place.0].cores[place.1].request(request_id, request);
         id
+    }
+
+    pub(super) fn has_exceeded_allowance(&self, id: u64, reply: &Result<Reply, Error>) -> bool {
+        use TxnError::{ResponseTooLarge, TooMuchWork};
+        matches!(reply, Err(Error::Rejected(ResponseTooLarge | TooMuchWork)))
+            && self.checker.request(id).is_some_and(|request| has_small_allowance(id, request))
     }
 
     pub(super) fn watcher_acts(&mut self) {
