@@ -46,7 +46,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 const CHUNKS_MAX: usize = 2;
 
-const SHORT_OF_MEMORY: &str = "a slow backup was canceled because memory is short";
+const SHORT_OF_MEMORY: &str = "a backup was canceled because memory is short";
 
 /// Serves backups of a directory's latest checkpoint. All cores share it.
 #[derive(Clone)]

@@ -371,7 +371,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "unresponsive voters count as having space",
         rule: "disk",
         file: "crates/engine/src/engine/coordinator/full_members.rs",
-        replace: "Some((_, at_ms)) if now_ms >= at_ms + SILENT_MS => Space::Silent,",
+        replace: "Some((_, at_ms)) if now_ms >= at_ms + silent_ms => Space::Silent,",
         with: "Some((_, at_ms)) if now_ms < *at_ms => Space::Silent,",
     },
     Mutant {

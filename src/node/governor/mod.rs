@@ -46,8 +46,8 @@ pub(super) struct MemoryGauge(Arc<Published>);
 
 struct Published {
     latest: Mutex<(MemoryUse, Memory)>,
-    /// Whether the engine must be told.
-    has_news: AtomicBool,
+    /// Whether the engine has an outdated state.
+    has_changed: AtomicBool,
 }
 
 impl MemoryGauge {
@@ -57,10 +57,10 @@ impl MemoryGauge {
 
     /// Returns the state if it has changed significantly since the last call.
     pub(super) fn take_change(&self) -> Option<Memory> {
-        if !self.0.has_news.load(SeqCst) {
+        if !self.0.has_changed.load(SeqCst) {
             return None;
         }
-        self.0.has_news.store(false, SeqCst);
+        self.0.has_changed.store(false, SeqCst);
         Some(self.get().1)
     }
 }
@@ -81,8 +81,8 @@ pub(super) struct Governor {
     /// `--value-cache-bytes`, or `u64::MAX`.
     cache_bytes_max: u64,
     gauge: MemoryGauge,
-    /// What the engine was last told.
-    told: Memory,
+    /// The state that the engine has.
+    published: Memory,
     /// When the cores were last told to pause or close clients, unless they have resumed them.
     relieved_ms: Option<u64>,
 }
@@ -96,9 +96,9 @@ impl Governor {
         let clock = Clock::start();
         let mut policy = Policy::new();
         let sample = Sample { memory: meter.measure(), cache_bytes: cache.bytes() };
-        let told = policy.update(sample, clock.now_ms());
-        let latest = Mutex::new((sample.memory, told));
-        let gauge = MemoryGauge(Arc::new(Published { latest, has_news: AtomicBool::new(true) }));
+        let published = policy.update(sample, clock.now_ms());
+        let latest = Mutex::new((sample.memory, published));
+        let gauge = MemoryGauge(Arc::new(Published { latest, has_changed: AtomicBool::new(true) }));
         let cache_bytes_max = configured_cache_bytes.unwrap_or(u64::MAX);
         let governor = Governor {
             meter,
@@ -107,7 +107,7 @@ impl Governor {
             cache,
             cache_bytes_max,
             gauge,
-            told,
+            published,
             relieved_ms: None,
         };
         governor.size_cache(sample);
@@ -147,7 +147,7 @@ impl Governor {
 
     fn measure(&self) -> Sample {
         // The allocator keeps free memory for a second, which must not cost a client anything.
-        if self.told.pressure > Pressure::Low {
+        if self.published.pressure > Pressure::Low {
             allocator::release_free_memory();
         }
         Sample { memory: self.meter.measure(), cache_bytes: self.cache.bytes() }
@@ -156,15 +156,15 @@ impl Governor {
     fn relieve(&mut self, clients: &[ClientMemory], sample: Sample) {
         let now_ms = self.clock.now_ms();
         let relief = self.policy.relief(sample, now_ms);
-        if relief == Relief::default() {
-            if self.relieved_ms.take().is_none() {
-                return;
-            }
-        } else if self.relieved_ms.is_some_and(|ms| now_ms < ms + RELIEF_INTERVAL_MS) {
+        let resumes = relief == Relief::default();
+        let is_due = match self.relieved_ms {
+            Some(ms) => resumes || now_ms >= ms + RELIEF_INTERVAL_MS,
+            None => !resumes,
+        };
+        if !is_due {
             return;
-        } else {
-            self.relieved_ms = Some(now_ms);
         }
+        self.relieved_ms = if resumes { None } else { Some(now_ms) };
         for core in clients {
             core.relieve(relief);
         }
@@ -192,19 +192,19 @@ impl Governor {
     fn publish(&mut self, sample: Sample, memory: Memory) -> bool {
         *self.gauge.0.latest.lock().unwrap_or_else(PoisonError::into_inner) =
             (sample.memory, memory);
-        if !policy::is_news(self.told, memory) {
+        if !policy::is_significant(self.published, memory) {
             return false;
         }
         let MemoryUse { used_bytes, limit_bytes } = sample.memory;
-        let was_short = self.told.pressure >= Pressure::High;
+        let was_short = self.published.pressure >= Pressure::High;
         let is_short = memory.pressure >= Pressure::High;
         if is_short && !was_short {
             tracing::warn!(used_bytes, limit_bytes, "memory is short");
         } else if was_short && !is_short {
             tracing::info!(used_bytes, limit_bytes, "memory is no longer short");
         }
-        self.told = memory;
-        self.gauge.0.has_news.store(true, SeqCst);
+        self.published = memory;
+        self.gauge.0.has_changed.store(true, SeqCst);
         true
     }
 }

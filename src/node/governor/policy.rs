@@ -168,11 +168,11 @@ impl Policy {
 }
 
 /// Whether the change is worth waking the engine for.
-pub(super) fn is_news(told: Memory, now: Memory) -> bool {
+pub(super) fn is_significant(published: Memory, now: Memory) -> bool {
     let differs = |old: u64, new: u64, parts: u64| old.abs_diff(new) > old.max(new) / parts;
-    told.pressure != now.pressure
-        || differs(told.room_bytes, now.room_bytes, 8)
-        || differs(told.index_bytes_max, now.index_bytes_max, 64)
+    published.pressure != now.pressure
+        || differs(published.room_bytes, now.room_bytes, 8)
+        || differs(published.index_bytes_max, now.index_bytes_max, 64)
 }
 
 #[cfg(test)]

@@ -80,21 +80,25 @@ impl SpaceReports {
     }
 
     fn disk(&self, member: u64, now_ms: u64) -> Space {
-        match self.reported.get(&member) {
-            Some((_, at_ms)) if now_ms >= at_ms + SILENT_MS => Space::Silent,
-            Some((report, _)) if report.is_disk_full => Space::Full,
-            Some(_) => Space::Free,
-            None if now_ms >= self.since_ms + SILENT_MS => Space::Silent,
-            None => Space::Unknown,
-        }
+        self.space(member, now_ms, SILENT_MS, |report| report.is_disk_full)
     }
 
     fn memory(&self, member: u64, now_ms: u64) -> Space {
+        self.space(member, now_ms, MEMORY_SILENT_MS, |report| report.is_memory_full)
+    }
+
+    fn space(
+        &self,
+        member: u64,
+        now_ms: u64,
+        silent_ms: u64,
+        is_full: fn(&SpaceReport) -> bool,
+    ) -> Space {
         match self.reported.get(&member) {
-            Some((_, at_ms)) if now_ms >= at_ms + MEMORY_SILENT_MS => Space::Silent,
-            Some((report, _)) if report.is_memory_full => Space::Full,
+            Some((_, at_ms)) if now_ms >= at_ms + silent_ms => Space::Silent,
+            Some((report, _)) if is_full(report) => Space::Full,
             Some(_) => Space::Free,
-            None if now_ms >= self.since_ms + MEMORY_SILENT_MS => Space::Silent,
+            None if now_ms >= self.since_ms + silent_ms => Space::Silent,
             None => Space::Unknown,
         }
     }
