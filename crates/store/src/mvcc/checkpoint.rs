@@ -72,6 +72,7 @@ pub struct Checkpoint {
     versions: u64,
     bytes: u64,
     block_bytes: u64,
+    written_block_bytes: u64,
     index_bytes: u64,
     live_key_bytes: u64,
     last_deleted_bytes: u64,
@@ -168,6 +169,11 @@ impl Checkpoint {
     /// The size of all blocks on disk. A checkpoint rewrites up to this much.
     pub fn block_bytes(&self) -> u64 {
         self.block_bytes
+    }
+
+    /// The part of [`Checkpoint::block_bytes`] that was written last, and not reused.
+    pub fn written_block_bytes(&self) -> u64 {
+        self.written_block_bytes
     }
 
     /// The size of all blocks in memory.

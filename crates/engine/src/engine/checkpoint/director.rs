@@ -1,6 +1,7 @@
 //! The coordinator's side of checkpoints: decides when to start one and drives all cores through
 //! the steps. The parent module lists the steps.
 
+mod early;
 mod memory;
 
 use std::collections::BTreeMap;
@@ -58,14 +59,6 @@ const FULL_LOG_BYTES: u64 = 16 << 20;
 /// move. Sending this much to another core takes about a second.
 const MOVED_BYTES_MAX: u64 = 512 << 20;
 
-/// An early checkpoint, whose only purpose is to keep the logs small, starts when they exceed the
-/// store size by this much.
-const EARLY_LOG_BYTES: u64 = 16 << 20;
-
-/// Rate limit for early checkpoints while clients are writing: 1 MB/s. This keeps their cost well
-/// below 1 % of a CPU. A store that grows faster gets no early checkpoints.
-const EARLY_BYTES_PER_MS: u64 = 1_000;
-
 /// Clients are considered to be writing once the logs have grown by this much since the last
 /// checkpoint.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
@@ -103,7 +96,7 @@ pub struct CheckpointDirector {
     frozen: Growth,
     /// When the logs reached [`WRITING_LOG_BYTES`].
     writing_since_ms: Option<u64>,
-    /// Whether the checkpoint in progress is an early one; see [`EARLY_LOG_BYTES`].
+    /// Whether the checkpoint in progress is an early one; see [`early`].
     is_early: bool,
     /// During a downgrade, whether the older release can read the latest or in-progress checkpoint.
     is_older: bool,
@@ -191,14 +184,6 @@ impl CheckpointDirector {
 
     fn is_quick(&self) -> bool {
         self.latest_bytes() + self.grown.log_bytes <= QUICK_MAX_BYTES
-    }
-
-    fn is_early_due(&self, in_use: u64, now_ms: u64) -> bool {
-        let store_bytes = in_use.max(self.latest_bytes());
-        let is_cheap = |since_ms| now_ms >= since_ms + store_bytes / EARLY_BYTES_PER_MS;
-        self.scales_wal_limit
-            && self.grown.log_bytes >= store_bytes + EARLY_LOG_BYTES
-            && self.writing_since_ms.is_some_and(is_cheap)
     }
 
     /// What is corrupt in the latest checkpoint.
@@ -327,8 +312,8 @@ impl CheckpointDirector {
                 ];
                 if let Some((_, reason)) = reasons.iter().find(|(holds, _)| *holds) {
                     self.decide(reason, core, fx);
-                } else if self.is_early_due(in_use, core.now_ms()) {
-                    self.decide("the logs are much larger than the store", core, fx);
+                } else if let Some(reason) = self.early_reason(in_use, core.now_ms()) {
+                    self.decide(reason, core, fx);
                     self.is_early = true;
                 }
             }

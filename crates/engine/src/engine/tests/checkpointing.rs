@@ -62,6 +62,20 @@ fn checkpoints_come_earlier_when_there_is_little_room() {
 }
 
 #[test]
+fn a_cheap_checkpoint_does_not_wait_for_a_limit() {
+    let mut node = two();
+    measure(&mut node, Memory::ample(u64::MAX));
+    let value = "v".repeat(1 << 20);
+    for (puts, is_due) in [(30, false), (3, true)] {
+        for n in 0..puts {
+            node.put(0, &format!("{puts}/{n}"), &value);
+        }
+        fill(&mut node, 0);
+        assert_eq!(node.build.is_some(), is_due);
+    }
+}
+
+#[test]
 fn writes_are_throttled_under_pressure_even_without_a_build() {
     let mut node = two();
     let ample = Memory::ample(u64::MAX);
