@@ -29,6 +29,7 @@ mod kill_nine;
 mod large_responses;
 mod log;
 mod maintenance;
+mod memory_soak;
 mod network;
 mod old_data;
 mod parked_calls;

@@ -11,7 +11,7 @@ mod select;
 mod suites;
 
 use cache::Cache;
-use suites::{SUITES, Suite};
+use suites::{LONG_SUITES, SUITES, Suite};
 
 const USAGE: &str = "\
 Usage: cargo xtask [--list] [--all | --since COMMIT | SUITE...]
@@ -19,7 +19,7 @@ Usage: cargo xtask [--list] [--all | --since COMMIT | SUITE...]
 Without arguments, runs the gate: the lints, the README's commands, the instruction budgets, the
 suites that the changed paths select, and one more suite, chosen by the commit hash.
 
-  --all           run every suite
+  --all           run every suite, except those that run only by name
   --since COMMIT  run the gate for the changes since this commit
   --list          only print the names of the suites that would run";
 
@@ -46,8 +46,8 @@ fn execute(mut arguments: Vec<&str>) -> io::Result<bool> {
         [] => select::gate(select::base(&cache.passed()).as_deref())?,
         ["--since", base] => select::gate(Some(base))?,
         ["--all"] => SUITES.iter().collect(),
-        _ if arguments.iter().all(|name| SUITES.iter().any(|suite| suite.name == *name)) => {
-            SUITES.iter().filter(|suite| arguments.contains(&suite.name)).collect()
+        _ if arguments.iter().all(|name| every_suite().any(|suite| suite.name == *name)) => {
+            every_suite().filter(|suite| arguments.contains(&suite.name)).collect()
         }
         _ => return Err(usage()),
     };
@@ -71,8 +71,12 @@ fn execute(mut arguments: Vec<&str>) -> io::Result<bool> {
     Ok(!report.has_failed())
 }
 
+fn every_suite() -> impl Iterator<Item = &'static Suite> {
+    SUITES.iter().chain(LONG_SUITES)
+}
+
 fn usage() -> io::Error {
-    let suites = SUITES.iter().map(|suite| format!("\n  {:<20}{}", suite.name, suite.about));
+    let suites = every_suite().map(|suite| format!("\n  {:<20}{}", suite.name, suite.about));
     io::Error::other(format!("{USAGE}\n\nSuites:{}", suites.collect::<String>()))
 }
 

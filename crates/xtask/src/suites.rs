@@ -289,3 +289,19 @@ pub const SUITES: &[Suite] = &[
         steps: &["tests --test integration -- --ignored --nocapture --test-threads 1 network::"],
     },
 ];
+
+/// Too long for the gate and for `--all`. They run only when they are named.
+pub const LONG_SUITES: &[Suite] = &[Suite {
+    name: "memory-soak",
+    about: "hostile clients and heavy use in 128, 256 and 512 MiB, for 20 minutes; only by name",
+    mode: Mode::Alone,
+    needs: &[ROOT, DEBUG],
+    steps: &[r#"export CORED_SOAK_SECONDS=${CORED_SOAK_SECONDS:-1200}
+        runs=() failed=0
+        for mib in 128 256 512; do
+          CORED_SOAK_MIB=$mib tests --test integration memory_soak:: -- --ignored --nocapture &
+          runs+=($!)
+        done
+        for run in "${runs[@]}"; do wait "$run" || failed=1; done
+        [ $failed = 0 ]"#],
+}];

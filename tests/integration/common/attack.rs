@@ -189,12 +189,12 @@ pub fn unread_ranges(server: &Server, range: &pb::RangeRequest, count: u32) -> T
 }
 
 /// `:method POST`, `:scheme http`, then `:path`, `:authority`, `content-type` and `te` as literals.
-fn call_head(path: &str) -> Vec<u8> {
+pub fn call_head(path: &str) -> Vec<u8> {
     let rest = b"\x01\x01x\x0f\x10\x10application/grpc\0\x02te\x08trailers";
     [&[0x83, 0x86, 0x04, path.len() as u8], path.as_bytes(), rest].concat()
 }
 
-fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("short").to_be_bytes();
     let head = [&len[1..], &[kind, flags], &stream.to_be_bytes()].concat();
     [&head, payload].concat()

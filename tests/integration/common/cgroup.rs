@@ -41,6 +41,31 @@ impl Cgroup {
         fs::write(file, bytes.to_string()).expect("the limit is changed");
     }
 
+    /// How many of its processes the kernel has killed for lack of memory.
+    pub fn oom_kills(&self) -> u64 {
+        let text = self.read(["memory.oom_control", "memory.events"]);
+        field(&text, "oom_kill")
+    }
+
+    /// The memory in use, without the page cache.
+    pub fn used_bytes(&self) -> u64 {
+        // The page cache changes between the reads, so the larger of two values is subtracted.
+        let cache_bytes = || {
+            let stat = fs::read_to_string(self.0.join("memory.stat")).expect("statistics");
+            field(&stat, "active_file") + field(&stat, "inactive_file")
+        };
+        let before_bytes = cache_bytes();
+        let usage = self.read(["memory.usage_in_bytes", "memory.current"]);
+        let usage_bytes: u64 = usage.trim().parse().expect("a number");
+        usage_bytes.saturating_sub(before_bytes.max(cache_bytes()))
+    }
+
+    /// Reads a file, given its names in both versions.
+    fn read(&self, names: [&str; 2]) -> String {
+        let text = names.iter().find_map(|name| fs::read_to_string(self.0.join(name)).ok());
+        text.expect("the group has a memory controller")
+    }
+
     /// Starts the command's process in this group.
     pub fn add(&self, command: &mut Command) {
         let processes = File::options().write(true).open(self.0.join("cgroup.procs"));
@@ -56,4 +81,10 @@ impl Drop for Cgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);
     }
+}
+
+/// The number in the line that starts with the word `key`.
+fn field(text: &str, key: &str) -> u64 {
+    let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
+    value.expect("the key exists").parse().expect("a number")
 }

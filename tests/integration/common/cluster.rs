@@ -233,9 +233,14 @@ impl Cluster {
         of[found.expect("just found")]
     }
 
+    /// The output of all processes of a member.
+    pub fn log(&self, at: usize) -> String {
+        self.members[at].before.clone() + &self.members[at].process.output.text()
+    }
+
     /// How often a member has logged that it lost its leader to the election timeout.
     pub fn election_timeouts(&self) -> usize {
-        let logs = self.members.iter().map(|it| it.before.clone() + &it.process.output.text());
+        let logs = (0..self.members.len()).map(|at| self.log(at));
         logs.map(|log| log.matches("for an election timeout").count()).sum()
     }
 
