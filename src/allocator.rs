@@ -2,11 +2,13 @@
 //! searches and coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
 
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut u8;
+    fn mi_malloc_aligned(size: usize, align: usize) -> *mut u8;
     /// Any thread may call it at any time.
     safe fn mi_collect(force: bool);
 }
@@ -21,6 +23,37 @@ pub(crate) fn release_free_memory() {
     mi_collect(true);
 }
 
+/// mimalloc puts blocks of about this range of sizes into pages of 4 MiB, with separate pages for
+/// each thread and size class. It returns a page to the kernel only when all its blocks are free. A
+/// member with 45 MiB of live blocks thus kept 95 MiB.
+const LARGE_BYTES_MIN: usize = 80 << 10;
+const LARGE_BYTES_MAX: usize = 512 << 10;
+
+/// mimalloc maps a block with this alignment separately, and unmaps it when it is freed.
+const MAPPED_ALIGN: usize = 128 << 10;
+
+/// Up to this limit, large blocks are mapped separately. That costs system calls and page faults,
+/// and a larger member could exceed the kernel's default of 65,530 mappings.
+const SMALL_LIMIT_BYTES: u64 = 1 << 30;
+
+static MAPS_LARGE_BLOCKS: AtomicBool = AtomicBool::new(false);
+
+/// Adapts later allocations to the memory that the process can get.
+pub(crate) fn set_limit(limit_bytes: u64) {
+    MAPS_LARGE_BLOCKS.store(limit_bytes <= SMALL_LIMIT_BYTES, Relaxed);
+}
+
+#[inline]
+fn is_mapped(size: usize) -> bool {
+    size > LARGE_BYTES_MIN && size <= LARGE_BYTES_MAX && MAPS_LARGE_BLOCKS.load(Relaxed)
+}
+
+#[cold]
+fn alloc_mapped(size: usize, align: usize) -> *mut u8 {
+    // SAFETY: the function accepts any size, and the alignment is a power of two.
+    unsafe { mi_malloc_aligned(size, align.max(MAPPED_ALIGN)) }
+}
+
 /// mimalloc. Its crate passes every allocation to `mi_malloc_aligned`, which takes twice as long as
 /// `mi_malloc`, and ten times as long whenever a page's list of free blocks is empty.
 pub struct Allocator;
@@ -30,6 +63,9 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if is_mapped(layout.size()) {
+            return alloc_mapped(layout.size(), layout.align());
+        }
         let is_aligned = layout.align() <= align_of::<usize>();
         // SAFETY: the caller upholds the contract of `alloc`, and `mi_malloc` accepts any size.
         unsafe { if is_aligned { mi_malloc(layout.size()) } else { MiMalloc.alloc(layout) } }
@@ -37,6 +73,10 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        let mut layout = layout;
+        if is_mapped(layout.size()) {
+            layout = layout.align_to(MAPPED_ALIGN).unwrap_or(layout);
+        }
         // SAFETY: the caller upholds the same contract.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
@@ -49,14 +89,49 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller upholds the same contract.
-        unsafe { MiMalloc.realloc(block, layout, size) }
+        if !is_mapped(size) {
+            // SAFETY: the caller upholds the same contract.
+            return unsafe { MiMalloc.realloc(block, layout, size) };
+        }
+        let new = alloc_mapped(size, layout.align());
+        if !new.is_null() {
+            // SAFETY: the blocks are distinct, and both have at least the copied size. The caller
+            // no longer uses the old one.
+            unsafe {
+                new.copy_from_nonoverlapping(block, layout.size().min(size));
+                MiMalloc.dealloc(block, layout);
+            }
+        }
+        new
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_blocks_of_a_small_member_are_mapped_separately() {
+        set_limit(128 << 20);
+        let small = Layout::new::<[u8; 1000]>();
+        for size in [LARGE_BYTES_MIN + 1, 256 << 10, LARGE_BYTES_MAX] {
+            let large = Layout::from_size_align(size, 1).expect("a valid layout");
+            // SAFETY: no size is zero, all accesses are within initialized parts of the blocks, and
+            // each block is freed once, with its layout.
+            unsafe {
+                let old = Allocator.alloc(small);
+                old.write_bytes(7, small.size());
+                let grown = Allocator.realloc(old, small, size);
+                assert_eq!(std::slice::from_raw_parts(grown, small.size()), [7; 1000]);
+                let zeroed = Allocator.alloc_zeroed(large);
+                assert!(std::slice::from_raw_parts(zeroed, size).iter().all(|byte| *byte == 0));
+                for block in [grown, zeroed, Allocator.alloc(large)] {
+                    assert!(!block.is_null() && block.addr() % MAPPED_ALIGN == 0);
+                    Allocator.dealloc(block, large);
+                }
+            }
+        }
+    }
 
     #[test]
     fn blocks_have_their_alignment() {

@@ -46,6 +46,7 @@ impl StoredState {
         reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
         let huge_pages = cored_os::allow_huge_pages(false);
+        crate::allocator::set_limit(cored_os::memory_bytes());
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
         let corrupt = |failure: Failure| failure.in_cluster(has_others);
         let mut settings = super::governor::value_settings(config.value_cache_bytes);

@@ -133,6 +133,7 @@ impl Governor {
                     wake_engine();
                 }
                 huge_pages::set_affordable(memory.room_bytes >= HUGE_PAGES_ROOM_BYTES);
+                allocator::set_limit(sample.memory.limit_bytes);
                 if memory.pressure >= Pressure::High {
                     backups.cancel_outdated();
                 }
