@@ -97,6 +97,12 @@ pub(crate) fn uring() -> Result<(), Failure> {
     Ok(())
 }
 
+/// The leader holds several copies of a write's response within one turn. The governor cannot react
+/// that fast, and has no connection to close if a follower has forwarded the write.
+pub(super) fn write_rows_bytes_max(memory_bytes: u64) -> usize {
+    ((memory_bytes / 64) as usize).clamp(2 << 20, cored_store::txn::RESPONSE_BYTES_MAX)
+}
+
 /// The sizes of the pools that a core's clients share. Each gets a sixteenth of the memory, within
 /// bounds that suit the largest requests and responses.
 pub(super) struct ClientPools {

@@ -229,3 +229,23 @@ fn a_watcher_of_more_deleted_values_than_the_memory_holds_is_canceled() {
     assert_eq!(response["result"]["events"].as_array().map(Vec::len), Some(128));
     server.assert_serves();
 }
+
+#[test]
+fn a_small_member_builds_no_large_response_to_a_write() {
+    let Some(cgroup) = Cgroup::with_memory("rows", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let value = "v".repeat(1 << 20);
+    for n in 0..3 {
+        server.put_large(&format!("a{n}"), &value);
+    }
+    let range = json!({ "request_range": { "key": b64("a"), "range_end": b64("b") } });
+    let put = |key: &str| json!({ "request_put": { "key": b64(key) } });
+    let txn = |operations: Value| server.call("/v3/kv/txn", &json!({ "success": operations }));
+    let (_, deferred) = txn(json!([put("c"), range]));
+    assert_eq!(deferred["responses"][1]["response_range"]["kvs"].as_array().map(Vec::len), Some(3));
+    // The state between two writes cannot be read from the history.
+    assert_ne!(txn(json!([put("a8"), range, put("a9")])).0, 200);
+    assert_eq!(server.get("a8"), None);
+}

@@ -114,6 +114,8 @@ pub type ProfileFuture = Pin<Box<dyn Future<Output = std::io::Result<Vec<u8>>>>>
 pub struct Settings {
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
+    /// The most bytes of rows that the engine builds for a write's response. More are deferred.
+    pub write_rows_bytes_max: usize,
     /// `--advertise-client-urls`.
     pub client_urls: Vec<String>,
     pub leader: Arc<Leader>,

@@ -33,7 +33,12 @@ impl Api {
         {
             return small;
         }
-        if rows_bytes == 0 { Allowance::NONE } else { Allowance::of(rows_bytes) }
+        if rows_bytes == 0 { Allowance::NONE } else { self.capped_allowance(rows_bytes) }
+    }
+
+    /// Allows `rows_bytes`, or as much as this member has memory for.
+    pub(crate) fn capped_allowance(&self, rows_bytes: usize) -> Allowance {
+        Allowance::of(rows_bytes.min(self.settings.write_rows_bytes_max))
     }
 }
 

@@ -154,14 +154,23 @@ impl Api {
             Err(error) => self.write_error(error).await,
         };
         if attempts::has_exceeded(allowance, &status) {
-            return Box::pin(self.attempt_kv(call, message, Some(allowance.larger()))).await;
+            let mut larger = self.capped_allowance(allowance.larger().rows_bytes());
+            // A put has only one row, which cannot be deferred.
+            if matches!(decode_kv(call.method, message)?, Request::Put(_)) {
+                larger = allowance.larger();
+            }
+            if larger != allowance {
+                return Box::pin(self.attempt_kv(call, message, Some(larger))).await;
+            }
         }
         if status != Status::RESPONSE_TOO_LARGE {
             return Err(status);
         }
         let request = decode_kv(call.method, message)?;
         let bytes = attempts::reservation_bytes(&request, message.len(), Allowance::NONE);
-        let held = call.memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
+        let mut held = call.memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
+        // It also limits the rows that cannot be deferred.
+        held.allowance = allowance;
         let deferred = match request {
             Request::Txn(txn) => self.txn_deferred(&call.who, txn, held).await,
             Request::DeleteRange(it) => self.delete_range_deferred(&call.who, it, held).await,

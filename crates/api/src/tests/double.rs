@@ -68,6 +68,7 @@ pub struct Stream {
 
 pub fn settings() -> Settings {
     Settings {
+        write_rows_bytes_max: cored_store::txn::RESPONSE_BYTES_MAX,
         source: None,
         follow_reads_locally: false,
         max_request_bytes: 3 << 19,
