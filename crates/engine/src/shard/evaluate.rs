@@ -180,6 +180,15 @@ impl Shard {
     }
 }
 
+/// Whether either branch of a request deletes a range of keys.
+pub fn has_range_delete(request: &Request) -> bool {
+    match request {
+        Request::DeleteRange(delete) => !delete.range_end.is_empty(),
+        Request::Txn(txn) => any_delete(txn, &mut |delete| !delete.range_end.is_empty()),
+        _ => false,
+    }
+}
+
 fn any_delete(txn: &pb::TxnRequest, test: &mut dyn FnMut(&pb::DeleteRangeRequest) -> bool) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Op::RequestDeleteRange(delete)) => test(delete),

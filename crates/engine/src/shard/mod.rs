@@ -9,7 +9,7 @@ mod evaluate;
 mod reads;
 
 pub use apply::OutgoingEvents;
-pub use evaluate::{Context, Outcome, WRITE_KEYS};
+pub use evaluate::{Context, Outcome, WRITE_KEYS, has_range_delete};
 pub use reads::{Coverage, HistoryReply, RangeTooLarge, Rows, SLICE_BYTES, encode_kvs, page_rows};
 
 use std::sync::Arc;

@@ -320,6 +320,11 @@ impl TxnReads {
         self.paused.is_some() || !self.unlisted.is_empty()
     }
 
+    /// The memory of the keys to delete that were listed so far. Applying them takes as much again.
+    pub fn listed_bytes(&self) -> usize {
+        self.listed_bytes
+    }
+
     /// The limit that the transaction exceeded, if any. The rows are then incomplete.
     pub fn rejection(&self) -> Option<TxnError> {
         if self.work_keys > self.state.limits.txn_work_keys {

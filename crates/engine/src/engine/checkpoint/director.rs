@@ -102,6 +102,8 @@ pub struct CheckpointDirector {
     is_older: bool,
     /// The per-core client write limit in bytes per second, if any.
     write_limit: Option<u64>,
+    /// See `Core::deletions_max`.
+    deletions_max: usize,
     /// The number of cores that have sent their final growth report at shutdown.
     stopping: u16,
     /// At shutdown, the deadline for the checkpoint in progress.
@@ -136,6 +138,7 @@ impl CheckpointDirector {
             is_early: false,
             is_older: false,
             write_limit: None,
+            deletions_max: usize::MAX,
             stopping: 0,
             stop_ms: None,
         }
@@ -566,6 +569,7 @@ impl CheckpointDirector {
 
     /// Updates the write limit; see [`backpressure`](crate::engine::requests::backpressure).
     fn limit_writes(&mut self, core: &mut Core, fx: &mut Effects) {
+        self.limit_deletions(core, fx);
         let is_building = self.stage.is_building();
         let limit = write_limit::bytes_per_s(self.due(), self.frozen, self.grown, core.core_count);
         let mut limit = limit.filter(|_| is_building);

@@ -188,7 +188,7 @@ impl LeaseRevocations {
                 }
             }
         }
-        self.is_under_way = !self.waiting.is_empty();
+        self.is_under_way = !self.waiting.is_empty() && core.deletions_max > 0;
         self.is_under_way
     }
 

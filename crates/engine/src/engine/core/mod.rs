@@ -68,6 +68,9 @@ pub(super) struct Core {
     pub(super) core_count: u16,
     pub(super) lane_count: u16,
     pub(super) limits: Limits,
+    /// How many latched range deletions this core may run at a time. At 0, all range deletions and
+    /// lease revocations wait until a checkpoint has freed memory.
+    pub(super) deletions_max: usize,
     pub(super) timeouts: Timeouts,
     pub(super) order: Arc<Order>,
     pub(super) members: Membership,
@@ -130,6 +133,7 @@ impl Core {
             core_count,
             lane_count,
             limits,
+            deletions_max: usize::MAX,
             timeouts,
             order,
             members,

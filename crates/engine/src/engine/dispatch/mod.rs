@@ -270,6 +270,10 @@ fn on_checkpoint(
             engine.coordinate(|it, core| it.checkpoint.grown(core, growth, last, fx));
         }
         Message::Backpressure(bytes_per_s) => engine.backpressure.limit(core, bytes_per_s),
+        Message::Deletions(most) => {
+            core.deletions_max = most;
+            core.want_turn();
+        }
         Message::NeedsCheckpoint(behind) => fx.start(BackgroundWork::CatchUp(behind)),
     }
 }

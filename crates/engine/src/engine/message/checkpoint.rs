@@ -34,6 +34,8 @@ pub enum Message {
     },
     /// The receiver's client write limit in bytes per second, or `None` for no limit.
     Backpressure(Option<u64>),
+    /// The receiver's new `Core::deletions_max`.
+    Deletions(usize),
     /// To the coordinator: this member is missing entries that another member has only in its
     /// checkpoint (R16).
     NeedsCheckpoint(NeedsCheckpoint),

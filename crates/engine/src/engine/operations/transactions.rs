@@ -2,13 +2,17 @@
 //! (R12). Each shard in turn gets a *claim*, which latches the keys and returns what the
 //! transaction reads there (`txn::reads`). This core then evaluates the transaction and logs it
 //! (`claims`).
+//!
+//! A range deletion is a small request that can take much memory: for its list of keys, its log
+//! entries, and its tombstones until the next checkpoint. So the number that run at a time depends on
+//! the spare memory, and a large one is rejected if that would not hold it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_store::probe::probe;
 use cored_store::txn::reads::TxnReads;
-use cored_store::txn::{self, Footprint};
+use cored_store::txn::{self, Footprint, TxnError};
 use cored_store::types::{LaneId, Position};
 use cored_store::work::Meter;
 
@@ -18,7 +22,10 @@ use crate::engine::requests::writes::{as_txn, delete_reply};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
-use crate::shard::WRITE_KEYS;
+use crate::shard::{WRITE_KEYS, has_range_delete};
+
+/// However short the memory is, a deletion may have this fraction (1/n) of the largest size.
+const ALWAYS_DELETED_DIVISOR: usize = 8;
 
 /// The transactions that this core runs, because one of its lanes will log them.
 #[derive(Default)]
@@ -28,6 +35,10 @@ pub struct CrossShardTransactions {
     paused: VecDeque<ClaimId>,
     /// Transactions whose records are logged but not yet applied.
     logged: BTreeSet<ClaimId>,
+    /// The running transactions that delete a range, with the bytes of the keys that they have listed.
+    deleting: BTreeMap<ClaimId, usize>,
+    /// Those that wait to begin. The limit on the requests in flight bounds them.
+    waiting_deletions: VecDeque<(Origin, Request)>,
 }
 
 struct CrossShardTransaction {
@@ -56,16 +67,42 @@ impl CrossShardTransaction {
 
 impl CrossShardTransactions {
     pub fn is_empty(&self) -> bool {
-        self.running.is_empty()
+        self.running.is_empty() && self.waiting_deletions.is_empty()
     }
 
     pub fn leave(&mut self) {
         *self = CrossShardTransactions::default();
     }
 
+    pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
+        let can_delete = self.waiting_deletions.is_empty() && self.can_delete(core);
+        if !can_delete && has_range_delete(&request) {
+            probe("a deletion waits for memory");
+            return self.waiting_deletions.push_back((origin, request));
+        }
+        self.start(core, origin, request, fx);
+    }
+
+    fn can_delete(&self, core: &Core) -> bool {
+        self.deleting.len() < core.deletions_max || core.is_stopping() && self.deleting.is_empty()
+    }
+
+    /// Notes how much a deletion has listed, and returns whether it may continue.
+    fn can_afford(&mut self, core: &Core, op: ClaimId, listed_bytes: usize) -> bool {
+        let Some(own_bytes) = self.deleting.get_mut(&op) else { return true };
+        *own_bytes = listed_bytes;
+        let usage = core.order.usage();
+        if listed_bytes <= usage.deleted_key_bytes() / ALWAYS_DELETED_DIVISOR {
+            return true;
+        }
+        // The measurement may not include the lists yet.
+        let needed_bytes = 2 * self.deleting.values().sum::<usize>();
+        needed_bytes as u64 <= usage.spare_memory_bytes()
+    }
+
     /// Starts a transaction, or forwards it if the range map says that another core's lane must log
     /// it.
-    pub fn begin(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
+    fn start(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
         // On a standby, reject writes before reading anything. Imports ignore latches, so the last
         // import could change the keys and promote the standby before this is evaluated.
         if core.control.standby.is_active
@@ -90,6 +127,9 @@ impl CrossShardTransactions {
         }
         let claims = Claims::new(core, Vec::new());
         let op = claims.op;
+        if has_range_delete(&request) {
+            self.deleting.insert(op, 0);
+        }
         let left = parts.clone().into_iter();
         let mut limits = origin.id.allowance.restrict(&txn, core.limits);
         limits.deleted_key_bytes = core.order.usage().deleted_key_bytes();
@@ -102,12 +142,15 @@ impl CrossShardTransactions {
     }
 
     pub fn claimed(&mut self, core: &mut Core, op: ClaimId, result: ClaimResult, fx: &mut Effects) {
-        let running = self.running.get_mut(&op).expect("a running operation");
         match result {
             ClaimResult::Reads(reads) => {
                 if let Some(rejection) = reads.rejection() {
                     return self.reject(core, op, rejection.into(), fx);
                 }
+                if !self.can_afford(core, op, reads.listed_bytes()) {
+                    return self.reject(core, op, TxnError::RecordTooLarge.into(), fx);
+                }
+                let running = self.running.get_mut(&op).expect("a running operation");
                 running.reads = reads;
                 if running.reads.is_paused() {
                     self.paused.push_back(op);
@@ -141,6 +184,15 @@ impl CrossShardTransactions {
         for op in self.logged.extract_if(.., is_applied).collect::<Vec<_>>() {
             self.end(core, op, fx);
         }
+        if self.can_delete(core)
+            && let Some((origin, request)) = self.waiting_deletions.pop_front()
+        {
+            // The queue has already given it a step.
+            core.meter.begin_timed_step();
+            self.start(core, origin, request, fx);
+            core.meter.end_timed_step();
+            core.want_turn();
+        }
     }
 
     /// Counts a shard that has applied a transaction's record, and finishes the transaction after
@@ -170,6 +222,8 @@ impl CrossShardTransactions {
     fn end(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) -> (Origin, Request) {
         let ended = self.running.remove(&op).expect("a running operation");
         self.logged.remove(&op);
+        self.deleting.remove(&op);
+        core.want_turn_if(!self.waiting_deletions.is_empty());
         ended.claims.release(core, fx);
         (ended.origin, ended.request)
     }

@@ -1,7 +1,7 @@
 //! Write backpressure. During a checkpoint build, memory and the log keep growing, so writes are
 //! throttled more as either nears its limit, but never stopped. The coordinator sets a per-core
-//! rate in bytes per second, and each core delays the excess. Reads and deletions are never
-//! delayed.
+//! rate in bytes per second, and each core delays the excess. Reads and deletions are not
+//! counted.
 //!
 //! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
 //! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other

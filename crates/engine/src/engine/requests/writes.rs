@@ -13,7 +13,7 @@ use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::{core::Core, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
-use crate::shard::Outcome;
+use crate::shard::{Outcome, has_range_delete};
 
 /// Where some keys are, relative to a local shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,7 +77,8 @@ impl Core {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
         }
-        if self.lanes[index].shard.has_large_delete(&request) {
+        let awaits_memory = self.deletions_max == 0 && has_range_delete(&request);
+        if awaits_memory || self.lanes[index].shard.has_large_delete(&request) {
             self.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }

@@ -114,10 +114,10 @@ fn the_index_is_full_until_a_compaction_has_made_room() {
     assert_eq!(put(&mut node), Err(Error::NoSpace));
     assert!(is_full(&node) && node.build.is_none(), "another checkpoint would free nothing");
 
-    let delete =
-        pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+    // So many keys could otherwise be deleted only in steps.
     measure(&mut node, Memory::ample(2000));
-    node.call(0, Request::DeleteRange(delete)).expect("a delete");
+    node.log_events.clear();
+    node.call(0, delete_all()).expect("a delete");
     let revision = node.order.watermark().0;
     node.call(0, Request::Compact { revision, physical: false }).expect("compacted");
     // The tombstones remain, and no put could move the revision past them.
@@ -131,6 +131,38 @@ fn the_index_is_full_until_a_compaction_has_made_room() {
         _ => None,
     });
     assert_eq!(changes.collect::<Vec<_>>(), [true, false]);
+}
+
+fn delete_all() -> Request {
+    let (key, range_end) = ("\0".into(), "\0".into());
+    Request::DeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
+#[test]
+fn under_pressure_a_range_deletion_waits_for_the_checkpoint_that_frees_memory() {
+    let mut node = small();
+    fill(&mut node, 15);
+    let pressure = Pressure::Moderate;
+    measure(&mut node, Memory { pressure, room_bytes: 1000, ..Memory::ample(2000) });
+    let before = node.order.watermark();
+    node.send(0, delete_all());
+    node.tick(1000);
+    assert_eq!(node.order.watermark(), before);
+    node.finish_build();
+    node.settle();
+    assert_eq!(node.all(0), "");
+}
+
+#[test]
+fn a_large_deletion_is_rejected_while_the_spare_memory_would_not_hold_it() {
+    let mut node = two();
+    fill(&mut node, 30);
+    let memory = Memory { index_bytes_max: 4000, ..Memory::ample(u64::MAX) };
+    measure(&mut node, Memory { room_bytes: 2000, ..memory });
+    let too_large = cored_store::txn::TxnError::RecordTooLarge;
+    assert_eq!(node.call(0, delete_all()).err(), Some(too_large.into()));
+    measure(&mut node, memory);
+    node.call(0, delete_all()).expect("there is room");
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! How the [measured memory](Memory) changes what the director does.
 
 use super::CheckpointDirector;
+use crate::engine::checkpoint::stage::Stage;
 use crate::engine::core::Core;
+use crate::engine::message::checkpoint::Message;
 use crate::engine::turn::{Effects, Memory, Pressure};
 
 /// Until a checkpoint is complete, the versions can grow to three times the size that made it due.
@@ -10,6 +12,11 @@ const ROOM_PER_DUE_BYTE: u64 = 6;
 
 /// With little room, checkpoints are up to this many times as frequent.
 const DUE_SHRINKS_BY_MAX: u64 = 8;
+
+/// A core runs one range deletion at a time, and another for each of these bytes of room. There is
+/// no limit from `DELETIONS_UNLIMITED` on.
+const ROOM_PER_DELETION_BYTES: u64 = 64 << 20;
+const DELETIONS_UNLIMITED: u64 = 64;
 
 impl CheckpointDirector {
     /// Whether the index has reached its limit. Keys that the latest revision has deleted do not
@@ -46,6 +53,25 @@ impl CheckpointDirector {
         let affordable = self.memory.room_bytes.saturating_add(pending_bytes) / ROOM_PER_DUE_BYTE;
         let most = self.memory.versions_bytes_max;
         affordable.clamp(most / DUE_SHRINKS_BY_MAX, most)
+    }
+
+    /// Updates `Core::deletions_max`. Throttling by the size of a request does not slow deletions.
+    /// They wait only for a checkpoint that can succeed, because on a full disk they are the remedy.
+    pub(super) fn limit_deletions(&mut self, core: &mut Core, fx: &mut Effects) {
+        let pending_bytes = self.frozen.memory_bytes + self.grown.memory_bytes;
+        let has_failed = matches!(self.stage, Stage::Building { retry_at_ms: Some(_), .. });
+        let awaits_checkpoint = self.memory.pressure >= Pressure::Moderate
+            && pending_bytes / 2 >= self.due_memory_bytes()
+            && !has_failed;
+        let most = match self.memory.room_bytes / ROOM_PER_DELETION_BYTES {
+            _ if awaits_checkpoint => 0,
+            DELETIONS_UNLIMITED.. => usize::MAX,
+            further => 1 + further as usize,
+        };
+        if most != self.deletions_max {
+            self.deletions_max = most;
+            core.send_to_all(|| Message::Deletions(most), fx);
+        }
     }
 
     /// Revokes the pins that keep garbage, if the quota or the memory needs the room. A member
