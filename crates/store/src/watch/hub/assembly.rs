@@ -11,7 +11,7 @@ use super::{Action, Hub, send};
 use crate::sizes;
 
 /// A revision of up to this size is delivered however short the memory is.
-const ALWAYS_SENT_BYTES: usize = 8 << 20;
+const ALWAYS_SENT_BYTES: usize = 2 << 20;
 
 /// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]

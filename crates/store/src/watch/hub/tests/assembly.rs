@@ -24,6 +24,6 @@ fn a_watcher_is_canceled_if_a_revision_does_not_fit_in_memory() {
         }
         20
     };
-    assert_eq!([0, 18, 40].map(|spare_mib| read_events(false, spare_mib)), [8, 12, 20]);
-    assert_eq!([0, 18].map(|spare_mib| read_events(true, spare_mib)), [8, 20]);
+    assert_eq!([0, 18, 40].map(|spare_mib| read_events(false, spare_mib)), [2, 12, 20]);
+    assert_eq!([0, 18].map(|spare_mib| read_events(true, spare_mib)), [2, 20]);
 }
