@@ -83,8 +83,9 @@ impl Backpressure {
         if !is_used_up || core.is_leading() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
-        // The leader logs nothing that needs space then, and its deletions are the remedy.
-        if core.control.alarms.is_raised(AlarmType::Nospace) {
+        // The leader logs nothing that needs space then, and its deletions are the remedy, unless
+        // their tombstones wait for a checkpoint here.
+        if core.control.alarms.is_raised(AlarmType::Nospace) && core.deletions_max > 0 {
             return false;
         }
         probe("a follower throttles entries");
