@@ -145,9 +145,15 @@ impl Policy {
         if !(is_critical || self.pressure == Pressure::High && is_recent) {
             return Relief::default();
         }
+        let mut close_bytes = if is_critical { sample.excess_bytes(CRITICAL_PERCENT) } else { 0 };
+        if self.exhausted_since_ms.is_some() {
+            // Closing the excess has not helped. A client can be charged for more than it has used
+            // yet, and waiting requests take over its share.
+            close_bytes = usize::MAX;
+        }
         Relief {
             pause_bytes: sample.excess_bytes(HIGH_PERCENT),
-            close_bytes: if is_critical { sample.excess_bytes(CRITICAL_PERCENT) } else { 0 },
+            close_bytes,
             spared_bytes: (sample.memory.limit_bytes / CLIENTS_SHARE) as usize,
         }
     }
@@ -234,6 +240,7 @@ mod tests {
         assert_eq!(relief_mib(760, 5100), (30, 0));
         assert_eq!(relief_mib(760, 6100), (0, 0));
         assert_eq!(relief_mib(810, 6200), (80, 30));
+        assert_eq!(relief_mib(860, 6300), (130, usize::MAX >> 20));
     }
 
     #[test]
