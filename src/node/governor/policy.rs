@@ -35,6 +35,10 @@ const HIGH_PERCENT: u64 = 75;
 const CRITICAL_PERCENT: u64 = 80;
 const FULL_PERCENT: u64 = 85;
 
+/// Below this limit, the thresholds are up to a tenth lower. What one deletion, response or step of
+/// a checkpoint needs does not shrink with the limit.
+const SMALL_LIMIT_BYTES: u64 = 256 << 20;
+
 /// A level below `Full` lasts until the use is this far below its threshold.
 const HYSTERESIS_PERCENT: u64 = 2;
 
@@ -67,7 +71,9 @@ pub(super) struct Sample {
 
 impl Sample {
     fn percent(&self, percent: u64) -> u64 {
-        self.memory.limit_bytes / 100 * percent
+        let limit_bytes = self.memory.limit_bytes;
+        let margin_bytes = SMALL_LIMIT_BYTES.saturating_sub(limit_bytes).min(limit_bytes) / 10;
+        (limit_bytes - margin_bytes) / 100 * percent
     }
 
     fn cache_min_bytes(&self) -> u64 {
@@ -241,6 +247,15 @@ mod tests {
         assert_eq!(relief_mib(760, 6100), (0, 0));
         assert_eq!(relief_mib(810, 6200), (80, 30));
         assert_eq!(relief_mib(860, 6300), (130, usize::MAX >> 20));
+    }
+
+    #[test]
+    fn a_small_member_keeps_a_larger_share_free() {
+        let full_mib = |limit_mib| {
+            let memory = MemoryUse { limit_bytes: limit_mib * MIB, used_bytes: 0 };
+            Policy::new().update(Sample { memory, cache_bytes: 0 }, 0).room_bytes / MIB
+        };
+        assert_eq!([128, 256].map(full_mib), [97, 217]);
     }
 
     #[test]
