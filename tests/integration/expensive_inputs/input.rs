@@ -72,13 +72,16 @@ impl Region {
         pb::RangeRequest { key, range_end, count_only: true, ..Default::default() }
     }
 
-    /// Counts of single keys from all parts of the region, which are load for the balancer.
+    /// Counts of single keys from all parts of the region, which are load for the balancer. It does
+    /// not see those of nested transactions.
     pub fn spread_reads(&self) -> pb::TxnRequest {
+        const PARTS: usize = 128;
         let count = |part| {
-            let key = self.key(self.keys * part / LIST_OPERATIONS, 0);
-            Op::RequestRange(pb::RangeRequest { key, count_only: true, ..Default::default() })
+            let key = self.key(self.keys * part / PARTS, 0);
+            let range = pb::RangeRequest { key, count_only: true, ..Default::default() };
+            pb::RequestOp { request: Some(Op::RequestRange(range)) }
         };
-        txn((0..LIST_OPERATIONS).cycle().take(1000).map(count).collect(), Vec::new())
+        pb::TxnRequest { success: (0..PARTS).map(count).collect(), ..Default::default() }
     }
 
     pub fn puts(&self) -> impl Iterator<Item = pb::TxnRequest> {

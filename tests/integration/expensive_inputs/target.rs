@@ -94,7 +94,13 @@ impl Target {
     ) -> Target {
         let flags = |_| {
             let quota = "--quota-backend-bytes=8589934592".to_owned();
-            vec![format!("--cores={}", setup.cores()), quota, LONG_ELECTION_TIMEOUT.to_owned()]
+            let cores = format!("--cores={}", setup.cores());
+            let mut flags = vec![cores, quota, LONG_ELECTION_TIMEOUT.to_owned()];
+            if setup == Setup::SeveralCores {
+                // Moves are logged only at this level.
+                flags.push("--log-level=debug".to_owned());
+            }
+            flags
         };
         let cluster = Cluster::start_many_with(setup.members(), flags, |command| {
             if let Some(cgroup) = cgroup {
