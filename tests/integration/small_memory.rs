@@ -61,13 +61,15 @@ fn write(port: u16, run: usize) -> usize {
     written.into_inner()
 }
 
-/// The first run has no memory limit, so it takes no checkpoint and leaves all data in the WAL.
+/// The first run has no memory limit and no early checkpoints, so it leaves all data in the WAL.
 #[test]
 fn startup_without_enough_memory_reports_how_much_it_needs() {
     let Some(cgroup) = Cgroup::with_memory("less", 160 << 20) else {
         return common::skip("permission to create a cgroup with a memory limit");
     };
-    let mut server = Server::start();
+    let mut server = Server::start_with(|command| {
+        command.arg("--checkpoint-wal-bytes=1073741824");
+    });
     let value = "v".repeat(1 << 20);
     for n in 0..100 {
         server.put_large(&n.to_string(), &value);

@@ -182,7 +182,12 @@ impl CheckpointDirector {
         if is_awaited || self.defragmentation.is_some() || self.write_limit.is_some() {
             return 100;
         }
-        write_limit::build_percent(self.due(), self.grown)
+        let mut due = self.due();
+        if self.is_early {
+            // It should be complete when the next early one is due.
+            due.memory_bytes = due.memory_bytes.min(self.early_memory_bytes());
+        }
+        write_limit::build_percent(due, self.grown)
     }
 
     fn is_quick(&self) -> bool {
@@ -315,7 +320,7 @@ impl CheckpointDirector {
                 ];
                 if let Some((_, reason)) = reasons.iter().find(|(holds, _)| *holds) {
                     self.decide(reason, core, fx);
-                } else if let Some(reason) = self.early_reason(in_use, core.now_ms()) {
+                } else if let Some(reason) = self.early_reason(core, in_use) {
                     self.decide(reason, core, fx);
                     self.is_early = true;
                 }

@@ -76,6 +76,21 @@ fn a_cheap_checkpoint_does_not_wait_for_a_limit() {
 }
 
 #[test]
+fn an_early_build_speeds_up_before_the_next_is_due() {
+    let mut node = two();
+    measure(&mut node, Memory::ample(u64::MAX));
+    let value = "v".repeat(1 << 20);
+    for (puts, speeds_up) in [(33, false), (4, false), (12, true)] {
+        for n in 0..puts {
+            node.put(0, &format!("{puts}/{n}"), &value);
+        }
+        fill(&mut node, 0);
+        assert!(node.build.is_some());
+        assert_eq!(node.speedups > 0, speeds_up);
+    }
+}
+
+#[test]
 fn writes_are_throttled_under_pressure_even_without_a_build() {
     let mut node = two();
     let ample = Memory::ample(u64::MAX);
