@@ -318,7 +318,7 @@ fn settings(shared: &Shared) -> Settings {
     let ticks = config.election.as_millis() / config.heartbeat.as_millis();
     let least_ms = ticks * 3 / 2 * config.heartbeat.as_millis();
     Settings {
-        write_rows_bytes_max: super::limits::write_rows_bytes_max(cored_os::memory_bytes()),
+        write_rows_bytes_max: super::limits::write_rows_bytes_max(shared.memory_bytes),
         max_request_bytes: config.max_request_bytes,
         max_txn_ops: config.max_txn_ops,
         client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),

@@ -33,6 +33,12 @@ use crate::work::Meter;
 const PREFETCHED_KEYS_MAX: usize = 2048;
 const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
+/// The part of [`Limits::deleted_key_bytes`] that a request may delete however full the member is, so
+/// that its keys can always be deleted in steps.
+pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
+    deleted_key_bytes / 8
+}
+
 /// A transaction's reads from the shards visited so far.
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
@@ -304,8 +310,8 @@ impl TxnReads {
             self.listed_bytes += chunk.bytes().len() + chunk.count() * VERSION_BYTES / 2;
             let half_bytes =
                 store.checkpoint().map_or(0, |checkpoint| checkpoint.index_bytes() as usize / 2);
-            // However full the member is, its keys can be deleted in steps.
-            self.index_bytes = half_bytes.min(self.state.limits.deleted_key_bytes / 8 * 7);
+            let limit_bytes = self.state.limits.deleted_key_bytes;
+            self.index_bytes = half_bytes.min(limit_bytes - guaranteed_deletion_bytes(limit_bytes));
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_store::probe::probe;
-use cored_store::txn::reads::TxnReads;
+use cored_store::txn::reads::{self, TxnReads};
 use cored_store::txn::{self, Footprint, TxnError};
 use cored_store::types::{LaneId, Position};
 use cored_store::work::Meter;
@@ -23,9 +23,6 @@ use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Reply, ReplyBody, Request};
 use crate::route::{Claim, ClaimId};
 use crate::shard::{WRITE_KEYS, has_range_delete};
-
-/// However short the memory is, a deletion may have this fraction (1/n) of the largest size.
-const ALWAYS_DELETED_DIVISOR: usize = 8;
 
 /// The transactions that this core runs, because one of its lanes will log them.
 #[derive(Default)]
@@ -88,11 +85,11 @@ impl CrossShardTransactions {
     }
 
     /// Notes how much a deletion has listed, and returns whether it may continue.
-    fn can_afford(&mut self, core: &Core, op: ClaimId, listed_bytes: usize) -> bool {
+    fn has_memory_for(&mut self, core: &Core, op: ClaimId, listed_bytes: usize) -> bool {
         let Some(own_bytes) = self.deleting.get_mut(&op) else { return true };
         *own_bytes = listed_bytes;
         let usage = core.order.usage();
-        if listed_bytes <= usage.deleted_key_bytes() / ALWAYS_DELETED_DIVISOR {
+        if listed_bytes <= reads::guaranteed_deletion_bytes(usage.deleted_key_bytes()) {
             return true;
         }
         // The measurement may not include the lists yet.
@@ -147,7 +144,7 @@ impl CrossShardTransactions {
                 if let Some(rejection) = reads.rejection() {
                     return self.reject(core, op, rejection.into(), fx);
                 }
-                if !self.can_afford(core, op, reads.listed_bytes()) {
+                if !self.has_memory_for(core, op, reads.listed_bytes()) {
                     return self.reject(core, op, TxnError::RecordTooLarge.into(), fx);
                 }
                 let running = self.running.get_mut(&op).expect("a running operation");

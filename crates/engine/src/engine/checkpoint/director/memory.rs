@@ -47,10 +47,15 @@ impl CheckpointDirector {
         self.limit_writes(core, fx);
     }
 
+    /// The memory of the versions that no complete checkpoint has.
+    fn pending_memory_bytes(&self) -> u64 {
+        self.frozen.memory_bytes + self.grown.memory_bytes
+    }
+
     /// The memory of new versions at which the next checkpoint is due.
     pub(super) fn due_memory_bytes(&self) -> u64 {
-        let pending_bytes = self.frozen.memory_bytes + self.grown.memory_bytes;
-        let affordable = self.memory.room_bytes.saturating_add(pending_bytes) / ROOM_PER_DUE_BYTE;
+        let room_bytes = self.memory.room_bytes.saturating_add(self.pending_memory_bytes());
+        let affordable = room_bytes / ROOM_PER_DUE_BYTE;
         let most = self.memory.versions_bytes_max;
         affordable.clamp(most / DUE_SHRINKS_BY_MAX, most)
     }
@@ -58,10 +63,9 @@ impl CheckpointDirector {
     /// Updates `Core::deletions_max`. Throttling by the size of a request does not slow deletions.
     /// They wait only for a checkpoint that can succeed, because on a full disk they are the remedy.
     pub(super) fn limit_deletions(&mut self, core: &mut Core, fx: &mut Effects) {
-        let pending_bytes = self.frozen.memory_bytes + self.grown.memory_bytes;
         let has_failed = matches!(self.stage, Stage::Building { retry_at_ms: Some(_), .. });
         let awaits_checkpoint = self.memory.pressure >= Pressure::Moderate
-            && pending_bytes / 2 >= self.due_memory_bytes()
+            && self.pending_memory_bytes() / 2 >= self.due_memory_bytes()
             && !has_failed;
         let most = match self.memory.room_bytes / ROOM_PER_DELETION_BYTES {
             _ if awaits_checkpoint => 0,
