@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use super::pending::PendingConfirmations;
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
+use crate::engine::requests::backpressure::size_class;
 use crate::engine::turn::{Effect, Effects};
 use crate::request::{Error, Reply, Request, RequestId};
 
@@ -27,8 +28,8 @@ pub const STOP_NOTICE: u64 = 1 << 61;
 /// limit their own clients, but this member does not rely on that.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 
-/// The limit on the keys and values of forwarded writes, while memory is short. They are throttled
-/// then, and the followers that send them may have far more memory.
+/// The limit on the keys and values of the forwarded writes of one size class, while memory is short.
+/// They are throttled then, and the followers that send them may have far more memory.
 const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
 
 pub fn is_forwarded(id: RequestId) -> bool {
@@ -82,7 +83,8 @@ pub struct Replies {
     /// Requests forwarded by other members. On a follower, these are only digest requests.
     forwarded: BTreeMap<RequestId, ForwardedRequest>,
     forwarded_bytes: usize,
-    forwarded_written_bytes: usize,
+    /// By [`size_class`].
+    forwarded_written_bytes: [usize; 2],
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
     latest_request: RequestId,
@@ -96,7 +98,7 @@ impl Replies {
             confirming: PendingConfirmations::default(),
             forwarded: BTreeMap::new(),
             forwarded_bytes: 0,
-            forwarded_written_bytes: 0,
+            forwarded_written_bytes: [0; 2],
             as_follower: BTreeMap::new(),
             intake: Intake::default(),
             latest_request: RequestId::of_member(0),
@@ -121,7 +123,8 @@ impl Replies {
         is_short_of_memory: bool,
     ) -> Option<RequestId> {
         let written_bytes = request.cost_bytes().unwrap_or(0) as usize;
-        let has_many_writes = self.forwarded_written_bytes >= FORWARDED_BYTES_WHEN_SHORT;
+        let has_many_writes =
+            self.forwarded_written_bytes[size_class(written_bytes)] >= FORWARDED_BYTES_WHEN_SHORT;
         let yields = is_short_of_memory && has_many_writes && written_bytes > 0;
         if yields || self.forwarded_bytes >= FORWARDED_BYTES_MAX {
             return None;
@@ -129,7 +132,7 @@ impl Replies {
         let id = RequestId { number: FORWARDED | number, ..requester.id };
         let bytes = request.memory_bytes(id.allowance);
         self.forwarded_bytes += bytes;
-        self.forwarded_written_bytes += written_bytes;
+        self.forwarded_written_bytes[size_class(written_bytes)] += written_bytes;
         self.forwarded.insert(id, ForwardedRequest { from, requester, written_bytes, bytes });
         Some(id)
     }
@@ -179,7 +182,7 @@ impl Replies {
             self.forwarded.remove(&id)
         {
             self.forwarded_bytes -= bytes;
-            self.forwarded_written_bytes -= written_bytes;
+            self.forwarded_written_bytes[size_class(written_bytes)] -= written_bytes;
             fx.peers.push((from, PeerMessage::Reply { requester, reply, others: self.others }));
         }
     }
@@ -229,7 +232,7 @@ impl Replies {
     pub fn fail(&mut self, fx: &mut Effects) {
         fx.rare.push(Effect::Fail(self.latest_request, Error::LeaderChanged));
         self.forwarded_bytes = 0;
-        self.forwarded_written_bytes = 0;
+        self.forwarded_written_bytes = [0; 2];
         for ForwardedRequest { from, requester, .. } in
             std::mem::take(&mut self.forwarded).into_values()
         {

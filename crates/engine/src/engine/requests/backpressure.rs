@@ -113,7 +113,7 @@ impl Backpressure {
     }
 
     fn share(&mut self, bytes: usize) -> &mut TokenBucket {
-        &mut self.shares[usize::from(bytes > SMALL_WRITE_BYTES)]
+        &mut self.shares[size_class(bytes)]
     }
 
     /// Charges `bytes` and returns true if they can be written now.
@@ -136,6 +136,11 @@ impl Backpressure {
         }
         may_write
     }
+}
+
+/// 0 for a small write, and 1 for a large one.
+pub fn size_class(bytes: usize) -> usize {
+    usize::from(bytes > SMALL_WRITE_BYTES)
 }
 
 /// The bytes charged for a request; 0 if it is never throttled.

@@ -75,3 +75,19 @@ fn a_leader_accepts_many_forwarded_writes_with_their_allowances() {
         assert_eq!(accepted.map(|id| id.allowance), Some(allowance));
     }
 }
+
+#[test]
+fn a_leader_that_is_short_of_memory_accepts_small_writes_beside_large_ones() {
+    let mut replies = Replies::new();
+    let mut number = 0;
+    let mut is_accepted = |value_bytes| {
+        number += 1;
+        let id = RequestId::of_member(number);
+        let requester = RemoteOrigin { session: 1, core: CoreId(0), id };
+        let value = vec![0; value_bytes].into();
+        let put = Request::Put(pb::PutRequest { key: "a".into(), value, ..Default::default() });
+        replies.expect_forwarded(2, requester, number, &put, true).is_some()
+    };
+    let accepted = [3 << 20, 3 << 20, 3 << 20, 8].map(&mut is_accepted);
+    assert_eq!(accepted, [true, true, false, true]);
+}
