@@ -69,7 +69,7 @@ pub(super) async fn serve<C: Service>(
         has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
         client: super::listen::remote_address(&stream),
         memory: memory.clone(),
-        footprint: Rc::new(Footprint::new(super::share(&memory))),
+        footprint: Rc::new(Footprint::new(&memory)),
         upgrade: Default::default(),
     });
     let socket = match Socket::new(Rc::clone(&front), stream, session, unread) {

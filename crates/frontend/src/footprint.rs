@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use cored_api::shares::response_memory::Account;
 use cored_api::shares::{Charge, Share};
 
 use super::connection::CloseReason;
@@ -16,6 +17,7 @@ const STREAM_BYTES: usize = 7 << 10;
 
 pub(super) struct Footprint {
     pub(super) share: Rc<Share>,
+    account: Account,
     /// All that the frontend holds for the connection, charged or not.
     own_bytes: Cell<usize>,
     /// Covers the data that no call has read, and the output that the client has not.
@@ -23,8 +25,10 @@ pub(super) struct Footprint {
 }
 
 impl Footprint {
-    pub(super) fn new(share: &Rc<Share>) -> Footprint {
+    pub(super) fn new(account: &Account) -> Footprint {
+        let share = super::share(account);
         Footprint {
+            account: account.clone(),
             share: Rc::clone(share),
             own_bytes: Cell::new(CONNECTION_BYTES),
             buffers: RefCell::new(share.accounts.buffers.charge()),
@@ -33,7 +37,7 @@ impl Footprint {
 
     /// The memory that closing the connection would free, except for its watchers.
     pub(super) fn bytes(&self) -> usize {
-        self.own_bytes.get() + self.share.call_bytes()
+        self.own_bytes.get() + self.account.held_bytes()
     }
 
     /// Records the connection's open streams, and the `bytes` of all its buffers and tables.

@@ -214,9 +214,8 @@ impl Share {
         self.number
     }
 
-    /// The requests, responses and watch events that the connection holds.
-    pub fn call_bytes(&self) -> usize {
-        self.accounts.requests.held() + self.accounts.responses.held() + self.event_bytes.get()
+    fn request_and_event_bytes(&self) -> usize {
+        self.accounts.requests.held() + self.event_bytes.get()
     }
 
     /// The same on all cores.

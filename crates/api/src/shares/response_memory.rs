@@ -17,6 +17,7 @@ use std::ops::Bound::{self, Excluded, Unbounded};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use cored_engine::request::ReadLimits;
 use cored_store::txn::Allowance;
 use futures_channel::oneshot;
 use futures_lite::future;
@@ -262,6 +263,14 @@ impl Account {
         self.0.as_ref().map_or_else(Reservation::default, |client| {
             Reservation::new(client, 0).start_sending_backup()
         })
+    }
+
+    /// The requests, responses and watch events that the connection holds. What the read of one key
+    /// reserves does not count until there is a response, because most values are far smaller.
+    pub fn held_bytes(&self) -> usize {
+        let Some(client) = &self.0 else { return 0 };
+        let unused_bytes = if self.is_sending() { 0 } else { ReadLimits::KEY.bytes };
+        client.share.request_and_event_bytes() + client.used().saturating_sub(unused_bytes)
     }
 
     pub fn is_sending(&self) -> bool {

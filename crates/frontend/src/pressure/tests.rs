@@ -10,7 +10,7 @@ use futures_lite::future::block_on;
 
 use super::Verdict::{Close, Pause, Read};
 use super::*;
-use crate::{FrontLimits, share};
+use crate::FrontLimits;
 
 const MIB: usize = 1 << 20;
 
@@ -35,7 +35,7 @@ impl Core {
     }
 
     fn connect(&self, host: u8, buffer_bytes: usize) -> Registration<'_> {
-        let footprint = Rc::new(Footprint::new(share(&self.account(host))));
+        let footprint = Rc::new(Footprint::new(&self.account(host)));
         footprint.report(1, buffer_bytes);
         self.registry.register(&footprint)
     }
@@ -115,10 +115,10 @@ fn a_stalled_core_delays_the_others_only_once() {
 fn a_connection_holds_its_requests_responses_and_unread_events() {
     let [core] = cores();
     let account = core.account(1);
-    let footprint = Footprint::new(share(&account));
+    let footprint = Footprint::new(&account);
     let idle = footprint.bytes();
     let request = account.hold_request(100_000).expect("it fits");
-    let response = block_on(account.reserve(20_000));
+    let response = block_on(account.reserve(20_000)).start_sending(20_000);
     let queue = RequestQueue::new(Identity::default());
     let stream = queue.watch(&account);
     let (id, _) = queue.take(true).watch.remove(0);
@@ -128,4 +128,17 @@ fn a_connection_holds_its_requests_responses_and_unread_events() {
     assert_eq!(footprint.bytes() - idle, 122_000);
     drop((request, response, stream));
     assert_eq!(footprint.bytes(), idle);
+}
+
+#[test]
+fn a_client_is_not_picked_for_what_the_read_of_one_key_reserves() {
+    let [core] = cores();
+    let account = core.account(1);
+    let connection = core.registry.register(&Rc::new(Footprint::new(&account)));
+    let reserved = block_on(account.reserve(64 << 10));
+    core.registry.apply(close(usize::MAX));
+    assert_eq!(verdict(&connection), Read);
+    let _unread = reserved.start_sending(64 << 10);
+    core.registry.apply(close(usize::MAX));
+    assert_eq!(verdict(&connection), Close);
 }
