@@ -148,15 +148,20 @@ impl<D: Disk> DriveLoop<D> {
             let now_ms = self.parts.clock.ms_at(began);
             self.turn(began, now_ms)?;
             self.measure(began, now_ms);
-            if self.parts.engine.wants_role_change() && self.change_role().await.is_err() {
+            let changes_role = self.parts.engine.wants_role_change();
+            if changes_role && self.change_role().await.is_err() {
                 // Another core has exited, because the member is stopping or has failed.
                 break;
             }
-            if self.worked >= PAUSE_AFTER {
+            let pauses = self.worked >= PAUSE_AFTER;
+            if pauses {
                 self.pause().await;
             }
             if !self.wants_turn() {
-                poll_fn(|cx| self.arrived(cx)).await;
+                // The timer fires only while this task yields, so the turn's time is recent enough
+                // until it does.
+                let mut turn_ms = if changes_role || pauses { None } else { Some(now_ms) };
+                poll_fn(|cx| self.arrived(turn_ms.take(), cx)).await;
             }
         }
         Ok(())
@@ -389,8 +394,9 @@ impl<D: Disk> DriveLoop<D> {
         self.worked = Duration::ZERO;
     }
 
-    /// Polls for new work. Every source that wakes this loop is registered here.
-    fn arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Polls for new work. Every source that wakes this loop is registered here. Reads the clock
+    /// unless it gets `now_ms`.
+    fn arrived(&mut self, now_ms: Option<u64>, cx: &mut Context<'_>) -> Poll<()> {
         self.arm_timer(cx);
         let mut arrived = self.parts.queue.poll_arrived(cx.waker()).is_ready();
         if let Some(event) = self.log_event.as_mut().filter(|_| self.parts.log.is_busy()) {
@@ -403,7 +409,7 @@ impl<D: Disk> DriveLoop<D> {
         if arrived {
             return Poll::Ready(());
         }
-        if self.parts.clock.now_ms() >= self.timer_due_ms {
+        if now_ms.unwrap_or_else(|| self.parts.clock.now_ms()) >= self.timer_due_ms {
             self.timer_due_ms = u64::MAX;
             return Poll::Ready(());
         }

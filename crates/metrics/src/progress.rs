@@ -39,14 +39,14 @@ pub struct ProgressSample {
 #[derive(Debug, Default)]
 pub struct Progress {
     samples: VecDeque<ProgressSample>,
-    /// When the last entry of `samples` was added. It is overwritten for `SAMPLE_INTERVAL`.
-    started: Option<Instant>,
+    /// The last entry of `samples` is overwritten until then.
+    next_due: Option<Instant>,
 }
 
 impl Progress {
     pub fn record(&mut self, sample: ProgressSample) {
-        if let (Some(started), Some(last)) = (self.started, self.samples.back_mut())
-            && sample.at - started < SAMPLE_INTERVAL
+        if let (Some(due), Some(last)) = (self.next_due, self.samples.back_mut())
+            && sample.at < due
         {
             *last = sample;
             return;
@@ -54,7 +54,7 @@ impl Progress {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
-        self.started = Some(sample.at);
+        self.next_due = Some(sample.at + SAMPLE_INTERVAL);
         self.samples.push_back(sample);
     }
 
