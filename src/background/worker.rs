@@ -27,6 +27,7 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
 use super::cache;
+use crate::allocator;
 use crate::node::logging;
 
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
@@ -125,6 +126,8 @@ impl Background {
                     }
                     Job::Drop(layers) => {
                         drop(layers);
+                        // New versions would take seconds to fill these pages again.
+                        allocator::release_free_memory();
                         // All cores use the new checkpoint now, so files that only the old one
                         // needs can be removed.
                         checkpoints.tidy_up();

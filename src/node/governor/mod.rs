@@ -37,8 +37,9 @@ const SHRINK_BYTES_MAX: u64 = 64 << 20;
 /// to be returned.
 const RELIEF_INTERVAL_MS: u64 = 20;
 
-/// Huge pages are partly unused, so they are allowed only with this much room.
-const HUGE_PAGES_ROOM_BYTES: u64 = 512 << 20;
+/// Huge pages are partly unused, which takes 20 to 50 MiB even in a small process. So they are allowed
+/// only with this much room, and once this much is in use.
+const HUGE_PAGES_BYTES: u64 = 512 << 20;
 
 /// The governor's latest results, for the cores.
 #[derive(Clone)]
@@ -132,7 +133,8 @@ impl Governor {
                 if self.publish(sample, memory) {
                     wake_engine();
                 }
-                huge_pages::set_affordable(memory.room_bytes >= HUGE_PAGES_ROOM_BYTES);
+                let is_large = sample.memory.used_bytes >= HUGE_PAGES_BYTES;
+                huge_pages::set_affordable(is_large && memory.room_bytes >= HUGE_PAGES_BYTES);
                 allocator::set_limit(sample.memory.limit_bytes);
                 if memory.pressure >= Pressure::High {
                     backups.cancel_outdated();
