@@ -96,6 +96,10 @@ impl<'a> Build<'a> {
         let mut values = Vec::new();
         for entry in self.new_keys() {
             let superseded = self.previous.and_then(|checkpoint| checkpoint.latest(entry.key()));
+            // Old values are rarely read, so they make room in the cache for the new ones.
+            if let Some(replaced) = superseded.and_then(|version| version.stored()) {
+                self.settings.cache.remove(&replaced);
+            }
             for (version, next) in with_next(superseded.into_iter().chain(versions(entry)), None) {
                 let Value::Loaded(bytes) = version.value else { continue };
                 if self.settings.is_stored(bytes.len(), stores_old_values && next.is_some())
@@ -192,10 +196,6 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
             let new_versions = new.into_iter().flat_map(versions);
             self.add_versions(key, old.last_part().chain(new_versions), None)?;
             self.builder.end_key()?;
-            // Old values are rarely read, so they should not wait in the cache to be evicted.
-            if let Some(replaced) = new.and_then(|_| old.latest()?.stored()) {
-                checkpoint.cache().remove(&replaced);
-            }
             cursor.advance();
         }
         self.add_new_keys(range.end.as_deref())
