@@ -180,11 +180,14 @@ impl Shard {
     }
 }
 
-/// Whether either branch of a request deletes a range of keys.
+/// Whether either branch of a request deletes a range that can hold keys.
 pub fn has_range_delete(request: &Request) -> bool {
+    let mut is_range = |delete: &pb::DeleteRangeRequest| {
+        delete.range_end == b"\0"[..] || delete.range_end > delete.key
+    };
     match request {
-        Request::DeleteRange(delete) => !delete.range_end.is_empty(),
-        Request::Txn(txn) => any_delete(txn, &mut |delete| !delete.range_end.is_empty()),
+        Request::DeleteRange(delete) => is_range(delete),
+        Request::Txn(txn) => any_delete(txn, &mut is_range),
         _ => false,
     }
 }

@@ -163,6 +163,9 @@ fn under_pressure_a_range_deletion_waits_for_the_checkpoint_that_frees_memory() 
     node.send(0, delete_all());
     node.tick(1000);
     assert_eq!(node.order.watermark(), before);
+    let (key, range_end) = ("m".into(), "c".into());
+    let nothing = Request::DeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false });
+    assert_eq!(node.call(0, nothing).map(|reply| reply.revision), Ok(before));
     node.finish_build();
     node.settle();
     assert_eq!(node.all(0), "");
