@@ -46,7 +46,7 @@ variants! { PeerMessage {
     11 Pong(number),
     12 Disk { is_full },
     13 Reads(load),
-    14 Space { is_disk_full, is_memory_full },
+    14 Space { is_disk_full, is_memory_full, index_bytes_max },
 } }
 
 // The tags of requests are in `request::table`.
@@ -154,7 +154,7 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     }
     // Only here is the release known: a downgrade can begin while the message is queued. The older
     // leader then at least rejects writes when no quorum has room.
-    if let PeerMessage::Space { is_disk_full, is_memory_full } = *message
+    if let PeerMessage::Space { is_disk_full, is_memory_full, .. } = *message
         && !release.knows(MESSAGES, message.tag())
     {
         return PeerMessage::Disk { is_full: is_disk_full || is_memory_full }.put(out);

@@ -297,9 +297,11 @@ impl Generator {
             }),
             8 => PeerMessage::Ping(self.number()),
             9 => PeerMessage::Pong(self.number()),
-            10 if self.flag() => {
-                PeerMessage::Space { is_disk_full: self.flag(), is_memory_full: self.flag() }
-            }
+            10 if self.flag() => PeerMessage::Space {
+                is_disk_full: self.flag(),
+                is_memory_full: self.flag(),
+                index_bytes_max: self.number(),
+            },
             10 => PeerMessage::Disk { is_full: self.flag() },
             11 => PeerMessage::Reads(Load {
                 operations: self.number(),

@@ -66,6 +66,8 @@ pub enum PeerMessage {
     Space {
         is_disk_full: bool,
         is_memory_full: bool,
+        /// The size at which the sender's index is full.
+        index_bytes_max: u64,
     },
     /// The form of [`PeerMessage::Space`] in release 0.4. Only the codec creates it.
     Disk {

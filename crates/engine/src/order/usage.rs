@@ -71,11 +71,12 @@ impl Usage {
     }
 
     /// See `Limits::deleted_key_bytes`. A deletion's two copies of its keys and the index may take
-    /// three quarters of what a member does not need anyway.
+    /// three quarters of what the smallest member does not need anyway.
     pub fn deleted_key_bytes(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }
 
+    /// Sets the lowest limit on the index among the members, as far as this one knows them.
     pub fn set_index_bytes_max(&self, bytes: u64) {
         self.index_bytes_max.store(bytes, Relaxed);
     }

@@ -9,6 +9,7 @@
 //! ```
 //!
 //! An alarm rejects the writes that need space, and the leader clears it once its cause is gone.
+//! Deletions continue, and every member applies them, so the smallest memory limits their size.
 //!
 //! A member whose disk stays full keeps logging into its reserved space. Once that is used up, a
 //! log write fails and the process exits. It returns once the disk has space. One that has more
@@ -36,10 +37,18 @@ const MEMORY_SILENT_MS: u64 = 5_000;
 const TRANSFER_RETRY_MS: u64 = 10_000;
 
 /// What one member has run out of.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SpaceReport {
     pub is_disk_full: bool,
     pub is_memory_full: bool,
+    /// See [`Memory::index_bytes_max`]. Release 0.4 does not report it, which counts as no limit.
+    pub index_bytes_max: u64,
+}
+
+impl Default for SpaceReport {
+    fn default() -> SpaceReport {
+        SpaceReport { is_disk_full: false, is_memory_full: false, index_bytes_max: u64::MAX }
+    }
 }
 
 #[derive(Default)]
@@ -79,6 +88,13 @@ impl SpaceReports {
         self.reported.get(&member).is_some_and(|(report, _)| report.is_disk_full)
     }
 
+    /// The lowest limit that another member has reported. A silent one counts, because it will
+    /// apply the same records when it returns.
+    fn index_bytes_max(&self, core: &Core) -> u64 {
+        let reports = core.members.others().filter_map(|member| self.reported.get(&member));
+        reports.map(|(report, _)| report.index_bytes_max).min().unwrap_or(u64::MAX)
+    }
+
     fn disk(&self, member: u64, now_ms: u64) -> Space {
         self.space(member, now_ms, SILENT_MS, |report| report.is_disk_full)
     }
@@ -116,8 +132,9 @@ impl OwnSpace {
         }
         self.reported = Some((self.space, leader));
         self.report_at_ms = core.now_ms() + REPORT_INTERVAL_MS;
-        let SpaceReport { is_disk_full, is_memory_full } = self.space;
-        fx.peers.push((leader, PeerMessage::Space { is_disk_full, is_memory_full }));
+        let SpaceReport { is_disk_full, is_memory_full, index_bytes_max } = self.space;
+        let message = PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max };
+        fx.peers.push((leader, message));
     }
 }
 
@@ -177,6 +194,9 @@ impl Coordinator {
             core.order.usage().set_memory_full(full.is_some());
             fx.log_events.push(LogEvent::OwnMemory { full });
         }
+        self.own.space.index_bytes_max = self.checkpoint.index_bytes_max();
+        let others_bytes = self.leading.spaces.index_bytes_max(core);
+        core.order.usage().set_index_bytes_max(self.own.space.index_bytes_max.min(others_bytes));
         if !core.is_leading() {
             return self.own.report(core, fx);
         }

@@ -43,12 +43,12 @@ impl Engine {
         match message {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
-            PeerMessage::Space { is_disk_full, is_memory_full } => {
-                let report = SpaceReport { is_disk_full, is_memory_full };
+            PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max } => {
+                let report = SpaceReport { is_disk_full, is_memory_full, index_bytes_max };
                 self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
             }
             PeerMessage::Disk { is_full } => {
-                let report = SpaceReport { is_disk_full: is_full, is_memory_full: false };
+                let report = SpaceReport { is_disk_full: is_full, ..SpaceReport::default() };
                 self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
             }
             PeerMessage::Reads(load) => {

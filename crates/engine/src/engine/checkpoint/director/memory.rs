@@ -27,6 +27,10 @@ impl CheckpointDirector {
         needed_bytes > self.memory.index_bytes_max
     }
 
+    pub fn index_bytes_max(&self) -> u64 {
+        self.memory.index_bytes_max
+    }
+
     /// Why this member has no memory for further writes, if it has none.
     pub fn full_memory(&self) -> Option<&'static str> {
         if self.is_index_full() {
@@ -43,7 +47,6 @@ impl CheckpointDirector {
         let usage = core.order.usage();
         let is_short = memory.pressure >= Pressure::High;
         usage.set_spare_memory_bytes(if is_short { 0 } else { memory.room_bytes.max(1) });
-        usage.set_index_bytes_max(memory.index_bytes_max);
         self.limit_writes(core, fx);
     }
 
