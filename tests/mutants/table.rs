@@ -388,16 +388,17 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a lease's keys are listed before it is latched in all shards",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
-        replace:
-            "&Want::Latches);
+        replace: "&Want::Latches);
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        self.operation = Some(RevokeOperation { claims, leases, listed: 0, round: Round::Leases });",
-        with: "&Want::KeysOf(leases.iter().map(|lease| lease.id).collect()));
+        let limit = key_limit(core);
+        let round = Round::Leases;
+        self.operation = Some(RevokeOperation { claims, leases, listed: 0, limit, round });",
+        with: "&Want::KeysOf(leases.iter().map(|lease| lease.id).collect(), key_limit(core)));
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        let (listed, round) = (leases.len(), Round::Query);
-        self.operation = Some(RevokeOperation { claims, leases, listed, round });",
+        let (listed, limit, round) = (leases.len(), key_limit(core), Round::Query);
+        self.operation = Some(RevokeOperation { claims, leases, listed, limit, round });",
     },
     Mutant {
         name: "a lease is revoked before every shard has reported its keys",

@@ -26,14 +26,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_store::auth::{self, ForbiddenKeys};
 use cored_store::lease;
-use cored_store::limits::Limits;
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::{self, Change, Control, Record, Write};
-use cored_store::txn::TxnError;
+use cored_store::txn::{TxnError, reads};
 use cored_store::types::{KeyRange, LaneId, LeaseId};
 
 use crate::engine::message::control::Message;
-use crate::engine::message::operations::{ClaimResult, RecordToApply, Want};
+use crate::engine::message::operations::{ClaimResult, KeyLimit, RecordToApply, Want};
 use crate::engine::operations::claims::{ClaimStep, Claims};
 use crate::engine::operations::latches::first_keys;
 use crate::engine::{core::Core, message::Origin, turn::Effects};
@@ -41,6 +40,9 @@ use crate::request::{Error, ReplyBody};
 use crate::route::{Claim, ClaimId};
 
 const LEASES_MAX: usize = 256;
+
+/// The memory that an operation takes for each key, apart from the copies of the key.
+const KEY_OVERHEAD_BYTES: usize = 256;
 
 /// A client that is revoking a lease.
 pub struct Revoker {
@@ -75,6 +77,8 @@ struct RevokeOperation {
     /// The shards have returned keys for the first `listed` leases. The rest wait for the next
     /// operation.
     listed: usize,
+    /// The same for all shards and rounds, although the members' memory can change.
+    limit: KeyLimit,
     round: Round,
 }
 
@@ -115,16 +119,16 @@ impl RevokeOperation {
         self.round = round;
         self.listed = self.leases.len();
         self.leases.iter_mut().for_each(|lease| lease.keys.clear());
-        Want::KeysOf(self.leases.iter().map(|lease| lease.id).collect())
+        Want::KeysOf(self.leases.iter().map(|lease| lease.id).collect(), self.limit)
     }
 }
 
 impl PendingRevocation {
     /// Truncates `keys` to the lowest ones that one operation may delete. Shards truncate their
     /// lists by the same limits, so none of these lowest keys is missing.
-    fn keep_first_keys(&mut self, limits: &Limits) {
+    fn keep_first_keys(&mut self, limit: KeyLimit) {
         self.keys.sort_unstable();
-        if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref), limits) {
+        if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref), limit) {
             self.keys.truncate(count);
             self.has_more = true;
         }
@@ -204,7 +208,9 @@ impl LeaseRevocations {
             ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
         let mut claims = Claims::new(core, steps);
         claims.claim_next(core, fx);
-        self.operation = Some(RevokeOperation { claims, leases, listed: 0, round: Round::Leases });
+        let limit = key_limit(core);
+        let round = Round::Leases;
+        self.operation = Some(RevokeOperation { claims, leases, listed: 0, limit, round });
     }
 
     pub fn is_operation(&self, op: ClaimId) -> bool {
@@ -240,7 +246,7 @@ impl LeaseRevocations {
         for PendingRevocation { id, revoker, .. } in left.into_iter().rev() {
             self.waiting.push_front((id, revoker));
         }
-        ending.leases.iter_mut().for_each(|lease| lease.keep_first_keys(&core.limits));
+        ending.leases.iter_mut().for_each(|lease| lease.keep_first_keys(ending.limit));
         self.reject_revokers(core);
         let ending = self.operation.as_mut().expect("a running operation");
         if let Round::Query = ending.round {
@@ -318,6 +324,16 @@ impl LeaseRevocations {
             probe("a lease is revoked twice concurrently");
             core.reply_state(by.origin, Err(Error::Rejected(TxnError::LeaseNotFound)));
         }
+    }
+}
+
+/// Leases must expire however full the members are, so an operation is no larger than the range
+/// deletion that always works. It holds twice as many copies of its keys.
+fn key_limit(core: &Core) -> KeyLimit {
+    let memory_bytes = reads::guaranteed_deletion_bytes(core.order.usage().deleted_key_bytes());
+    KeyLimit {
+        keys: core.limits.lease_keys.min(memory_bytes / KEY_OVERHEAD_BYTES),
+        bytes: core.limits.lease_key_bytes.min(memory_bytes / 2),
     }
 }
 

@@ -49,7 +49,14 @@ pub enum Want {
     /// A transaction's reads, to which the shard adds its part.
     Reads(Arc<TxnReads>),
     /// The keys of these leases, in the same order.
-    KeysOf(Arc<[LeaseId]>),
+    KeysOf(Arc<[LeaseId]>, KeyLimit),
+}
+
+/// Soft limits on the number and the total size of one lease's keys that one operation deletes.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyLimit {
+    pub keys: usize,
+    pub bytes: usize,
 }
 
 /// The reply to a claim.

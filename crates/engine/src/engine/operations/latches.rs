@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_store::lease::AttachedKey;
-use cored_store::limits::Limits;
 use cored_store::types::{LaneId, LeaseId};
 
 use crate::engine::core::lane::LatchWaiter;
 use crate::engine::core::loads::{Attempt, LoadWaiter};
-use crate::engine::message::operations::{ClaimResult, Message, RecordToApply, Want};
+use crate::engine::message::operations::{ClaimResult, KeyLimit, Message, RecordToApply, Want};
 use crate::engine::requests::writes::{KeyLocation, ranges_of};
 use crate::engine::{core::Core, turn::Effects};
 use crate::route::latch::{ClaimKind, Grant};
@@ -58,8 +57,8 @@ impl Core {
         } else {
             match want {
                 Want::Latches => ClaimResult::Latches,
-                Want::KeysOf(leases) => {
-                    let keys = self.keys_of(index, &leases, claim);
+                Want::KeysOf(leases, limit) => {
+                    let keys = self.keys_of(index, &leases, limit, claim);
                     self.meter.spend(keys.iter().map(Vec::len).sum(), 0);
                     ClaimResult::Keys(keys)
                 }
@@ -88,25 +87,34 @@ impl Core {
 
     /// Lists the keys of `leases` in a local shard, truncating leases that have very many. If
     /// `claim` has ranges, lists only keys within them. Otherwise, stops after the lease that
-    /// reaches `Limits::lease_batch_keys`.
-    fn keys_of(&self, index: usize, leases: &[LeaseId], claim: &Claim) -> Vec<Vec<Bytes>> {
+    /// reaches `Limits::lease_batch_keys`, or the bytes of `limit`.
+    fn keys_of(
+        &self,
+        index: usize,
+        leases: &[LeaseId],
+        limit: KeyLimit,
+        claim: &Claim,
+    ) -> Vec<Vec<Bytes>> {
         let ranges = &claim.ranges;
         let held = |key: &[u8]| ranges.is_empty() || ranges.iter().any(|r| r.contains(key));
         let end = ranges.last().and_then(|last| last.end.as_deref());
         let is_before_end = |key: &&AttachedKey| end.is_none_or(|end| key[..] < *end);
         let attached = self.lanes[index].shard.attached();
-        let (mut count, mut found) = (0, Vec::new());
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut found = Vec::new();
         for &lease in leases {
-            if count >= self.limits.lease_batch_keys && ranges.is_empty() {
+            let is_full = count >= self.limits.lease_batch_keys || bytes > limit.bytes;
+            if is_full && ranges.is_empty() {
                 break;
             }
             // Skip keys outside this claim. They are not latched yet, so clients can still delete
             // them or attach them to another lease.
             let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
-            let keys_max =
-                first_keys(keys().map(|key| &key[..]), &self.limits).unwrap_or(usize::MAX);
+            let keys_max = first_keys(keys().map(|key| &key[..]), limit).unwrap_or(usize::MAX);
             let keys: Vec<Bytes> = keys().take(keys_max).map(AttachedKey::to_bytes).collect();
             count += keys.len();
+            bytes += keys.iter().map(Bytes::len).sum::<usize>();
             found.push(keys);
         }
         found
@@ -152,11 +160,11 @@ impl Core {
 }
 
 /// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
-pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Option<usize> {
+pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limit: KeyLimit) -> Option<usize> {
     let mut bytes = 0;
     let exceeds = |(before, key): (usize, &[u8])| {
         bytes += key.len();
-        before == limits.lease_keys || bytes > limits.lease_key_bytes
+        before == limit.keys || bytes > limit.bytes
     };
     keys.enumerate().position(exceeds).map(|last| last + 1)
 }
@@ -165,14 +173,17 @@ pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> 
 mod tests {
     use super::*;
 
-    const KEYS_MAX: usize = Limits::SMALL.lease_keys;
-    const KEY_BYTES_MAX: usize = Limits::SMALL.lease_key_bytes;
+    const KEYS_MAX: usize = 3;
+    const KEY_BYTES_MAX: usize = 1000;
 
     #[test]
     fn an_operation_deletes_a_limited_number_of_keys_and_bytes() {
         let count = |lens: &[usize]| {
             let keys: Vec<Vec<u8>> = lens.iter().map(|len| vec![7; *len]).collect();
-            first_keys(keys.iter().map(AsRef::as_ref), &Limits::SMALL)
+            first_keys(
+                keys.iter().map(AsRef::as_ref),
+                KeyLimit { keys: KEYS_MAX, bytes: KEY_BYTES_MAX },
+            )
         };
         assert_eq!(count(&[]), None);
         assert_eq!(count(&[1; KEYS_MAX]), None);

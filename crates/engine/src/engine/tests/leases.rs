@@ -121,6 +121,24 @@ fn a_lease_with_very_many_keys_is_revoked_in_several_steps() {
 }
 
 #[test]
+fn a_member_with_little_memory_revokes_a_lease_in_smaller_steps() {
+    let last_revision = |index_bytes_max| {
+        let mut node = two();
+        node.turn(0, vec![Input::Memory(Memory { index_bytes_max, ..Memory::ample(u64::MAX) })]);
+        let grant = Request::LeaseGrant { id: LeaseId(7), ttl_s: 10, user: None };
+        node.call(0, grant).expect("a grant");
+        for key in ["a", "b", "x"] {
+            node.put_leased(0, &key.repeat(5000), "1", 7).expect("attached");
+        }
+        let revision = node.call(0, revoke(7)).expect("revoked").revision;
+        assert_eq!(node.all(0), "");
+        revision.0
+    };
+    assert_eq!(last_revision(u64::MAX), 5);
+    assert!(last_revision(100_000) > 5);
+}
+
+#[test]
 fn the_next_leader_completes_a_revocation_and_rejects_renewals() {
     let mut node = two();
     node.call(0, Request::LeaseGrant { id: LeaseId(7), ttl_s: 600, user: None }).expect("a grant");
