@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::common;
 use crate::common::cgroup::Cgroup;
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::http::{b64, number};
 use crate::common::wait::{Period, wait_until};
 use crate::common::{Http, Process, Server};
@@ -127,6 +127,62 @@ fn a_member_with_a_full_index_survives_the_deletion_of_its_keys() {
         defragment();
     }
     wait_until("puts resume", || server.call("/v3/kv/put", &json!({ "key": b64("key") })).0 == 200);
+}
+
+/// Puts keys of 1,000 bytes until they take 40 MB, which is about the index of a full member.
+fn put_long_keys(port: u16, lease: i64) {
+    let mut http = Http::connect(port);
+    for txn in 0..400 {
+        let put = |n| {
+            let key = b64(format!("{txn:03}/{n:0996}"));
+            json!({ "request_put": { "key": key, "lease": lease } })
+        };
+        let puts: Vec<Value> = (0..TXN_KEYS).map(put).collect();
+        let (status, response) =
+            http.call("/v3/kv/txn", &json!({ "success": puts })).expect("a response");
+        if response.to_string().contains("database space exceeded") {
+            return;
+        }
+        assert_eq!(status, 200, "{response}");
+    }
+}
+
+#[test]
+fn a_member_survives_the_revocation_of_a_lease_that_has_all_its_keys() {
+    let Some(cgroup) = Cgroup::with_memory("lease", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    assert_eq!(server.call("/v3/lease/grant", &json!({ "ID": 7, "TTL": 3600 })).0, 200);
+    put_long_keys(server.place.client, 7);
+    // The call may time out while the revocation waits for checkpoints.
+    server.call("/v3/lease/revoke", &json!({ "ID": 7 }));
+    let all = json!({ "key": b64("\0"), "range_end": b64("\0"), "count_only": true });
+    wait_until("the keys are gone", || {
+        let (status, response) = server.call("/v3/kv/range", &all);
+        status == 200 && response["count"].is_null()
+    });
+    assert_eq!(cgroup.oom_kills(), 0);
+}
+
+#[test]
+fn a_large_leader_rejects_a_deletion_that_would_kill_a_small_follower() {
+    let Some(cgroup) = Cgroup::with_memory("smallest", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let flags = |_| vec![LONG_ELECTION_TIMEOUT.to_owned()];
+    let mut cluster = Cluster::start_many_with(3, flags, |_| {});
+    let leader = cluster.leader(&[0, 1, 2]);
+    let small = (leader + 1) % 3;
+    cluster.members[small].process.kill();
+    cluster.restart_with(small, |command| cgroup.add(command));
+    cluster.wait_ready(small);
+    cluster.wait_for_latest_version();
+    put_long_keys(cluster.ports()[leader], 0);
+    let all = json!({ "key": b64("\0"), "range_end": b64("\0") });
+    let (_, response) = cluster.call(leader, "/v3/kv/deleterange", &all);
+    assert_eq!(response["message"], "etcdserver: request is too large", "{response}");
+    assert_eq!(cgroup.oom_kills(), 0);
 }
 
 #[test]
