@@ -206,7 +206,10 @@ impl Shard {
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
-        self.attached.restart_sharing();
+        // A step keeps the blocks of the earlier steps. Visiting their keys again would delay those
+        // that still hold old blocks in memory.
+        let earlier = self.store.checkpoint().filter(|_| checkpoint.is_partial());
+        self.attached.restart_sharing(earlier.map_or(&[], |it| it.merged_end()));
         self.store.swap(checkpoint)
     }
 }

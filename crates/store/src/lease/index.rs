@@ -123,9 +123,13 @@ impl AttachedKeys {
         self.leases.insert(key, lease);
     }
 
-    /// Makes [`AttachedKeys::share`] start over, because there is a new checkpoint.
-    pub fn restart_sharing(&mut self) {
-        self.unshared = (!self.is_empty()).then(|| AttachedKey::Copied(Arc::default()));
+    /// Makes [`AttachedKeys::share`] go back to `from`, because the keys from there on are in new
+    /// blocks.
+    pub fn restart_sharing(&mut self, from: &[u8]) {
+        let is_before = self.unshared.as_ref().is_some_and(|next| next[..] <= *from);
+        if !self.is_empty() && !is_before {
+            self.unshared = Some(AttachedKey::Copied(from.into()));
+        }
     }
 
     pub fn has_unshared(&self) -> bool {

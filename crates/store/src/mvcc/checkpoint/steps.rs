@@ -50,7 +50,7 @@ impl Checkpoint {
     /// The keys before this one have their frozen versions. It is empty unless the checkpoint is
     /// partial.
     #[inline]
-    pub(in crate::mvcc) fn merged_end(&self) -> &[u8] {
+    pub fn merged_end(&self) -> &[u8] {
         self.partial.as_ref().map_or(&[], |partial| &partial.end)
     }
 
