@@ -5,4 +5,5 @@ pub(crate) mod backups;
 pub(crate) mod cache;
 pub(crate) mod force_new_cluster;
 pub(crate) mod readers;
+mod step_limiter;
 pub(crate) mod worker;

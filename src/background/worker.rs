@@ -27,6 +27,7 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
 use super::cache;
+use super::step_limiter::StepLimiter;
 use crate::allocator;
 use crate::node::logging;
 
@@ -92,6 +93,7 @@ impl Background {
             let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
             // When the current build began, while it takes its steps.
             let mut build_began = None;
+            let mut steps = StepLimiter::new();
             loop {
                 scrub.catch_up(&checkpoints);
                 let wait = scrub.due.saturating_duration_since(Instant::now());
@@ -108,6 +110,10 @@ impl Background {
                 };
                 match job {
                     Job::Build(build) => {
+                        match build_began {
+                            Some(_) => steps.wait_for_room(),
+                            None => steps.begin_build(),
+                        }
                         let began = build_began.take().unwrap_or_else(Instant::now);
                         let built = run(&mut checkpoints, &build, &reserve, began);
                         if built.as_ref().is_some_and(|it| it.is_partial()) {
@@ -124,19 +130,7 @@ impl Background {
                         }
                         is_copying.store(false, Relaxed);
                     }
-                    Job::Drop(layers) => {
-                        drop(layers);
-                        // New versions would take seconds to fill these pages again.
-                        allocator::release_free_memory();
-                        // All cores use the new checkpoint now, so files that only the old one
-                        // needs can be removed.
-                        checkpoints.tidy_up();
-                        if let Some(checkpoint) = checkpoints.checkpoint()
-                            && !checkpoint.is_partial()
-                        {
-                            reserve.set_checkpoint(checkpoint);
-                        }
-                    }
+                    Job::Drop(layers) => free(layers, &mut checkpoints, &reserve),
                 }
             }
         })?;
@@ -184,6 +178,20 @@ impl Background {
     /// Takes the result of a finished build.
     pub(crate) fn take(&self) -> Option<BuildResult> {
         self.built.pop().ok()
+    }
+}
+
+/// Frees what a checkpoint has replaced, once all cores use it.
+fn free(layers: Vec<mvcc::ReplacedLayers>, checkpoints: &mut Checkpoints, reserve: &DiskReserve) {
+    drop(layers);
+    // New versions would take seconds to fill these pages again.
+    allocator::release_free_memory();
+    // This removes the files that only the old checkpoint needs.
+    checkpoints.tidy_up();
+    if let Some(checkpoint) = checkpoints.checkpoint()
+        && !checkpoint.is_partial()
+    {
+        reserve.set_checkpoint(checkpoint);
     }
 }
 
