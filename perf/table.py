@@ -29,6 +29,9 @@ class Report:
     def link(self):
         return f"[{self.path.name[:10]}]({self.path.relative_to(ROOT)})"
 
+    def machine(self):
+        return self.find(r"(?m)^- (\d+ CPUs \(.*?\)) and ")
+
     def source(self):
         return f"{self.link()}, commit " + self.find(r"commit (\w+(?: with changes)?)")
 
@@ -66,13 +69,14 @@ def line(label, pair, unit="", best=min):
     return f"| {label} | {' | '.join(cells)} |"
 
 
-def large_cluster():
-    """etcd's run takes long, so its figure may come from an earlier report."""
+def large_cluster(machine):
+    """etcd's run takes long, so its figure may come from an earlier report. `machine` is that of the other rows."""
     etcd, cored = (latest("large-cluster", rf"(?s)\(100,000 nodes\).*All requests +\| +{server} \|") for server in SERVERS)
     (etcd_rate, etcd_p99), (rate, p99) = etcd.requests("etcd"), cored.requests("cored")
+    elsewhere = "" if cored.machine() == machine else f", on {cored.machine()}"
     minutes = lambda report: report.find(r"for ([\d.]+) minutes") + " min"
     label = f"Latency, p99 of {rounded(rate)} requests/s"
-    heading = f"| **One member under the load of 100,000 Kubernetes nodes** ({cored.source()}, {minutes(cored)}) |"
+    heading = f"| **One member under the load of 100,000 Kubernetes nodes** ({cored.source()}, {minutes(cored)}{elsewhere}) |"
     heading += " | |" if etcd.path == cored.path else f" ({etcd.link()}, {minutes(etcd)}) | |"
     if SIGNIFICANT * etcd_rate < rate:
         return [heading, f"| {label} | overloaded at {rounded(etcd_rate)}/s | **{rounded(p99, 'ms')}** |"]
@@ -105,11 +109,10 @@ def table():
         line("Write outage, leader process killed", three("leader killed"), "ms"),
         line("Write outage, leader frozen like a lost machine (1 s client timeout)", three("leader frozen"), "ms"),
         line("Write outage, leader shut down gracefully", three("leader shut down"), "ms"),
-        *large_cluster(),
+        *large_cluster(report.machine()),
     ]
-    machine = report.find(r"(?m)^- (\d+ CPUs \(.*?\))")
     conditions = (
-        f"All members and the load generator share {machine} and one disk. Keys are 8 bytes and values 256 bytes, except "
+        f"All members and the load generator share {report.machine()} and one disk. Keys are 8 bytes and values 256 bytes, except "
         "under the [Kubernetes load](perf/README.md#the-load-generator). The load generator is cored's own unless noted, and "
         "sends deadlines as Go's client does. Figures are medians, except for memory; bold marks the clearly better one."
     )
