@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use super::pending::PendingConfirmations;
 use crate::engine::peer_message::{PeerMessage, RemoteOrigin};
-use crate::engine::requests::backpressure::size_class;
 use crate::engine::turn::{Effect, Effects};
 use crate::request::{Error, Reply, Request, RequestId};
 
@@ -31,6 +30,14 @@ const FORWARDED_BYTES_MAX: usize = 256 << 20;
 /// The limit on the keys and values of the forwarded writes of one size class, while memory is short.
 /// They are throttled then, and the followers that send them may have far more memory.
 const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
+
+/// Writes up to this size have their own limits, so that large ones neither delay nor reject them.
+const SMALL_WRITE_BYTES: usize = 4096;
+
+/// 0 for a small write, and 1 for a large one.
+pub fn size_class(bytes: usize) -> usize {
+    usize::from(bytes > SMALL_WRITE_BYTES)
+}
 
 pub fn is_forwarded(id: RequestId) -> bool {
     id.number & FORWARDED != 0

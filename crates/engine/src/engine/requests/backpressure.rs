@@ -13,6 +13,7 @@ use cored_proto::etcdserverpb::AlarmType;
 use cored_store::probe::probe;
 use cored_store::txn::cost;
 
+use crate::engine::core::replies::size_class;
 use crate::engine::{core::Core, peer_message::PeerMessage};
 use crate::request::{Request, RequestId};
 
@@ -30,9 +31,6 @@ const BURST_MS: u64 = 200;
 /// A follower always accepts entries up to this size, because a new leader needs them to start its
 /// epoch.
 const ALWAYS_ACCEPTED_BYTES: usize = 1024;
-
-/// Writes up to this size have their own token bucket, so that they do not queue behind large ones.
-const SMALL_WRITE_BYTES: usize = 4096;
 
 /// A transaction is charged for at most this many values that it keeps, whose size is unknown.
 const KEPT_VALUES_MAX: usize = 16;
@@ -136,11 +134,6 @@ impl Backpressure {
         }
         may_write
     }
-}
-
-/// 0 for a small write, and 1 for a large one.
-pub fn size_class(bytes: usize) -> usize {
-    usize::from(bytes > SMALL_WRITE_BYTES)
 }
 
 /// The bytes charged for a request; 0 if it is never throttled.
