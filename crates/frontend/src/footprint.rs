@@ -16,7 +16,6 @@ const CONNECTION_BYTES: usize = 14 << 10;
 const STREAM_BYTES: usize = 7 << 10;
 
 pub(super) struct Footprint {
-    pub(super) share: Rc<Share>,
     account: Account,
     /// All that the frontend holds for the connection, charged or not.
     own_bytes: Cell<usize>,
@@ -29,10 +28,13 @@ impl Footprint {
         let share = super::share(account);
         Footprint {
             account: account.clone(),
-            share: Rc::clone(share),
             own_bytes: Cell::new(CONNECTION_BYTES),
             buffers: RefCell::new(share.accounts.buffers.charge()),
         }
+    }
+
+    pub(super) fn share(&self) -> &Rc<Share> {
+        super::share(&self.account)
     }
 
     /// The memory that closing the connection would free, except for its watchers.

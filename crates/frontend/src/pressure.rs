@@ -18,6 +18,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
@@ -53,6 +54,8 @@ pub struct ClientMemory {
 struct CoreSlot {
     /// The latest request that the core has not carried out.
     request: Mutex<Option<Relief>>,
+    /// A hint that there is one, which is cheaper to read.
+    has_request: AtomicBool,
     waker: AtomicWaker,
     /// As of the last request. `None` if that was to resume.
     holdings: Mutex<Option<Vec<Holding>>>,
@@ -109,6 +112,7 @@ impl ClientMemory {
     pub fn relieve(&self, relief: Relief) {
         let slot = &self.cores[self.core];
         *slot.request.lock().expect("never poisoned") = Some(relief);
+        slot.has_request.store(true, Relaxed);
         slot.waker.wake();
     }
 
@@ -142,20 +146,31 @@ impl Registry {
             verdict: Cell::default(),
             waker: Cell::new(None),
         });
-        self.entries.borrow_mut().insert(footprint.share.number(), Rc::clone(&entry));
+        self.entries.borrow_mut().insert(footprint.share().number(), Rc::clone(&entry));
         Registration { registry: self, entry }
     }
 
     /// Carries out the requests, forever.
     pub(super) async fn run(&self) {
-        let slot = &self.memory.cores[self.memory.core];
-        loop {
-            let request = poll_fn(|cx| {
-                slot.waker.register(cx.waker());
-                let request = slot.request.lock().expect("never poisoned").take();
-                request.map_or(Poll::Pending, Poll::Ready)
-            });
-            self.apply(request.await);
+        poll_fn(|cx| {
+            self.slot().waker.register(cx.waker());
+            self.carry_out_request();
+            Poll::Pending
+        })
+        .await
+    }
+
+    #[inline]
+    fn slot(&self) -> &CoreSlot {
+        &self.memory.cores[self.memory.core]
+    }
+
+    #[cold]
+    fn carry_out_request(&self) {
+        self.slot().has_request.store(false, Relaxed);
+        let request = self.slot().request.lock().expect("never poisoned").take();
+        if let Some(relief) = request {
+            self.apply(relief);
         }
     }
 
@@ -212,7 +227,7 @@ fn rank(mut holdings: Vec<Holding>) -> impl Iterator<Item = Holding> {
 
 impl Entry {
     fn holding(&self, core: usize) -> Holding {
-        let share = &self.footprint.share;
+        let share = self.footprint.share();
         let bytes = self.footprint.bytes();
         Holding { owner: share.owner_id(), bytes, number: share.number(), core }
     }
@@ -230,6 +245,10 @@ impl Registration<'_> {
     /// Returns the current verdict, and wakes the connection's task when it changes.
     #[inline]
     pub(super) fn verdict(&self, cx: &Context<'_>) -> Verdict {
+        // The registry's own task would run only after all ready connections had read once more.
+        if self.registry.slot().has_request.load(Relaxed) {
+            self.registry.carry_out_request();
+        }
         // Only that task calls this, so a waker that is still here is the same.
         let waker = self.entry.waker.take().unwrap_or_else(|| cx.waker().clone());
         self.entry.waker.set(Some(waker));
@@ -239,7 +258,7 @@ impl Registration<'_> {
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.registry.entries.borrow_mut().remove(&self.entry.footprint.share.number());
+        self.registry.entries.borrow_mut().remove(&self.entry.footprint.share().number());
     }
 }
 

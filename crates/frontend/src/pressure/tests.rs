@@ -64,6 +64,14 @@ fn the_largest_holders_are_picked_until_the_amount_is_reached() {
 }
 
 #[test]
+fn a_connection_learns_its_verdict_before_the_task_of_the_registry_runs() {
+    let [core] = cores();
+    let connection = core.connect(1, 9 * MIB);
+    core.registry.memory.relieve(close(1));
+    assert_eq!(verdict(&connection), Close);
+}
+
+#[test]
 fn clients_that_hold_little_together_are_spared() {
     let [core] = cores();
     let all = [(1, 9), (2, 2), (3, 1)].map(|(host, mib)| core.connect(host, mib * MIB));
