@@ -123,7 +123,7 @@ impl ClientPools {
                 responses: part(16).clamp(64 << 20, 96 << 20),
                 buffers: part(16).max(16 << 20),
             },
-            watch_responses: part(16).clamp(16 << 20, 128 << 20),
+            watch_responses: part(16).clamp(8 << 20, 128 << 20),
             watchers: (part(16) >> 10).clamp(1 << 15, 1 << 20),
         }
     }

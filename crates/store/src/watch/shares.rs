@@ -110,9 +110,10 @@ impl Shares {
         self.waiting.push(account.id(), watcher);
     }
 
-    /// Dequeues the next watcher whose client has room for `more` bytes, or is gone.
-    pub(super) fn next(&mut self, more: usize) -> Option<u64> {
-        let used = self.used();
+    /// Dequeues the next watcher whose client has room for `more` bytes, or is gone. Each of the
+    /// `reads` in flight may return as much.
+    pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {
+        let used = self.used() + reads * more;
         if used > 0 && used + more > self.unread_bytes.size() {
             return None;
         }

@@ -22,6 +22,9 @@ const TURN_EVENTS_MAX: usize = 2048;
 /// A read takes as long as this many events, even if it returns none.
 const READ_EVENTS: usize = 8;
 
+/// Large events count once for each of these bytes, so that a turn's responses take little memory.
+const BYTES_PER_EVENT: usize = 1 << 10;
+
 /// The work of the reads in the current turn.
 #[derive(Debug, Default)]
 pub(super) struct ReadBudget {
@@ -34,6 +37,11 @@ pub(super) struct ReadBudget {
 impl ReadBudget {
     pub(super) fn renew(&mut self) {
         self.was_exceeded = std::mem::take(&mut self.events) >= TURN_EVENTS_MAX;
+    }
+
+    fn spend(&mut self, events: &[Event]) {
+        let bytes: usize = events.iter().map(Event::bytes).sum();
+        self.events += events.len().max(bytes / BYTES_PER_EVENT);
     }
 
     fn reads_max(&self) -> usize {
@@ -74,7 +82,8 @@ impl Hub {
         out: &mut Vec<Action>,
     ) {
         let assembly = self.end_read(watcher);
-        self.read_budget.events += READ_EVENTS + events.len();
+        self.read_budget.events += READ_EVENTS;
+        self.read_budget.spend(&events);
         if let Some(index) = self.watchers.find(watcher.number) {
             if next.0 == self.watchers.get(index).next && next.1 > 0 {
                 events.retain(|event| event.id() < next);
@@ -102,7 +111,7 @@ impl Hub {
     /// [`Hub::matched`], possibly before this call.
     pub fn registered(&mut self, watcher: WatcherId, events: Vec<Event>, out: &mut Vec<Action>) {
         self.reads.remove(&watcher.number);
-        self.read_budget.events += events.len();
+        self.read_budget.spend(&events);
         let Some(index) = self.watchers.find(watcher.number) else {
             out.push(Action::Unregister { watcher });
             return self.start_reads(out);
@@ -263,7 +272,7 @@ impl Hub {
     pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
         self.queue_next_assembly();
         while self.reads.len() < self.read_budget.reads_max()
-            && let Some(number) = self.shares.next(self.config.history_bytes)
+            && let Some(number) = self.shares.next(self.config.history_bytes, self.reads.len())
         {
             if let Some(index) = self.watchers.find(number) {
                 self.start_read(index, out);

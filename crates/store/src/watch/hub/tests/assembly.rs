@@ -1,4 +1,4 @@
-//! The memory of a large revision.
+//! The memory of large revisions and large events.
 
 use super::*;
 use crate::watch::NO_MEMORY;
@@ -26,4 +26,35 @@ fn a_watcher_is_canceled_if_a_revision_does_not_fit_in_memory() {
     };
     assert_eq!([0, 18, 40].map(|spare_mib| read_events(false, spare_mib)), [2, 12, 20]);
     assert_eq!([0, 18].map(|spare_mib| read_events(true, spare_mib)), [2, 20]);
+}
+
+#[test]
+fn a_turn_reads_few_large_events() {
+    let value = "v".repeat(1 << 20);
+    let mut harness = Harness::at(1000);
+    harness.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") });
+    harness.response();
+    let mut reads = 0;
+    while !harness.actions.is_empty() {
+        let (watcher, from) = harness.expect_history();
+        let events = vec![put("a", from.0, &value)];
+        harness.call(|hub, _, out| hub.history(watcher, events, (from.next(), 0), out));
+        harness.response();
+        reads += 1;
+    }
+    assert_eq!(reads, 2);
+    assert!(harness.hub.is_out_of_budget());
+    harness.advance(1000);
+    harness.expect_history();
+}
+
+#[test]
+fn reads_in_flight_count_against_the_memory_for_responses() {
+    let config = HubConfig { responses_bytes_max: 2 << 20, ..HubConfig::default() };
+    let mut harness = Harness::with(1000, config);
+    for _ in 0..10 {
+        harness.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") });
+    }
+    let reads = harness.actions.iter().filter(|action| matches!(action, Action::History { .. }));
+    assert_eq!(reads.count(), config.responses_bytes_max / config.history_bytes);
 }
