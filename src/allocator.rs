@@ -2,12 +2,16 @@
 //! searches and coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 
 use std::alloc::{GlobalAlloc, Layout};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::cell::Cell;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::thread::Thread;
 
 use mimalloc::MiMalloc;
 
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut u8;
+    fn mi_malloc_small(size: usize) -> *mut u8;
     fn mi_malloc_aligned(size: usize, align: usize) -> *mut u8;
     /// Any thread may call it at any time.
     safe fn mi_collect(force: bool);
@@ -43,15 +47,82 @@ pub(crate) fn set_limit(limit_bytes: u64) {
     MAPS_LARGE_BLOCKS.store(limit_bytes <= SMALL_LIMIT_BYTES, Relaxed);
 }
 
-#[inline]
 fn is_mapped(size: usize) -> bool {
     size > LARGE_BYTES_MIN && size <= LARGE_BYTES_MAX && MAPS_LARGE_BLOCKS.load(Relaxed)
 }
 
-#[cold]
-fn alloc_mapped(size: usize, align: usize) -> *mut u8 {
-    // SAFETY: the function accepts any size, and the alignment is a power of two.
-    unsafe { mi_malloc_aligned(size, align.max(MAPPED_ALIGN)) }
+/// Blocks up to this size, which is the most that `mi_malloc_small` accepts, are not counted. There
+/// are too many, and they add up slowly.
+const UNCOUNTED_BYTES_MAX: usize = 128 * size_of::<usize>();
+
+/// A thread reports what it has allocated in batches of this size, so that cores rarely write to the
+/// same cache line.
+const BATCH_BYTES: usize = 256 << 10;
+
+thread_local! {
+    static UNREPORTED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+static TRIGGER: Trigger = Trigger::new();
+
+/// Unparks a thread once the process has allocated a given amount. Freed blocks are not subtracted,
+/// because the allocator may not reuse them.
+pub(crate) struct Trigger {
+    thread: OnceLock<Thread>,
+    left_bytes: AtomicI64,
+}
+
+/// The trigger that counts this allocator's blocks.
+pub(crate) fn trigger() -> &'static Trigger {
+    &TRIGGER
+}
+
+impl Trigger {
+    const fn new() -> Trigger {
+        Trigger { thread: OnceLock::new(), left_bytes: AtomicI64::new(0) }
+    }
+
+    /// Unparks the calling thread after `bytes` more. It must always be the same thread.
+    pub(crate) fn arm(&self, bytes: u64) {
+        self.thread.get_or_init(std::thread::current);
+        self.left_bytes.store(bytes.try_into().unwrap_or(i64::MAX), Relaxed);
+    }
+
+    /// Unparks the thread now. Does not allocate.
+    pub(crate) fn fire(&self) {
+        if let Some(thread) = self.thread.get() {
+            thread.unpark();
+        }
+    }
+
+    fn add(&self, bytes: usize) {
+        let bytes = bytes as i64;
+        let left_bytes = self.left_bytes.fetch_sub(bytes, Relaxed);
+        if (1..=bytes).contains(&left_bytes) {
+            self.fire();
+        }
+    }
+}
+
+fn count(size: usize) {
+    let bytes = UNREPORTED_BYTES.get().saturating_add(size);
+    if bytes < BATCH_BYTES {
+        UNREPORTED_BYTES.set(bytes);
+    } else {
+        UNREPORTED_BYTES.set(0);
+        TRIGGER.add(bytes);
+    }
+}
+
+/// Allocates a block that is too large or too aligned for the fast path.
+#[inline(never)]
+fn alloc_counted(size: usize, align: usize) -> *mut u8 {
+    count(size);
+    let align = if is_mapped(size) { align.max(MAPPED_ALIGN) } else { align };
+    // SAFETY: the functions accept any size, and the alignment is a power of two.
+    unsafe {
+        if align <= align_of::<usize>() { mi_malloc(size) } else { mi_malloc_aligned(size, align) }
+    }
 }
 
 /// mimalloc. Its crate passes every allocation to `mi_malloc_aligned`, which takes twice as long as
@@ -63,16 +134,16 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if is_mapped(layout.size()) {
-            return alloc_mapped(layout.size(), layout.align());
+        if layout.size() > UNCOUNTED_BYTES_MAX || layout.align() > align_of::<usize>() {
+            return alloc_counted(layout.size(), layout.align());
         }
-        let is_aligned = layout.align() <= align_of::<usize>();
-        // SAFETY: the caller upholds the contract of `alloc`, and `mi_malloc` accepts any size.
-        unsafe { if is_aligned { mi_malloc(layout.size()) } else { MiMalloc.alloc(layout) } }
+        // SAFETY: the function accepts sizes up to 128 words.
+        unsafe { mi_malloc_small(layout.size()) }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
         let mut layout = layout;
         if is_mapped(layout.size()) {
             layout = layout.align_to(MAPPED_ALIGN).unwrap_or(layout);
@@ -90,10 +161,13 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         if !is_mapped(size) {
+            if size > UNCOUNTED_BYTES_MAX {
+                count(size);
+            }
             // SAFETY: the caller upholds the same contract.
             return unsafe { MiMalloc.realloc(block, layout, size) };
         }
-        let new = alloc_mapped(size, layout.align());
+        let new = alloc_counted(size, layout.align());
         if !new.is_null() {
             // SAFETY: the blocks are distinct, and both have at least the copied size. The caller
             // no longer uses the old one.
@@ -131,6 +205,25 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn allocating_the_given_amount_unparks_the_thread() {
+        let (armed, is_armed) = std::sync::mpsc::channel();
+        let parked = std::thread::spawn(move || {
+            TRIGGER.arm(4 << 20);
+            armed.send(()).expect("the test waits");
+            while TRIGGER.left_bytes.load(Relaxed) > 0 {
+                std::thread::park();
+            }
+        });
+        is_armed.recv().expect("the thread runs");
+        let layout = Layout::new::<[u8; 2048]>();
+        for _ in 0..((4 << 20) + BATCH_BYTES) / layout.size() {
+            // SAFETY: the size is not zero, and the block is freed once, with its layout.
+            unsafe { Allocator.dealloc(Allocator.alloc(layout), layout) };
+        }
+        parked.join().expect("it was unparked");
     }
 
     #[test]

@@ -11,7 +11,7 @@
 //!
 //! There is no temporary file, so a backup needs no disk space and leaves nothing behind. It keeps
 //! its checkpoint's index in memory, and its files on the disk. When memory is short, those
-//! that keep an outdated index are canceled.
+//! that keep an outdated index are canceled first.
 
 use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
@@ -77,6 +77,15 @@ impl Backups {
             thread.checkpoint.get().is_some_and(|read| !read.ptr_eq(&latest))
         };
         for _ in self.threads().extract_if(.., is_outdated) {
+            tracing::warn!("{SHORT_OF_MEMORY}");
+        }
+    }
+
+    /// Cancels all backups but the `count` oldest.
+    pub(crate) fn cancel_beyond(&self, count: usize) {
+        let mut threads = self.threads();
+        while threads.len() > count {
+            threads.pop();
             tracing::warn!("{SHORT_OF_MEMORY}");
         }
     }

@@ -7,12 +7,9 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cored_os::{MemoryMeter, MemoryUse};
+use cored_engine::Pressure;
 
-use crate::allocator;
-
-/// From this share of the limit on, the governor cancels what holds an outdated index.
-const SHORT_PERCENT: u64 = 75;
+use crate::node::governor::MemoryGauge;
 
 /// The growth that does not delay a step.
 const GROWTH_BYTES_MAX: u64 = 2 << 20;
@@ -23,41 +20,41 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct StepLimiter {
-    meter: MemoryMeter,
+    gauge: MemoryGauge,
     /// The use when the build began, or when a step last gave up waiting.
     accepted_bytes: u64,
 }
 
 impl StepLimiter {
-    pub(super) fn new() -> StepLimiter {
-        StepLimiter { meter: MemoryMeter::open(), accepted_bytes: 0 }
+    pub(super) fn new(gauge: MemoryGauge) -> StepLimiter {
+        StepLimiter { gauge, accepted_bytes: 0 }
     }
 
     pub(super) fn begin_build(&mut self) {
-        self.accepted_bytes = self.meter.measure().used_bytes;
+        self.accepted_bytes = self.gauge.get().0.used_bytes;
     }
 
     /// Blocks for up to [`WAIT_MAX`]. Call it before each step but the first.
     pub(super) fn wait_for_room(&mut self) {
         let began = Instant::now();
         loop {
-            let memory = self.meter.measure();
-            if has_room(memory, self.accepted_bytes) {
+            let (measured, memory) = self.gauge.get();
+            if has_room(memory.pressure, measured.used_bytes.saturating_sub(self.accepted_bytes)) {
                 return;
             }
             if began.elapsed() >= WAIT_MAX {
-                self.accepted_bytes = memory.used_bytes;
+                self.accepted_bytes = measured.used_bytes;
                 return;
             }
+            self.gauge.refresh();
             thread::sleep(MEASURE_INTERVAL);
-            allocator::release_free_memory();
         }
     }
 }
 
-fn has_room(memory: MemoryUse, accepted_bytes: u64) -> bool {
-    memory.used_bytes < memory.limit_bytes / 100 * SHORT_PERCENT
-        || memory.used_bytes <= accepted_bytes + GROWTH_BYTES_MAX
+/// Under high pressure, the governor cancels what holds an outdated index.
+fn has_room(pressure: Pressure, grown_bytes: u64) -> bool {
+    pressure < Pressure::High || grown_bytes <= GROWTH_BYTES_MAX
 }
 
 #[cfg(test)]
@@ -66,11 +63,8 @@ mod tests {
 
     #[test]
     fn a_step_waits_only_if_memory_is_short_and_the_build_has_added_to_it() {
-        let can_step = |(accepted_mib, used_mib): (u64, u64)| {
-            let memory = MemoryUse { limit_bytes: 200 << 20, used_bytes: used_mib << 20 };
-            has_room(memory, accepted_mib << 20)
-        };
-        let found = [(50, 140), (50, 160), (180, 181), (180, 185)].map(can_step);
-        assert_eq!(found, [true, false, true, false]);
+        assert!(has_room(Pressure::Moderate, 90 << 20));
+        assert!(has_room(Pressure::Full, 1 << 20));
+        assert!(!has_room(Pressure::High, 5 << 20));
     }
 }

@@ -29,6 +29,7 @@ use cored_store::types::Revision;
 use super::cache;
 use super::step_limiter::StepLimiter;
 use crate::allocator;
+use crate::node::governor::MemoryGauge;
 use crate::node::logging;
 
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
@@ -73,6 +74,7 @@ impl Background {
     pub(crate) fn start(
         mut checkpoints: Checkpoints,
         reserve: DiskReserve,
+        memory: MemoryGauge,
         peers: CheckpointClient,
         replaced: impl Fn() + Send + 'static,
         ring: impl Fn() + Send + 'static,
@@ -93,7 +95,7 @@ impl Background {
             let mut scrub = Scrub { part: 0, due: Instant::now() + SCRUB_INTERVAL / 10 };
             // When the current build began, while it takes its steps.
             let mut build_began = None;
-            let mut steps = StepLimiter::new();
+            let mut steps = StepLimiter::new(memory);
             loop {
                 scrub.catch_up(&checkpoints);
                 let wait = scrub.due.saturating_duration_since(Instant::now());

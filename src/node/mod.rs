@@ -35,7 +35,7 @@ mod disk_watch;
 mod event_log;
 mod executor;
 mod failure;
-mod governor;
+pub(crate) mod governor;
 pub mod huge_pages;
 pub(crate) mod io_methods;
 mod join;
@@ -152,7 +152,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     order.usage().set_quota(config.quota_bytes);
     let uploads = checkpoints.source(Arc::clone(&order));
     let governor = Governor::new(&checkpoints.settings().cache, config.value_cache_bytes);
-    let background = start_background(checkpoints, &reserve, peers, &events, bell())?;
+    let background = start_background(checkpoints, &reserve, &governor, peers, &events, bell())?;
     let (source, requests) =
         standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
     let limits = front_limits(&config, &machine, &peer_listeners, &members);
@@ -252,13 +252,14 @@ fn start_governor(
 fn start_background(
     checkpoints: Checkpoints,
     reserve: &DiskReserve,
+    governor: &Governor,
     peers: cored_peer::CheckpointClient,
     events: &Sender<Event>,
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Background, Failure> {
     let events = events.clone();
     let replaced = move || drop(events.send(Event::Replaced));
-    Background::start(checkpoints, reserve.clone(), peers, replaced, ring(bell))
+    Background::start(checkpoints, reserve.clone(), governor.gauge(), peers, replaced, ring(bell))
         .map_err(system("start the checkpoint thread"))
 }
 

@@ -10,7 +10,8 @@
 //! the engine    raises the alarm that rejects writes
 //! ```
 //!
-//! [`policy`] has the thresholds.
+//! [`policy`] has the thresholds. A core can allocate gigabytes per second, so no fixed interval is
+//! short enough: the allocator also wakes the thread whenever a part of the free memory is gone.
 
 mod policy;
 
@@ -34,16 +35,16 @@ use policy::{Policy, Sample};
 const SHRINK_BYTES_MAX: u64 = 64 << 20;
 
 /// Ranking the clients costs each core time, and the memory of those that it closes takes a moment
-/// to be returned.
+/// to be returned. It is repeated earlier only if the use keeps rising.
 const RELIEF_INTERVAL_MS: u64 = 20;
 
 /// Huge pages are partly unused, which takes 20 to 50 MiB even in a small process. So they are allowed
 /// only with this much room, and once this much is in use.
 const HUGE_PAGES_BYTES: u64 = 512 << 20;
 
-/// The governor's latest results, for the cores.
+/// The governor's latest results, for other threads.
 #[derive(Clone)]
-pub(super) struct MemoryGauge(Arc<Published>);
+pub(crate) struct MemoryGauge(Arc<Published>);
 
 struct Published {
     latest: Mutex<(MemoryUse, Memory)>,
@@ -52,8 +53,13 @@ struct Published {
 }
 
 impl MemoryGauge {
-    pub(super) fn get(&self) -> (MemoryUse, Memory) {
+    pub(crate) fn get(&self) -> (MemoryUse, Memory) {
         *self.0.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has the governor measure again soon.
+    pub(crate) fn refresh(&self) {
+        allocator::trigger().fire();
     }
 
     /// Returns the state if it has changed significantly since the last call.
@@ -84,8 +90,8 @@ pub(super) struct Governor {
     gauge: MemoryGauge,
     /// The state that the engine has.
     published: Memory,
-    /// When the cores were last told to pause or close clients, unless they have resumed them.
-    relieved_ms: Option<u64>,
+    /// When the cores were last told to pause or close clients, and why, unless they have resumed them.
+    relieved: Option<(u64, Sample)>,
 }
 
 impl Governor {
@@ -109,7 +115,7 @@ impl Governor {
             cache_bytes_max,
             gauge,
             published,
-            relieved_ms: None,
+            relieved: None,
         };
         governor.size_cache(sample);
         governor
@@ -129,6 +135,7 @@ impl Governor {
         let run = move || {
             loop {
                 let sample = self.measure();
+                allocator::trigger().arm(sample.step_bytes());
                 let memory = self.policy.update(sample, self.clock.now_ms());
                 if self.publish(sample, memory) {
                     wake_engine();
@@ -138,10 +145,11 @@ impl Governor {
                 allocator::set_limit(sample.memory.limit_bytes);
                 if memory.pressure >= Pressure::High {
                     backups.cancel_outdated();
+                    backups.cancel_beyond(self.policy.backups_max(sample));
                 }
                 self.relieve(&clients, sample);
                 if !self.size_cache(sample) {
-                    thread::sleep(sample.interval());
+                    thread::park_timeout(sample.interval());
                 }
             }
         };
@@ -160,14 +168,16 @@ impl Governor {
         let now_ms = self.clock.now_ms();
         let relief = self.policy.relief(sample, now_ms);
         let resumes = relief == Relief::default();
-        let is_due = match self.relieved_ms {
-            Some(ms) => resumes || now_ms >= ms + RELIEF_INTERVAL_MS,
+        let is_due = match self.relieved {
+            Some((ms, before)) => {
+                resumes || now_ms >= ms + RELIEF_INTERVAL_MS || sample.has_risen_since(before)
+            }
             None => !resumes,
         };
         if !is_due {
             return;
         }
-        self.relieved_ms = if resumes { None } else { Some(now_ms) };
+        self.relieved = if resumes { None } else { Some((now_ms, sample)) };
         for core in clients {
             core.relieve(relief);
         }

@@ -7,6 +7,7 @@
 //! 75 %           High
 //! 80 %           Critical
 //! 85 % for 1 s   Full, until the use is below 80 %
+//! 92 %           no large client and no backup is spared
 //! ```
 //!
 //! The rest is for deletions, compactions and their checkpoints, and for whatever is allocated
@@ -34,6 +35,7 @@ const LEVELS: [(Pressure, u64); 3] = [
 const HIGH_PERCENT: u64 = 75;
 const CRITICAL_PERCENT: u64 = 80;
 const FULL_PERCENT: u64 = 85;
+const EMERGENCY_PERCENT: u64 = 92;
 
 /// Below this limit, the thresholds are up to a tenth lower. What one deletion, response or step of
 /// a checkpoint needs does not shrink with the limit.
@@ -57,7 +59,13 @@ const CLIENTS_SHARE: u64 = 16;
 /// for more: it bounds the time of a recovery.
 const VERSIONS_SHARE: u64 = 8;
 
-/// The next measurement comes before the process could use up its free memory at this rate.
+/// The next measurement comes when this fraction (1/n) of the free memory has been allocated. The
+/// rest is for the time until a decision takes effect.
+const STEP_SHARE: u64 = 8;
+const STEP_BYTES_MIN: u64 = 1 << 20;
+
+/// For what the allocator does not count, it also comes before the process could use up its free
+/// memory at this rate.
 const ALLOCATED_BYTES_PER_MS: u64 = 2 << 20;
 const INTERVAL_MIN_MS: u64 = 5;
 const INTERVAL_MAX_MS: u64 = 1000;
@@ -86,6 +94,10 @@ impl Sample {
         self.memory.used_bytes.saturating_sub(spare_bytes)
     }
 
+    fn is_emergency(&self) -> bool {
+        self.needed_bytes() >= self.percent(EMERGENCY_PERCENT)
+    }
+
     pub(super) fn cache_capacity_bytes(&self) -> u64 {
         let used_bytes = self.memory.used_bytes;
         let unused_bytes = self.percent(CACHE_GROWS_PERCENT).saturating_sub(used_bytes);
@@ -98,10 +110,23 @@ impl Sample {
         self.needed_bytes().saturating_sub(self.percent(percent - HYSTERESIS_PERCENT)) as usize
     }
 
-    /// The time until the next measurement.
+    fn free_bytes(&self) -> u64 {
+        self.memory.limit_bytes - self.memory.used_bytes
+    }
+
+    /// How much may be allocated until the next measurement.
+    pub(super) fn step_bytes(&self) -> u64 {
+        (self.free_bytes() / STEP_SHARE).max(STEP_BYTES_MIN)
+    }
+
+    /// Whether the use has grown by at least half a step.
+    pub(super) fn has_risen_since(&self, before: Sample) -> bool {
+        self.memory.used_bytes >= before.memory.used_bytes + before.step_bytes() / 2
+    }
+
+    /// The longest time until the next measurement.
     pub(super) fn interval(&self) -> Duration {
-        let free_bytes = self.memory.limit_bytes - self.memory.used_bytes;
-        let interval_ms = free_bytes / ALLOCATED_BYTES_PER_MS;
+        let interval_ms = self.free_bytes() / ALLOCATED_BYTES_PER_MS;
         Duration::from_millis(interval_ms.clamp(INTERVAL_MIN_MS, INTERVAL_MAX_MS))
     }
 }
@@ -157,10 +182,22 @@ impl Policy {
             // yet, and waiting requests take over its share.
             close_bytes = usize::MAX;
         }
-        Relief {
-            pause_bytes: sample.excess_bytes(HIGH_PERCENT),
-            close_bytes,
-            spared_bytes: (sample.memory.limit_bytes / CLIENTS_SHARE) as usize,
+        let mut spared_bytes = (sample.memory.limit_bytes / CLIENTS_SHARE) as usize;
+        if sample.is_emergency() {
+            spared_bytes = 0;
+        }
+        Relief { pause_bytes: sample.excess_bytes(HIGH_PERCENT), close_bytes, spared_bytes }
+    }
+
+    /// How many backups may continue, after an [update](Policy::update) with `sample`. Each has a few
+    /// MiB of buffers, which no connection is charged for.
+    pub(super) fn backups_max(&self, sample: Sample) -> usize {
+        if sample.is_emergency() {
+            0
+        } else if self.pressure >= Pressure::Critical {
+            1
+        } else {
+            usize::MAX
         }
     }
 
@@ -250,6 +287,16 @@ mod tests {
     }
 
     #[test]
+    fn nothing_is_spared_just_below_the_limit() {
+        let spared = |used_mib| {
+            let (mut policy, sample) = (Policy::new(), sample(used_mib, 0));
+            policy.update(sample, 0);
+            (policy.relief(sample, 0).spared_bytes >> 20, policy.backups_max(sample))
+        };
+        assert_eq!([760, 910, 930].map(spared), [(62, usize::MAX), (62, 1), (0, 0)]);
+    }
+
+    #[test]
     fn a_small_member_keeps_a_larger_share_free() {
         let full_mib = |limit_mib| {
             let memory = MemoryUse { limit_bytes: limit_mib * MIB, used_bytes: 0 };
@@ -262,5 +309,9 @@ mod tests {
     fn measurements_are_more_frequent_when_less_is_free() {
         let intervals = [0, 800, 999].map(|used| sample(used, 0).interval().as_millis());
         assert_eq!(intervals, [500, 100, 5]);
+        let steps_mib = [0, 800, 999].map(|used| sample(used, 0).step_bytes() / MIB);
+        assert_eq!(steps_mib, [125, 25, 1]);
+        let has_risen = [790, 810, 820].map(|used| sample(used, 0).has_risen_since(sample(800, 0)));
+        assert_eq!(has_risen, [false, false, true]);
     }
 }

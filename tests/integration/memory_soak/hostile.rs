@@ -64,7 +64,7 @@ const ATTACKS: &[Attack] = &[
     Attack { name: "unread JSON ranges", connections: Fixed(32), bytes: unread_json_range },
     Attack { name: "unread transactions", connections: Fixed(32), bytes: unread_transactions },
     Attack { name: "unread watches", connections: Per128Mib(32), bytes: unread_watches },
-    Attack { name: "stalled backups", connections: Fixed(4), bytes: stalled_backup },
+    Attack { name: "stalled backups", connections: Fixed(16), bytes: stalled_backup },
 ];
 
 /// Runs one attack after another, until the run is over.
