@@ -15,6 +15,7 @@ use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
 
 use super::worker::yield_to_cores;
+use crate::allocator;
 
 /// A read with the time at which it was requested, and its result.
 type Job = (LoadId, Instant, ValueRead);
@@ -78,6 +79,9 @@ impl Readers {
                 // The core has exited if this fails.
                 let _ = done.send((id, began, values.ok()));
                 wake();
+                // Only the thread that owns a page of the allocator can release it. Idle readers
+                // kept 6 MiB per core.
+                allocator::release_idle_memory();
             }
         };
         thread::Builder::new().name("read-values".to_owned()).spawn(work).map(drop)
