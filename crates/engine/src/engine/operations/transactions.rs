@@ -92,8 +92,9 @@ impl CrossShardTransactions {
         if listed_bytes <= reads::guaranteed_deletion_bytes(usage.deleted_key_bytes()) {
             return true;
         }
-        // The measurement may not include the lists yet.
-        let needed_bytes = 2 * self.deleting.values().sum::<usize>();
+        // The measurement may not include the lists yet. The entries for a member that lags, and the
+        // tombstones, each take as much again.
+        let needed_bytes = 3 * self.deleting.values().sum::<usize>();
         needed_bytes as u64 <= usage.spare_memory_bytes()
     }
 
