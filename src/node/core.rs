@@ -513,6 +513,7 @@ impl Backlog {
     }
 
     /// Returns the next input. Cancellations come last, so they never overtake their request.
+    #[inline]
     fn next(&mut self) -> Option<Input> {
         self.was_watch = !self.watch.is_empty() && (!self.was_watch || self.requests.is_empty());
         if let Some((stream, input)) = self.watch.pop_front_if(|_| self.was_watch) {

@@ -228,12 +228,12 @@ impl Account {
     }
 
     /// Charges what a call holds of its request. Fails if that exceeds the connection's share.
+    #[inline]
     pub fn hold_request(&self, bytes: usize) -> Result<Option<Charge>, Status> {
-        let Some(client) = self.0.as_ref().filter(|_| bytes > UNCHARGED_BYTES) else {
-            return Ok(None);
-        };
-        let mut charge = client.share.accounts.requests.charge();
-        client.memory.partial.grow(&mut charge, bytes).map(|()| Some(charge))
+        match &self.0 {
+            Some(client) if bytes > UNCHARGED_BYTES => client.charge_request(bytes).map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Reserves `bytes` for a response. Waits behind this connection's earlier requests, and until
@@ -301,6 +301,12 @@ impl Account {
 }
 
 impl Holder {
+    #[inline(never)]
+    fn charge_request(&self, bytes: usize) -> Result<Charge, Status> {
+        let mut charge = self.share.accounts.requests.charge();
+        self.memory.partial.grow(&mut charge, bytes).map(|()| charge)
+    }
+
     fn has_room(&self, bytes: usize) -> bool {
         self.waiting.borrow().is_empty() && self.needs(bytes) <= self.memory.free()
     }

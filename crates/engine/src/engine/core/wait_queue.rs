@@ -38,13 +38,17 @@ impl WaitQueue {
     #[inline]
     pub fn push(&mut self, at: Position, then: WaitAction) {
         self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
-        match self.list.back() {
-            Some((last, _)) if *last > at => {
-                let place = self.list.partition_point(|(other, _)| *other <= at);
-                self.list.insert(place, (at, then));
-            }
-            _ => self.list.push_back((at, then)),
+        if self.list.back().is_some_and(|(last, _)| *last > at) {
+            self.insert(at, then);
+        } else {
+            self.list.push_back((at, then));
         }
+    }
+
+    #[inline(never)]
+    fn insert(&mut self, at: Position, then: WaitAction) {
+        let place = self.list.partition_point(|(other, _)| *other <= at);
+        self.list.insert(place, (at, then));
     }
 
     /// The lowest position that an action is waiting for.
