@@ -50,13 +50,10 @@ fn parse(value: &[u8]) -> Result<Duration, String> {
     let Some(unit_ns) = unit_ns(letter) else {
         return Err(format!("transport: timeout unit is not recognized: {:?}", text(value)));
     };
-    let mut count = 0_u64;
-    for digit in digits {
-        if !digit.is_ascii_digit() {
-            return Err(format!("strconv.ParseUint: parsing {:?}: invalid syntax", text(digits)));
-        }
-        count = 10 * count + u64::from(digit - b'0');
+    if !digits.iter().all(u8::is_ascii_digit) {
+        return Err(format!("strconv.ParseUint: parsing {:?}: invalid syntax", text(digits)));
     }
+    let count = digits.iter().fold(0, |count, digit| 10 * count + u64::from(digit - b'0'));
     Ok(Duration::from_nanos(count.saturating_mul(unit_ns)))
 }
 
