@@ -212,6 +212,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn sharing_goes_back_only_to_the_keys_in_new_blocks() {
+        let mut index = AttachedKeys::default();
+        for key in [b"a", b"b", b"c"] {
+            index.bind(key, LeaseId(1));
+        }
+        let visited = |index: &mut AttachedKeys| {
+            let keys = std::cell::RefCell::new(Vec::new());
+            while index.has_unshared() {
+                index.share(0, |key| {
+                    keys.borrow_mut().extend_from_slice(key);
+                    None
+                });
+            }
+            keys.into_inner()
+        };
+        index.restart_sharing(b"b");
+        assert_eq!(visited(&mut index), b"bc");
+        index.restart_sharing(b"");
+        index.restart_sharing(b"c");
+        assert_eq!(visited(&mut index), b"abc", "no pending key is skipped");
+    }
+
+    #[test]
     fn attached_keys_are_found_by_range() {
         let mut index = AttachedKeys::default();
         index.bind(b"b", LeaseId(1));
