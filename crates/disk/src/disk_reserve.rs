@@ -190,7 +190,7 @@ impl DiskReserve {
         self.state.checkpoint_bytes.store(checkpoint.block_bytes() + value_bytes, SeqCst);
         self.state.measure_index_room();
         self.state.index.set_checkpoint(checkpoint);
-        if self.state.index.is_lacking() {
+        if self.state.index.is_exhausted() {
             self.release();
         }
     }
@@ -284,7 +284,7 @@ impl State {
     fn poll(&self) {
         if self.is_full.load(SeqCst) {
             self.measure_index_room();
-            if self.index.is_lacking() {
+            if self.index.is_exhausted() {
                 self.space_generation.fetch_add(1, SeqCst);
                 return;
             }

@@ -29,7 +29,7 @@ impl Api {
             return Allowance::NONE;
         }
         if let Some(share) = caller.memory.share()
-            && !share.can_afford(rows_bytes, || write.work(Allowance::NONE))
+            && !share.has_slack(rows_bytes, || write.work(Allowance::NONE))
         {
             return small;
         }

@@ -297,7 +297,7 @@ impl Share {
 
     /// Whether a request may take `bytes` and `work` that it probably does not need. Such requests
     /// get an eighth of the memory for responses, and a quarter of their owner's window.
-    pub(crate) fn can_afford(&self, bytes: usize, work: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn has_slack(&self, bytes: usize, work: impl FnOnce() -> usize) -> bool {
         let pool = &self.shares.pools.responses;
         if pool.held() + bytes > pool.size() / 8 {
             return false;

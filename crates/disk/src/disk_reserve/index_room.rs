@@ -45,7 +45,7 @@ impl IndexRoom {
         self.new_keys_bytes.fetch_add(bytes.wrapping_sub(before_bytes), SeqCst);
     }
 
-    pub(super) fn is_lacking(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         // A deletion takes two copies of a key, and the key itself was not yet on the measured disk.
         let new_bytes = self.new_keys_bytes.load(SeqCst) / 2 * 3;
         // That is an upper bound, so the reserve covers a part. Otherwise the next checkpoint would

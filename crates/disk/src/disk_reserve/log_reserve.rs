@@ -123,7 +123,7 @@ impl LogReserve {
         let before = std::mem::replace(&mut self.new_recovery_bytes, bytes);
         let index = &self.reserve.state.index;
         index.change_new_keys(before, bytes);
-        if bytes > before && index.is_lacking() {
+        if bytes > before && index.is_exhausted() {
             self.reserve.found_full();
         }
     }

@@ -83,7 +83,7 @@ fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
     cores[1].set_new_recovery_bytes(30 << 20);
     assert!(reserve.state.wanted.load(SeqCst), "the thread releases the reserve");
     cores[0].set_new_recovery_bytes(0);
-    assert!(!reserve.state.index.is_lacking());
+    assert!(!reserve.state.index.is_exhausted());
 }
 
 /// Returns a log whose disk has room for only one segment and has failed to allocate the next.

@@ -11,7 +11,7 @@ use super::{Action, Hub, send};
 use crate::sizes;
 
 /// A revision of up to this size is delivered however short the memory is.
-const ALWAYS_SENT_BYTES: usize = 2 << 20;
+const GUARANTEED_BYTES: usize = 2 << 20;
 
 /// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Hub {
         if !wanted.all(|event| assembly.response.push(event)) {
             return self.unreadable(watcher, TOO_LARGE, out);
         }
-        if !self.can_afford(&assembly.response) {
+        if !self.has_memory_for(&assembly.response) {
             return self.unreadable(watcher, NO_MEMORY, out);
         }
         self.assembly = Some(assembly);
@@ -60,9 +60,9 @@ impl Hub {
 
     /// Whether the response may grow further. The spare memory is measured, so it shrinks as the
     /// response grows. It must still hold a copy of one message in JSON, which is a third larger.
-    fn can_afford(&self, response: &LargeResponse) -> bool {
+    fn has_memory_for(&self, response: &LargeResponse) -> bool {
         let copy_bytes = response.message_bytes() as u64 / 2 * 3;
-        response.bytes <= ALWAYS_SENT_BYTES || copy_bytes < self.spare_memory_bytes
+        response.bytes <= GUARANTEED_BYTES || copy_bytes < self.spare_memory_bytes
     }
 
     /// Completes and sends a large revision. `events` starts with its remaining events.

@@ -32,7 +32,7 @@ impl CheckpointDirector {
             return Some("the logs are much larger than the store");
         }
         if self.grown.memory_bytes >= self.early_memory_bytes() {
-            return Some("new versions are much larger than the last one's changes");
+            return Some("new versions use much memory, and few blocks have to be rewritten");
         }
         None
     }
