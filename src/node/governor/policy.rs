@@ -7,7 +7,7 @@
 //! 75 %           High
 //! 80 %           Critical
 //! 85 % for 1 s   Full, until the use is below 80 %
-//! 92 %           no large client and no backup is spared
+//! 92 %           only small clients are spared, and no backup
 //! ```
 //!
 //! The rest is for deletions, compactions and their checkpoints, and for whatever is allocated
@@ -54,6 +54,9 @@ const PAUSE_MS_MAX: u64 = 1000;
 
 /// Clients that together hold at most this fraction (1/n) of the limit are left alone.
 const CLIENTS_SHARE: u64 = 16;
+
+/// Replaces `CLIENTS_SHARE` just below the limit. Closing even more would free almost nothing.
+const EMERGENCY_CLIENTS_SHARE: u64 = 64;
 
 /// A checkpoint is due once new versions use this fraction (1/n) of the limit, even if there is room
 /// for more: it bounds the time of a recovery.
@@ -182,10 +185,8 @@ impl Policy {
             // yet, and waiting requests take over its share.
             close_bytes = usize::MAX;
         }
-        let mut spared_bytes = (sample.memory.limit_bytes / CLIENTS_SHARE) as usize;
-        if sample.is_emergency() {
-            spared_bytes = 0;
-        }
+        let share = if sample.is_emergency() { EMERGENCY_CLIENTS_SHARE } else { CLIENTS_SHARE };
+        let spared_bytes = (sample.memory.limit_bytes / share) as usize;
         Relief { pause_bytes: sample.excess_bytes(HIGH_PERCENT), close_bytes, spared_bytes }
     }
 
@@ -287,13 +288,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_spared_just_below_the_limit() {
+    fn less_is_spared_just_below_the_limit() {
         let spared = |used_mib| {
             let (mut policy, sample) = (Policy::new(), sample(used_mib, 0));
             policy.update(sample, 0);
             (policy.relief(sample, 0).spared_bytes >> 20, policy.backups_max(sample))
         };
-        assert_eq!([760, 910, 930].map(spared), [(62, usize::MAX), (62, 1), (0, 0)]);
+        assert_eq!([760, 910, 930].map(spared), [(62, usize::MAX), (62, 1), (15, 0)]);
     }
 
     #[test]
