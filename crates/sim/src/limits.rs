@@ -227,6 +227,7 @@ fn draw_limits(draws: &mut Draws) -> Limits {
         raft_committed_bytes: 1, 2000;
         digest_versions: tiny.digest_versions, 16;
         value_reads: 1, 3;
+        held_value_bytes: 1, 2000;
         turn_deliveries: 2, 12;
         turn_work_keys: 2, 12;
     }

@@ -60,6 +60,9 @@ pub struct Limits {
     pub digest_versions: usize,
     /// Reads of values from the disk that a core has in flight (R17).
     pub value_reads: usize,
+    /// Soft limit on the bytes of values that a core's large operations hold while they wait for the
+    /// disk. A transaction that needs more takes latches, and reads its values in parts.
+    pub held_value_bytes: u64,
     /// Soft limit on watchers × events that a core's shards queue in one turn; see
     /// [`Limits::exceeds_deliveries`].
     pub turn_deliveries: usize,
@@ -99,6 +102,7 @@ impl Limits {
         raft_committed_bytes: 1 << 20,
         digest_versions: 256,
         value_reads: 16,
+        held_value_bytes: 4 << 20,
         turn_deliveries: 1 << 18,
         turn_previous_bytes: 4 << 20,
         one_core_operations: 14_000,
@@ -123,6 +127,7 @@ impl Limits {
         log_backlog_bytes: 1 << 10,
         digest_versions: 8,
         value_reads: 2,
+        held_value_bytes: 4 << 10,
         turn_previous_bytes: 512,
         turn_messages: 1 << 20,
         ..Limits::SERVER

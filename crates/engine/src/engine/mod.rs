@@ -264,7 +264,7 @@ impl Engine {
         if self.core.is_stopping() && self.is_finished() {
             self.log.end(&mut self.core, fx);
         }
-        self.core.loads.schedule(self.core.limits.value_reads, fx);
+        self.core.loads.schedule(&self.core.limits, fx);
         self.core.events_sent(fx);
         self.reports.usage(&mut self.core);
         self.core.lanes.deactivate_settled();

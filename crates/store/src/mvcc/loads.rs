@@ -39,6 +39,11 @@ impl HeldValues {
     pub fn add(&mut self, more: HeldValues) {
         self.0.extend(more.0);
     }
+
+    /// The size of the values.
+    pub fn bytes(&self) -> u64 {
+        self.0.values().map(|value| value.len() as u64).sum()
+    }
 }
 
 /// What an attempt lacked.
@@ -50,6 +55,18 @@ pub struct MissingValues {
     pub held: HeldValues,
     /// Whether it began with values from the disk.
     pub is_retry: bool,
+}
+
+impl MissingValues {
+    /// The size of the values that it lacked.
+    pub fn read_bytes(&self) -> u64 {
+        self.reads.iter().map(ValueRead::bytes).sum()
+    }
+
+    /// The size of the values that the next attempt would hold.
+    pub fn needed_bytes(&self) -> u64 {
+        self.held.bytes() + self.read_bytes()
+    }
 }
 
 /// One read from the disk, of values that are close together. It keeps their file on the disk.

@@ -8,11 +8,12 @@
 //! ```
 //!
 //! Operations with a few values and those with many take turns, so that a large read delays a
-//! small one by about one read. Within each class the oldest goes first, so that only as many
-//! operations as there are reads in flight hold values.
+//! small one by about one read. Within each class the oldest goes first, so that only as many small
+//! operations as there are reads in flight hold values. The large ones share a budget of bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use cored_store::limits::Limits;
 use cored_store::mvcc::{HeldValues, MissingValues, ValueRead};
 use cored_store::probe::probe;
 use cored_store::types::{CoreId, LaneId};
@@ -28,6 +29,10 @@ use crate::route::ClaimId;
 /// An operation is large if one attempt needs more reads or bytes than this.
 const SMALL_READS_MAX: usize = 8;
 const SMALL_BYTES_MAX: u64 = 256 << 10;
+
+/// Indexes of [`Loads::queues`].
+const SMALL: usize = 0;
+const LARGE: usize = 1;
 
 /// The result of an operation that reads a shard.
 pub enum Attempt<T> {
@@ -54,6 +59,18 @@ pub struct ParkedOperation {
     pub held: Option<HeldValues>,
     unsent: VecDeque<ValueRead>,
     in_flight: usize,
+    is_large: bool,
+    /// What it holds once its reads are done.
+    bytes: u64,
+    /// Whether a read has been sent.
+    has_begun: bool,
+}
+
+impl ParkedOperation {
+    /// Its part of [`Loads::large_bytes`].
+    fn large_bytes(&self) -> u64 {
+        if self.is_large && self.has_begun { self.bytes } else { 0 }
+    }
 }
 
 #[derive(Default)]
@@ -68,6 +85,10 @@ pub struct Loads {
     /// Whether a read has completed since the last [`Loads::take_progress`].
     has_completed: bool,
     ready: VecDeque<ParkedOperation>,
+    /// The bytes of the large operations whose reads have begun.
+    large_bytes: u64,
+    /// Whether the operation that has run again most recently was large.
+    was_large: bool,
     next_id: u64,
 }
 
@@ -77,41 +98,58 @@ impl Loads {
     }
 
     /// Keeps `waiter` until the values that it lacked in the shard of `lane` are read.
-    pub fn park(&mut self, lane: LaneId, waiter: LoadWaiter, missing: MissingValues) {
-        let MissingValues { mut reads, mut held, is_retry } = missing;
-        let bytes: u64 = reads.iter().map(ValueRead::bytes).sum();
-        let is_large = reads.len() > SMALL_READS_MAX || bytes > SMALL_BYTES_MAX;
+    pub fn park(&mut self, lane: LaneId, waiter: LoadWaiter, mut missing: MissingValues) {
         let is_digest = matches!(waiter, LoadWaiter::Digest(..));
-        reads.iter_mut().for_each(|read| read.fills_cache = !is_digest);
-        // Only an operation that starts over needs its values again. The first attempt had them from
-        // the cache, and holding those would let a long queue keep any amount of memory.
+        missing.reads.iter_mut().for_each(|read| read.fills_cache = !is_digest);
         let continues = is_digest || matches!(waiter, LoadWaiter::Claim(..));
-        let keeps_place = is_retry && !continues;
+        let starts_over = missing.is_retry && !continues;
+        let needed_bytes = if starts_over { missing.needed_bytes() } else { missing.read_bytes() };
+        let is_large = missing.reads.len() > SMALL_READS_MAX
+            || needed_bytes > SMALL_BYTES_MAX
+            || starts_over && self.was_large;
+        // Only an operation that starts over needs its values again. One that joins the end of a queue
+        // drops them, because a long queue could otherwise keep any amount of memory.
+        let keeps_place = starts_over && is_large == self.was_large;
         if !keeps_place {
-            held = HeldValues::default();
+            missing.held = HeldValues::default();
         }
         self.next_id += 1;
-        let (id, queue) = (LoadId(self.next_id), &mut self.queues[usize::from(is_large)]);
+        let id = LoadId(self.next_id);
+        let queue = &mut self.queues[if is_large { LARGE } else { SMALL }];
         if keeps_place {
             probe("an operation waits for values again");
-            queue.push_front(id);
+            // One that has begun must finish first, because it may have the whole budget.
+            let is_reading = queue.front().is_some_and(|first| self.parked[first].has_begun);
+            queue.insert(usize::from(is_reading), id);
         } else {
             queue.push_back(id);
         }
-        let (held, unsent) = (Some(held), reads.into());
-        self.parked.insert(id, ParkedOperation { lane, waiter, held, unsent, in_flight: 0 });
+        let parked = ParkedOperation {
+            lane,
+            waiter,
+            bytes: missing.needed_bytes(),
+            held: Some(missing.held),
+            unsent: missing.reads.into(),
+            in_flight: 0,
+            is_large,
+            has_begun: false,
+        };
+        self.parked.insert(id, parked);
     }
 
-    /// Requests reads until `in_flight_max` are in flight.
-    pub fn schedule(&mut self, in_flight_max: usize, fx: &mut Effects) {
+    /// Requests as many reads as `limits` allow.
+    pub fn schedule(&mut self, limits: &Limits, fx: &mut Effects) {
         // A ready operation holds values, and may need more. Others must not start meanwhile.
-        while self.in_flight < in_flight_max && self.ready.is_empty() {
+        while self.in_flight < limits.value_reads && self.ready.is_empty() {
             let order = [1 - self.last_queue, self.last_queue];
-            let Some(queue) = order.into_iter().find(|it| !self.queues[*it].is_empty()) else {
+            let Some(queue) = order.into_iter().find(|it| self.can_read(*it, limits)) else {
                 return;
             };
             let id = self.queues[queue][0];
             let parked = self.parked.get_mut(&id).expect("a queued operation is parked");
+            if !std::mem::replace(&mut parked.has_begun, true) {
+                self.large_bytes += parked.large_bytes();
+            }
             fx.reads.extend(parked.unsent.pop_front().map(|read| (id, read)));
             parked.in_flight += 1;
             if parked.unsent.is_empty() {
@@ -119,6 +157,14 @@ impl Loads {
             }
             (self.in_flight, self.last_queue) = (self.in_flight + 1, queue);
         }
+    }
+
+    /// Whether the first operation of `queue` may send a read. One that exceeds the budget runs alone.
+    fn can_read(&self, queue: usize, limits: &Limits) -> bool {
+        let Some(id) = self.queues[queue].front() else { return false };
+        let first = &self.parked[id];
+        let fits = self.large_bytes + first.bytes <= limits.held_value_bytes;
+        !first.is_large || first.has_begun || fits || self.large_bytes == 0
     }
 
     /// Adds the result of a read, which is `None` if it has failed.
@@ -147,7 +193,10 @@ impl Loads {
     }
 
     pub fn next_ready(&mut self) -> Option<ParkedOperation> {
-        self.ready.pop_front()
+        let ready = self.ready.pop_front()?;
+        self.large_bytes -= ready.large_bytes();
+        self.was_large = ready.is_large;
+        Some(ready)
     }
 
     /// Drops the operations of the role that has ended. Their requests fail or start over.
@@ -158,6 +207,8 @@ impl Loads {
         self.parked.retain(|_, parked| outlives(parked));
         self.ready.retain(outlives);
         self.queues.iter_mut().for_each(|queue| queue.retain(|id| self.parked.contains_key(id)));
+        let remaining = self.parked.values().chain(&self.ready);
+        self.large_bytes = remaining.map(ParkedOperation::large_bytes).sum();
     }
 }
 

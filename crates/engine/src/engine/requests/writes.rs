@@ -2,9 +2,10 @@
 //! allows sending them (R1). Requests for keys that have moved are deferred or sent back.
 
 use cored_proto::etcdserverpb as pb;
+use cored_store::mvcc::MissingValues;
 use cored_store::probe::probe;
 use cored_store::txn::{Footprint, TxnError};
-use cored_store::types::KeyRange;
+use cored_store::types::{KeyRange, LaneId};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
@@ -112,11 +113,8 @@ impl Core {
         let (gate, response) = match outcome {
             None => {
                 let missing = missing.expect("a write stops only for a missing value");
-                return self.loads.park(
-                    state.lane(),
-                    LoadWaiter::Request(origin, request),
-                    missing,
-                );
+                let lane = state.lane();
+                return self.await_values(lane, origin, request, missing, fx);
             }
             Some(Err(Error::Rejected(TxnError::TooMuchWork)))
                 if !origin.id.allowance.is_small() =>
@@ -133,6 +131,26 @@ impl Core {
             Some(Err(error)) => (current, Err(error)),
         };
         self.respond_at(gate, origin, response);
+    }
+
+    /// Parks a write until it has its values. Without latches it needs them all together, so one that
+    /// needs too many takes latches instead.
+    #[cold]
+    fn await_values(
+        &mut self,
+        lane: LaneId,
+        origin: Origin,
+        request: Request,
+        missing: MissingValues,
+        fx: &mut Effects,
+    ) {
+        let needs_one = matches!(request, Request::Put(_));
+        if needs_one || missing.needed_bytes() < self.limits.held_value_bytes {
+            self.loads.park(lane, LoadWaiter::Request(origin, request), missing);
+        } else {
+            probe("a write needs more values than it may hold");
+            self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
+        }
     }
 }
 

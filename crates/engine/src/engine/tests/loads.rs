@@ -184,3 +184,39 @@ fn writes_that_waited_for_a_latch_do_not_displace_each_other() {
     }
     assert!(writes.iter().all(|id| node.replies.contains_key(id)));
 }
+
+const MANY_KEYS: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+
+#[test]
+fn large_operations_share_a_budget_and_small_ones_pass_them() {
+    let mut node = stored(&MANY_KEYS);
+    node.engines[0].core.limits.value_reads = 100;
+    node.engines[0].core.limits.held_value_bytes = 3000;
+    let large = [(); 3].map(|()| node.park(range("a", "k")));
+    assert_eq!(node.reads.len(), MANY_KEYS.len(), "only the first has begun");
+    node.park(range("a", ""));
+    assert_eq!(node.reads.len(), MANY_KEYS.len() + 1);
+    for id in large {
+        assert_eq!(values(node.resume(id)).len(), MANY_KEYS.len());
+    }
+}
+
+#[test]
+fn a_transaction_may_compare_more_values_than_it_can_hold() {
+    let mut node = stored(&MANY_KEYS);
+    node.engines[0].core.limits.held_value_bytes = 500;
+    let compare = vec![pb::Compare {
+        key: "a".into(),
+        range_end: "k".into(),
+        result: pb::compare::CompareResult::NotEqual as i32,
+        target: CompareTarget::Value as i32,
+        target_union: Some(TargetUnion::Value("other".into())),
+    }];
+    let txn = pb::TxnRequest { compare, success: vec![put_op("a", 0)], failure: vec![] };
+    let id = node.park(Request::Txn(txn));
+    let blocked = node.send(0, Request::Put(pb::PutRequest { key: "b".into(), ..<_>::default() }));
+    node.settle();
+    assert!(!node.replies.contains_key(&blocked), "the transaction holds latches");
+    let ReplyBody::Txn(txn) = node.resume(id).body else { panic!("a txn") };
+    assert!(txn.succeeded && node.replies.contains_key(&blocked));
+}
