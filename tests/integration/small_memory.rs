@@ -307,3 +307,57 @@ fn a_small_member_builds_no_large_response_to_a_write() {
     assert_ne!(txn(json!([put("a8"), range, put("a9")])).0, 200);
     assert_eq!(server.get("a8"), None);
 }
+
+/// Sends the same call on many connections concurrently, and returns the responses.
+fn call_concurrently(server: &Server, count: usize, path: &str, body: &Value) -> Vec<(u16, Value)> {
+    let port = server.place.client;
+    let call = || Http::connect(port).call(path, body).expect("a response");
+    thread::scope(|scope| {
+        let calls: Vec<_> = (0..count).map(|_| scope.spawn(call)).collect();
+        calls.into_iter().map(|call| call.join().expect("no panic")).collect()
+    })
+}
+
+#[test]
+fn small_requests_that_read_many_values_do_not_hold_them_all() {
+    let Some(cgroup) = Cgroup::with_memory("held", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| {
+        cgroup.add(command);
+        command.args(["--cores=1", "--value-cache-bytes=0"]);
+    });
+    let value = "v".repeat(1 << 20);
+    for n in 0..40 {
+        server.put_large(&format!("a/{n}"), &value);
+    }
+    assert_eq!(server.call("/v3/maintenance/defragment", &json!({})).0, 200);
+    let compare = json!({
+        "key": b64("a/"), "range_end": b64("a0"),
+        "target": "VALUE", "result": "NOT_EQUAL", "value": b64("other"),
+    });
+    let txn = json!({ "compare": [compare], "success": [{ "request_put": { "key": b64("b") } }] });
+    for (_, response) in call_concurrently(&server, 8, "/v3/kv/txn", &txn) {
+        assert_eq!(response["succeeded"], true, "{response}");
+    }
+    for (status, response) in call_concurrently(&server, 24, "/v3/maintenance/hashkv", &json!({})) {
+        assert_eq!(status, 200, "{response}");
+    }
+    assert!(server.peak_memory_bytes() < MEMORY_BYTES * 3 / 4);
+}
+
+#[test]
+fn the_keys_of_a_lease_are_listed_only_if_they_fit_in_memory() {
+    let Some(cgroup) = Cgroup::with_memory("listed", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    assert_eq!(server.call("/v3/lease/grant", &json!({ "ID": 7, "TTL": 3600 })).0, 200);
+    put_long_keys(server.place.client, 7);
+    let request = json!({ "ID": 7, "keys": true });
+    for (_, response) in call_concurrently(&server, 4, "/v3/lease/timetolive", &request) {
+        assert_eq!(response["message"], "etcdserver: response is too large");
+    }
+    cgroup.set_memory(8 * MEMORY_BYTES);
+    wait_until("they are listed", || server.call("/v3/lease/timetolive", &request).0 == 200);
+}

@@ -47,10 +47,10 @@ impl Api {
             self.check_lease_keys(&call.who, Access::Read, Some(vec![LeaseId(request.id)])).await?;
         }
         let held = call.memory.reserve(if request.keys { LEASE_KEYS_BYTES } else { 0 }).await;
-        let _ticket = held.enter(|| if request.keys { cost::SCAN_WORK } else { 1 }).await;
         let (permit, forbidden) = self.forbidden(&call.who, Access::Read)?;
         let query = request::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys };
-        let Reply { revision, body: lease } = self.queue.call(permit, query).await?;
+        let (reply, held) = self.queue.call_with_reservation(permit, query, held).await?;
+        let Reply { revision, body: lease } = reply;
         if !lease.keys.is_empty() {
             forbidden.check(&lease.keys)?;
             self.queue.auth()?.admit(permit)?;

@@ -131,7 +131,7 @@ impl Request {
             Request::Range(range) => cost::scan_work(&range.range_end),
             Request::DeleteRange(delete) => cost::scan_work(&delete.range_end),
             Request::Txn(txn) => cost::txn_work(txn, allowance),
-            Request::Slice(_) => cost::SCAN_WORK,
+            Request::Slice(_) | Request::LeaseTimeToLive { keys: true, .. } => cost::SCAN_WORK,
             _ => 1,
         }
     }

@@ -230,8 +230,11 @@ impl Coordinator {
         self.check_ended(core, OperationProgress::Ended, fx);
     }
 
-    /// Starts an operation, or queues it behind a range move or a large revision.
+    /// Starts an operation, or queues it behind others, a range move or a large revision.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
+        if self.operations.is_at_capacity(&operation) {
+            return self.operations.waiting.push_back(operation);
+        }
         // Queue behind a planned move only if that move can start soon. It cannot while a digest
         // (`HashKV`) is running, which can be slow.
         let can_move = self.moves.has_move() && !self.operations.has_digest();

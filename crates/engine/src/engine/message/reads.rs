@@ -129,6 +129,8 @@ pub struct LeasedSearch {
 #[derive(Debug)]
 pub enum ShardsReply {
     Keys(Vec<Bytes>),
+    /// The member lacks the memory to list the keys.
+    TooManyKeys,
     Found(bool),
     Records {
         /// Each record's position and bytes.

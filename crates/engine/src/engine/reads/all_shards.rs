@@ -5,6 +5,7 @@
 //! leader also starts no move during one. A follower cannot delay a move, so its digests restart.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem::discriminant;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,6 +17,12 @@ use cored_store::types::{CoreId, LeaseId, Revision};
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, HashReply, Import, Reply, ReplyBody, TimeToLiveReply};
+
+/// How many digests run at a time. Each holds a batch of values on every core.
+const DIGESTS_MAX: usize = 2;
+
+/// A list of a lease's keys may always take this much memory.
+const GUARANTEED_LIST_BYTES: u64 = 2 << 20;
 
 /// An operation over all shards. It may have to wait for a move to finish.
 #[derive(Debug)]
@@ -48,7 +55,7 @@ pub struct DigestRequest {
 #[derive(Default)]
 pub struct ShardsOperations {
     pub running: usize,
-    /// Operations waiting for a move to finish.
+    /// Operations waiting for a move, or for others of their kind, to finish.
     pub waiting: VecDeque<ShardsOperation>,
     /// The running read-only operations.
     reads: BTreeMap<u64, ShardsRead>,
@@ -70,6 +77,14 @@ struct ShardsRead {
     /// Whether any key is live at the digest's revision.
     live: bool,
     corrupt: bool,
+    /// Whether a core has found too many keys to list.
+    is_too_large: bool,
+}
+
+/// Whether the member has the memory to list `keys`, and then to encode and send them.
+pub fn can_list<'a>(core: &Core, keys: impl Iterator<Item = &'a [u8]>) -> bool {
+    let bytes: usize = keys.map(|key| key.len() + 2 * size_of::<Bytes>()).sum();
+    bytes as u64 <= GUARANTEED_LIST_BYTES.max(core.order.usage().spare_memory_bytes() / 4)
 }
 
 /// The compaction and the range map version. A digest restarts if either changes, because shards
@@ -89,6 +104,18 @@ pub enum OperationProgress {
 impl ShardsOperations {
     pub fn has_digest(&self) -> bool {
         self.reads.values().any(|read| matches!(read.operation, ShardsOperation::Hash(_)))
+    }
+
+    /// Whether `operation` must wait for others of its kind, which hold memory while they run.
+    pub fn is_at_capacity(&self, operation: &ShardsOperation) -> bool {
+        let running_max = match operation {
+            ShardsOperation::Hash(_) => DIGESTS_MAX,
+            ShardsOperation::KeysOf { .. } => 1,
+            _ => return false,
+        };
+        let is_alike =
+            |read: &&ShardsRead| discriminant(&read.operation) == discriminant(operation);
+        self.reads.values().filter(is_alike).count() >= running_max
     }
 
     /// Drops queued operations and lease revocations when the epoch ends. Reads continue.
@@ -191,6 +218,7 @@ impl ShardsOperations {
             digest,
             live: false,
             corrupt: false,
+            is_too_large: false,
         };
         self.reads.insert(op, read);
         core.send_to_all(|| Message::QueryAll { op, query: query.clone() }, fx);
@@ -208,6 +236,7 @@ impl ShardsOperations {
         read.missing -= 1;
         match found {
             ShardsReply::Keys(mut keys) => read.keys.append(&mut keys),
+            ShardsReply::TooManyKeys => read.is_too_large = true,
             ShardsReply::Found(found) => read.found |= found,
             ShardsReply::Records { mut records, next, live } => {
                 read.records.append(&mut records);
@@ -291,6 +320,11 @@ impl ShardsOperations {
                 // The keys at that revision may be incomplete, so reread them at a newer one.
                 probe("a compaction overtakes the listing of a lease's keys");
                 return self.begin_read(core, read.operation, fx);
+            }
+            ShardsOperation::KeysOf { origin, .. }
+                if read.is_too_large || !can_list(core, read.keys.iter().map(|key| &key[..])) =>
+            {
+                core.respond(origin, Err(TxnError::ResponseTooLarge.into()), fx);
             }
             ShardsOperation::KeysOf { granted_s, ttl_s, origin, .. } => {
                 read.keys.sort_unstable();

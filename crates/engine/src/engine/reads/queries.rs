@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use cored_store::mvcc::{HashWalk, VersionId};
-use cored_store::types::{CoreId, Revision};
+use cored_store::types::{CoreId, LeaseId, Revision};
 
-use super::all_shards::digest_basis;
+use super::all_shards::{can_list, digest_basis};
 use crate::engine::core::loads::{Attempt, LoadWaiter};
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, turn::Effects};
@@ -73,10 +73,7 @@ impl ShardsQueries {
         let found = match query {
             ShardsQuery::Forget => return drop(self.digests.remove(&op)),
             ShardsQuery::Stats => unreachable!("the engine handles this"),
-            ShardsQuery::KeysOf(lease, at) => {
-                let keys = core.lanes.iter().flat_map(|state| state.shard.keys_of_at(lease, at));
-                ShardsReply::Keys(keys.collect())
-            }
+            ShardsQuery::KeysOf(lease, at) => keys_of(core, lease, at),
             ShardsQuery::Search(search) => {
                 let LeasedSearch { leases, forbidden } = &*search;
                 let mut ranges = forbidden.ranges.iter();
@@ -152,4 +149,14 @@ impl ShardsQueries {
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
         Some(ShardsReply::Records { records, next, live })
     }
+}
+
+/// Lists the keys that `lease` had at revision `at` in this core's shards.
+fn keys_of(core: &Core, lease: LeaseId, at: Revision) -> ShardsReply {
+    let shards = || core.lanes.iter().map(|state| &state.shard);
+    let attached = shards().flat_map(|shard| shard.attached().keys(lease));
+    if !can_list(core, attached.map(|key| &key[..])) {
+        return ShardsReply::TooManyKeys;
+    }
+    ShardsReply::Keys(shards().flat_map(|shard| shard.keys_of_at(lease, at)).collect())
 }
