@@ -41,6 +41,9 @@ use super::worker::yield_to_cores;
 /// Maximum concurrent backups per member.
 const BACKUPS_MAX: usize = 16;
 
+/// The memory that a backup needs for its buffers and its thread, rounded up.
+const BACKUP_BYTES: u64 = 4 << 20;
+
 /// Largest chunk of etcd's format that the thread passes to the core.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -53,6 +56,7 @@ const SHORT_OF_MEMORY: &str = "a backup was canceled because memory is short";
 pub(crate) struct Backups {
     latest: LatestCheckpoint,
     threads: Arc<Mutex<Vec<BackupThread>>>,
+    room_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
 /// The checkpoint that a thread reads. Empty while it waits for a complete one.
@@ -65,8 +69,12 @@ struct BackupThread {
 }
 
 impl Backups {
-    pub(crate) fn new(latest: LatestCheckpoint) -> Backups {
-        Backups { latest, threads: Arc::default() }
+    /// `room_bytes` returns the memory that is left until the member is full.
+    pub(crate) fn new(
+        latest: LatestCheckpoint,
+        room_bytes: impl Fn() -> u64 + Send + Sync + 'static,
+    ) -> Backups {
+        Backups { latest, threads: Arc::default(), room_bytes: Arc::new(room_bytes) }
     }
 
     /// Cancels the backups of checkpoints that have been replaced.
@@ -97,10 +105,12 @@ impl Backups {
         threads
     }
 
-    /// Counts a new thread, unless there are too many.
+    /// Counts a new thread, unless there are too many. The first is always allowed.
     fn register(&self) -> io::Result<(oneshot::Receiver<()>, CheckpointCell)> {
         let mut threads = self.threads();
-        if threads.len() >= BACKUPS_MAX {
+        // The running ones count again, because they may have started since the last measurement.
+        let lacks_memory = 2 * threads.len() as u64 * BACKUP_BYTES > (self.room_bytes)();
+        if threads.len() >= BACKUPS_MAX || lacks_memory {
             return Err(io::Error::other(Status::TOO_MANY_REQUESTS.message));
         }
         let (cancel, canceled) = oneshot::channel();

@@ -162,7 +162,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
         order,
         memory_bytes: cored_os::memory_bytes(),
         memory: governor.gauge(),
-        backups: Backups::new(background.latest()),
+        backups: Backups::new(background.latest(), governor.gauge().into_room_bytes()),
         latest: background.latest(),
         shutdown: Shutdown::new(config.cores, ring(bell())),
         barrier: Arc::new(Barrier::new(config.cores)),

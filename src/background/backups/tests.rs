@@ -37,7 +37,7 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
 }
 
 fn backups(latest: &LatestCheckpoint) -> Backups {
-    Backups::new(latest.clone())
+    Backups::new(latest.clone(), || u64::MAX)
 }
 
 #[test]
@@ -119,4 +119,14 @@ fn concurrent_backups_are_limited() {
     }
     drop(open.pop());
     wait_until("its thread exits", || block_on(cores[0].open(Format::Etcd)).is_ok());
+}
+
+#[test]
+fn only_the_first_backup_starts_without_room_in_memory() {
+    for (room_bytes, expected) in [(0, 1), (4 * BACKUP_BYTES, 3)] {
+        let backups = Backups::new(checkpoint(|_| ()), move || room_bytes);
+        let open: Vec<_> =
+            std::iter::from_fn(|| block_on(backups.open(Format::Etcd)).ok()).collect();
+        assert_eq!(open.len(), expected);
+    }
 }

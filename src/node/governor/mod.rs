@@ -57,6 +57,11 @@ impl MemoryGauge {
         *self.0.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// A function that returns the memory that is left until the member is full.
+    pub(super) fn into_room_bytes(self) -> impl Fn() -> u64 + Send + Sync {
+        move || self.get().1.room_bytes
+    }
+
     /// Has the governor measure again soon.
     pub(crate) fn refresh(&self) {
         allocator::trigger().fire();
