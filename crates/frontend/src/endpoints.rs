@@ -11,6 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cored_api::http::endpoints::Page;
 use cored_api::shares::response_memory::Reservation;
+use futures_lite::future::yield_now;
 use http::header::{
     ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS as NOSNIFF,
 };
@@ -76,6 +77,9 @@ pub(super) async fn respond<C: Service, B>(
     {
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
+    // A connection's credit is checked once per poll, and nothing else here need wait. One poll could
+    // therefore render a page for each of many pipelined requests.
+    yield_now().await;
     let held = origin.memory.reserve(expected_bytes(path)).await;
     let page = |content_type, body| Some(Page { status: 200, content_type, body });
     let page = match path {
