@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
@@ -65,6 +66,9 @@ const ATTACKS: &[Attack] = &[
     Attack { name: "unread transactions", connections: Fixed(32), bytes: unread_transactions },
     Attack { name: "unread watches", connections: Per128Mib(32), bytes: unread_watches },
     Attack { name: "stalled backups", connections: Fixed(16), bytes: stalled_backup },
+    Attack { name: "digests", connections: Fixed(4), bytes: digests },
+    Attack { name: "comparisons of many values", connections: Fixed(8), bytes: value_comparisons },
+    Attack { name: "pipelined metrics", connections: Fixed(32), bytes: pipelined_metrics },
 ];
 
 /// Runs one attack after another, until the run is over.
@@ -266,4 +270,34 @@ fn stalled_backup(random: &mut Random) -> Vec<u8> {
     let mut script = Script::new(random);
     script.call(load::SNAPSHOT, &());
     script.bytes
+}
+
+fn digests(random: &mut Random) -> Vec<u8> {
+    let mut script = Script::new(random);
+    for _ in 0..16 {
+        script.call("/etcdserverpb.Maintenance/HashKV", &());
+    }
+    script.bytes
+}
+
+/// Small writes with small responses, which read all large values.
+fn value_comparisons(random: &mut Random) -> Vec<u8> {
+    let mut script = Script::new(random);
+    let compare = vec![pb::Compare {
+        result: CompareResult::NotEqual.into(),
+        target: CompareTarget::Value.into(),
+        key: LARGE_VALUES.start.into(),
+        range_end: LARGE_VALUES.end.into(),
+        target_union: Some(TargetUnion::Value("x".into())),
+    }];
+    let put = Request::RequestPut(workload::put(&format!("{}x", LARGE_VALUES.start), "y"));
+    let txn = pb::TxnRequest { compare, ..load::txn([put]) };
+    for _ in 0..16 {
+        script.call(TXN, &txn);
+    }
+    script.bytes
+}
+
+fn pipelined_metrics(_: &mut Random) -> Vec<u8> {
+    "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(1000).into()
 }
