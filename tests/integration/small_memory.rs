@@ -361,3 +361,34 @@ fn the_keys_of_a_lease_are_listed_only_if_they_fit_in_memory() {
     cgroup.set_memory(8 * MEMORY_BYTES);
     wait_until("they are listed", || server.call("/v3/lease/timetolive", &request).0 == 200);
 }
+
+#[test]
+fn small_requests_that_keep_large_values_wait_for_memory() {
+    let Some(cgroup) = Cgroup::with_memory("kept", MEMORY_BYTES) else {
+        return common::skip("permission to create a cgroup with a memory limit");
+    };
+    let server = Server::start_with(|command| cgroup.add(command));
+    let value = "v".repeat(1_400_000);
+    for n in 0..10 {
+        server.put_large(&n.to_string(), &value);
+    }
+    let keep = |n: usize| json!({ "key": b64(n.to_string()), "ignore_value": true });
+    let all: Vec<Value> = (0..10).map(|n| json!({ "request_put": keep(n) })).collect();
+    for (status, response) in
+        call_concurrently(&server, 16, "/v3/kv/txn", &json!({ "success": all }))
+    {
+        assert_ne!(status, 200);
+        assert!(response["message"].to_string().contains("is too large"), "{response}");
+    }
+    let one = json!({ "success": [all[0]] });
+    assert_eq!(server.call("/v3/kv/txn", &one).0, 200);
+    assert_eq!(server.call("/v3/kv/put", &keep(1)).0, 200);
+    // The member may defend itself against these by closing their connections.
+    let port = server.place.client;
+    thread::scope(|scope| {
+        for _ in 0..48 {
+            scope.spawn(|| Http::connect(port).call("/v3/kv/put", &keep(1)).is_ok());
+        }
+    });
+    assert_eq!(cgroup.oom_kills(), 0);
+}

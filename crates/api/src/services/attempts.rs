@@ -21,7 +21,10 @@ impl Api {
         write: &Request,
         len_bytes: usize,
     ) -> Allowance {
-        let rows_bytes = write.rows_bytes();
+        let mut rows_bytes = write.rows_bytes();
+        if write.kept_values() > 0 {
+            rows_bytes = rows_bytes.max(cost::KEPT_VALUE_BYTES);
+        }
         let small = Allowance::small(SMALL_ROWS_BYTES + len_bytes);
         let may_scan =
             || matches!(write, Request::Txn(_)) && write.work(small) < write.work(Allowance::NONE);
@@ -33,12 +36,37 @@ impl Api {
         {
             return small;
         }
-        if rows_bytes == 0 { Allowance::NONE } else { self.capped_allowance(rows_bytes) }
+        if rows_bytes == 0 {
+            return Allowance::NONE;
+        }
+        Allowance::of(rows_bytes.min(self.settings.write_rows_bytes_max))
     }
 
-    /// Allows `rows_bytes`, or as much as this member has memory for.
-    pub(crate) fn capped_allowance(&self, rows_bytes: usize) -> Allowance {
-        Allowance::of(rows_bytes.min(self.settings.write_rows_bytes_max))
+    /// The allowance for another attempt of `write`, which has failed with `status`, if a larger one
+    /// can help.
+    pub(crate) fn next_allowance(
+        &self,
+        write: &Request,
+        allowance: Allowance,
+        status: &Status,
+    ) -> Option<Allowance> {
+        let mut bytes_max = self.settings.write_rows_bytes_max;
+        if *status == Status::REQUEST_TOO_LARGE {
+            if write.kept_values() == 0 {
+                return None;
+            }
+            // A value that could be put can be kept.
+            bytes_max = bytes_max.max(self.settings.max_request_bytes);
+        }
+        // A put has only one row, which cannot be deferred.
+        if matches!(write, Request::Put(_)) {
+            bytes_max = usize::MAX;
+        }
+        let larger = Allowance::of(allowance.larger().rows_bytes().min(bytes_max));
+        if allowance.is_small() || larger.rows_bytes() > allowance.rows_bytes() {
+            return Some(larger);
+        }
+        None
     }
 }
 
@@ -48,17 +76,14 @@ impl Api {
 pub(crate) fn reservation_bytes(write: &Request, len_bytes: usize, allowance: Allowance) -> usize {
     let rows_bytes =
         if allowance == Allowance::NONE { write.rows_bytes() } else { allowance.rows_bytes() };
-    let kept_values = match write {
-        Request::Txn(txn) => cost::kept_puts(txn).len(),
-        Request::Put(put) => put.ignore_value.into(),
-        _ => 0,
-    };
-    rows_bytes.max(cost::write_reservation(len_bytes)) + cost::kept_reservation(kept_values)
+    let kept_bytes = cost::kept_bytes(write.kept_values(), allowance);
+    rows_bytes.max(cost::write_reservation(len_bytes + kept_bytes))
 }
 
 /// Whether an attempt that has failed with `status` may succeed with a larger allowance.
 pub(crate) fn has_exceeded(allowance: Allowance, status: &Status) -> bool {
-    *status == Status::RESPONSE_TOO_LARGE && allowance.is_limited()
+    let is_too_large = [Status::RESPONSE_TOO_LARGE, Status::REQUEST_TOO_LARGE].contains(status);
+    is_too_large && allowance.is_limited()
         || *status == Status::TOO_MANY_OPS && allowance.is_small()
 }
 

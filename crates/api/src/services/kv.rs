@@ -154,20 +154,16 @@ impl Api {
             Err(error) => self.write_error(error).await,
         };
         if attempts::has_exceeded(allowance, &status) {
-            let mut larger = self.capped_allowance(allowance.larger().rows_bytes());
-            // A put has only one row, which cannot be deferred.
-            if matches!(decode_kv(call.method, message)?, Request::Put(_)) {
-                larger = allowance.larger();
-            }
-            if larger != allowance {
-                return Box::pin(self.attempt_kv(call, message, Some(larger))).await;
+            let larger = self.next_allowance(&decode_kv(call.method, message)?, allowance, &status);
+            if larger.is_some() {
+                return Box::pin(self.attempt_kv(call, message, larger)).await;
             }
         }
         if status != Status::RESPONSE_TOO_LARGE {
             return Err(status);
         }
         let request = decode_kv(call.method, message)?;
-        let bytes = attempts::reservation_bytes(&request, message.len(), Allowance::NONE);
+        let bytes = attempts::reservation_bytes(&request, message.len(), allowance);
         let mut held = call.memory.reserve(bytes.max(ReadLimits::RANGE.bytes)).await;
         // It also limits the rows that cannot be deferred.
         held.allowance = allowance;

@@ -147,6 +147,22 @@ impl Request {
         }
     }
 
+    /// The number of its puts that have `ignore_value`.
+    #[inline]
+    pub fn kept_values(&self) -> usize {
+        match self {
+            Request::Put(put) => usize::from(put.ignore_value),
+            Request::Txn(txn) => cost::kept_puts(txn).len(),
+            _ => 0,
+        }
+    }
+
+    /// The bytes that it may write within `allowance`, including the values that it keeps.
+    pub fn written_bytes(&self, allowance: Allowance) -> usize {
+        let Some(cost_bytes) = self.cost_bytes() else { return 0 };
+        cost_bytes as usize + cost::kept_bytes(self.kept_values(), allowance)
+    }
+
     /// The approximate memory for the request and its reply.
     pub fn memory_bytes(&self, allowance: Allowance) -> usize {
         /// The size of a request without keys and values.
@@ -158,7 +174,7 @@ impl Request {
             _ => 0,
         };
         let rows = if allowance.is_limited() { allowance.rows_bytes() } else { self.rows_bytes() };
-        FIXED_BYTES + more + rows
+        FIXED_BYTES + more + rows + cost::kept_bytes(self.kept_values(), allowance)
     }
 }
 

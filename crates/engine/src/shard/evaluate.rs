@@ -62,6 +62,9 @@ impl Shard {
         let mut kept_bytes = 0;
         if put.ignore_value || self.store.has_limited_prefixes() {
             let growth = Growth::of_put(&self.store, put);
+            if !context.allowance.may_keep(growth.kept_bytes as usize) {
+                return Err(TxnError::RecordTooLarge);
+            }
             growth.check(|bytes| context.usage.make_space(bytes))?;
             kept_bytes = growth.kept_bytes;
         }

@@ -116,9 +116,14 @@ impl World {
     }
 
     pub(super) fn has_exceeded_allowance(&self, id: u64, reply: &Result<Reply, Error>) -> bool {
-        use TxnError::{ResponseTooLarge, TooMuchWork};
-        matches!(reply, Err(Error::Rejected(ResponseTooLarge | TooMuchWork)))
-            && self.checker.request(id).is_some_and(|request| has_small_allowance(id, request))
+        use TxnError::{RecordTooLarge, ResponseTooLarge, TooMuchWork};
+        let Some(request) = self.checker.request(id) else { return false };
+        let has_exceeded = match reply {
+            Err(Error::Rejected(ResponseTooLarge | TooMuchWork)) => true,
+            Err(Error::Rejected(RecordTooLarge)) => request.kept_values() > 0,
+            _ => false,
+        };
+        has_exceeded && has_small_allowance(id, request)
     }
 
     pub(super) fn watcher_acts(&mut self) {

@@ -29,7 +29,8 @@ const GATHERED_FACTOR: usize = 4;
 /// The limits of one attempt to evaluate a write. The default sets none beyond those of all writes.
 ///
 /// ```text
-/// bits 0 to 4   the rows of the response have at most 2^n bytes; 0 sets no limit
+/// bits 0 to 4   the rows of the response have at most 2^n bytes, and so do the values that
+///               `ignore_value` keeps; 0 sets no limit
 /// bit  5        the request is *small*: its scans visit few keys
 /// ```
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -76,6 +77,11 @@ impl Allowance {
     /// Whether it can reject a request that [`Allowance::NONE`] would not.
     pub fn is_limited(self) -> bool {
         self.is_small() || self.rows_bytes() < RESPONSE_BYTES_MAX
+    }
+
+    /// Whether a write may store `bytes` of existing values again, with `ignore_value`.
+    pub fn may_keep(self, bytes: usize) -> bool {
+        !self.is_limited() || bytes <= self.rows_bytes()
     }
 
     /// The allowance for the retry of a request that has exceeded this one.

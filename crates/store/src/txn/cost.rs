@@ -87,6 +87,9 @@ pub fn kept_puts(txn: &pb::TxnRequest) -> Vec<&pb::PutRequest> {
 /// Assumed size of a value that `ignore_value` keeps, before its shard has been asked.
 pub const KEPT_VALUE_BYTES: usize = 128 << 10;
 
+/// A write without an allowance is assumed to keep at most this many such values.
+const KEPT_VALUES_MAX: usize = 16;
+
 /// Assumed size of a row whose value is unknown. Few values are larger.
 const UNKNOWN_ROW_BYTES: usize = 256 << 10;
 
@@ -117,9 +120,13 @@ pub fn write_reservation(request_bytes: usize) -> usize {
     }
 }
 
-/// The memory to reserve for `puts` with `ignore_value`, as for values of unknown size.
-pub fn kept_reservation(puts: usize) -> usize {
-    write_reservation(puts * KEPT_VALUE_BYTES).min(WEIGHTED_BYTES_MAX)
+/// The bytes of the values that `puts` with `ignore_value` store again. An allowance bounds them;
+/// without one, this is a guess.
+pub fn kept_bytes(puts: usize, allowance: Allowance) -> usize {
+    if puts == 0 || allowance == Allowance::NONE {
+        return puts.min(KEPT_VALUES_MAX) * KEPT_VALUE_BYTES;
+    }
+    allowance.rows_bytes()
 }
 
 pub fn put_response(put: &pb::PutRequest) -> usize {

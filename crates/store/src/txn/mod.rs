@@ -103,7 +103,8 @@ pub enum TxnError {
     /// It reads too much; see [`Limits::txn_work_keys`].
     #[error("too many operations in txn request")]
     TooMuchWork,
-    /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision.
+    /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision
+    /// or an [`Allowance`].
     #[error("request is too large")]
     RecordTooLarge,
     /// The values preserved with `ignore_value` would exceed the quota.
@@ -178,7 +179,7 @@ pub fn check(
     allowance: Allowance,
 ) -> Result<(), TxnError> {
     check_work(meter)?;
-    check_operations(state, txn, &plan.path)?;
+    check_operations(state, txn, &plan.path, allowance)?;
     check_response(state, txn, &plan.path, meter, allowance.rows_bytes())
 }
 
@@ -311,6 +312,7 @@ fn check_operations(
     state: &impl State,
     txn: &pb::TxnRequest,
     path: &[bool],
+    allowance: Allowance,
 ) -> Result<(), TxnError> {
     let mut deleted = LazyCell::new(|| WriteSet::for_txn(txn));
     let (mut kept_bytes, mut largest_bytes) = (0, 0);
@@ -320,7 +322,7 @@ fn check_operations(
             if put.ignore_value {
                 let bytes = state.get(&put.key).map_or(0, |row| row.value.len());
                 (kept_bytes, largest_bytes) = (kept_bytes + bytes, largest_bytes.max(bytes));
-                if kept_bytes - largest_bytes > KEPT_BYTES_MAX {
+                if kept_bytes - largest_bytes > KEPT_BYTES_MAX || !allowance.may_keep(kept_bytes) {
                     return Err(TxnError::RecordTooLarge);
                 }
                 state.get(&put.key).map(|row| state.load(row));

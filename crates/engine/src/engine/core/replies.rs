@@ -129,7 +129,7 @@ impl Replies {
         request: &Request,
         is_short_of_memory: bool,
     ) -> Option<RequestId> {
-        let written_bytes = request.cost_bytes().unwrap_or(0) as usize;
+        let written_bytes = request.written_bytes(requester.id.allowance);
         let has_many_writes =
             self.forwarded_written_bytes[size_class(written_bytes)] >= FORWARDED_BYTES_WHEN_SHORT;
         let yields = is_short_of_memory && has_many_writes && written_bytes > 0;

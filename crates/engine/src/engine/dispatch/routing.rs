@@ -40,7 +40,7 @@ impl Engine {
             core.replies.confirming.add(id, &request);
         }
         if core.control.rejection(&request).is_none()
-            && self.backpressure.holds_back(&request, core.now_ms())
+            && self.backpressure.holds_back(id, &request, core.now_ms())
         {
             return self.backpressure.wait(id, request);
         }

@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::probe::probe;
-use cored_store::txn::cost;
 
 use crate::engine::core::replies::size_class;
 use crate::engine::{core::Core, peer_message::PeerMessage};
@@ -31,9 +30,6 @@ const BURST_MS: u64 = 200;
 /// A follower always accepts entries up to this size, because a new leader needs them to start its
 /// epoch.
 const ALWAYS_ACCEPTED_BYTES: usize = 1024;
-
-/// A transaction is charged for at most this many values that it keeps, whose size is unknown.
-const KEPT_VALUES_MAX: usize = 16;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
 /// client requests.
@@ -91,21 +87,22 @@ impl Backpressure {
     }
 
     /// Whether a request must wait. If not, its bytes are charged.
-    pub fn holds_back(&mut self, request: &Request, now_ms: u64) -> bool {
+    pub fn holds_back(&mut self, id: RequestId, request: &Request, now_ms: u64) -> bool {
         if self.bytes_per_s.is_none() && self.is_empty() {
             return false;
         }
-        let bytes = bytes(request);
+        let bytes = request.written_bytes(id.allowance);
         bytes > 0 && (!self.share(bytes).waiting.is_empty() || !self.take(bytes, now_ms))
     }
 
     pub fn wait(&mut self, id: RequestId, request: Request) {
-        self.share(bytes(&request)).waiting.push_back((id, request));
+        self.share(request.written_bytes(id.allowance)).waiting.push_back((id, request));
     }
 
     pub fn next(&mut self, now_ms: u64) -> Option<(RequestId, Request)> {
         (0..self.shares.len()).find_map(|at| {
-            let bytes = bytes(&self.shares[at].waiting.front()?.1);
+            let (id, request) = self.shares[at].waiting.front()?;
+            let bytes = request.written_bytes(id.allowance);
             self.take(bytes, now_ms).then(|| self.shares[at].waiting.pop_front())?
         })
     }
@@ -134,14 +131,4 @@ impl Backpressure {
         }
         may_write
     }
-}
-
-/// The bytes charged for a request; 0 if it is never throttled.
-fn bytes(request: &Request) -> usize {
-    let kept = match request {
-        Request::Put(put) => usize::from(put.ignore_value),
-        Request::Txn(txn) => cost::kept_puts(txn).len().min(KEPT_VALUES_MAX),
-        _ => 0,
-    };
-    request.cost_bytes().map_or(0, |bytes| bytes as usize + kept * cost::KEPT_VALUE_BYTES)
 }

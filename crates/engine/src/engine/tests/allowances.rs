@@ -33,6 +33,22 @@ fn lock(key: &str) -> Request {
 }
 
 #[test]
+fn the_values_that_a_write_keeps_count_toward_its_allowance() {
+    let keep = pb::PutRequest { key: "x".into(), ignore_value: true, ..Default::default() };
+    let keep_with = |other: &str| {
+        let keep = pb::RequestOp { request: Some(Op::RequestPut(keep.clone())) };
+        Request::Txn(pb::TxnRequest { success: vec![put_op(other, 0), keep], ..Default::default() })
+    };
+    for write in [keep_with("z"), keep_with("a"), Request::Put(keep.clone())] {
+        let mut node = two();
+        let before = node.put(0, "x", &"v".repeat(5000));
+        let rejected = node.call_within(Allowance::of(4096), write.clone());
+        assert_eq!(rejected, Err(TxnError::RecordTooLarge.into()), "{write:?}");
+        assert_eq!(node.call_within(Allowance::small(8192), write), Ok(Revision(before + 1)));
+    }
+}
+
+#[test]
 fn a_response_never_exceeds_its_allowance() {
     let put = pb::PutRequest { key: "x".into(), prev_kv: true, ..Default::default() };
     let delete = pb::DeleteRangeRequest { key: "x".into(), prev_kv: true, ..Default::default() };

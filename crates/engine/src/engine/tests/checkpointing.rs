@@ -307,10 +307,11 @@ fn small_writes_do_not_wait_for_large_ones() {
     backpressure.limit(core, Some(256 << 10));
     let mut now_ms = core.now_ms() + 10;
     for number in 1000..1500 {
-        if backpressure.holds_back(&large, now_ms) {
-            backpressure.wait(RequestId::of_member(number), large.clone());
+        let id = RequestId::of_member(number);
+        if backpressure.holds_back(id, &large, now_ms) {
+            backpressure.wait(id, large.clone());
         }
-        assert!(!backpressure.holds_back(&small, now_ms), "{number}");
+        assert!(!backpressure.holds_back(id, &small, now_ms), "{number}");
         now_ms += 10;
         while backpressure.next(now_ms).is_some() {}
     }
