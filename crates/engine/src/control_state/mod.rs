@@ -126,17 +126,24 @@ impl ControlState {
         }
     }
 
-    /// Returns the control records that rebuild this state.
-    pub fn controls(&self) -> Vec<Control> {
+    /// Returns the control records that rebuild this state. Those of the leases are produced one
+    /// at a time, because a list of them would take more memory than the leases do.
+    pub fn controls(&self) -> impl Iterator<Item = Control> {
         let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
         let left = self.leases.iter().filter(|(_, logged)| logged.left_s > 0);
         let left = left.map(|(lease, logged)| (lease, logged.left_s)).collect();
-        let mut controls = vec![Control::Map { version, ranges }, Control::Compact(self.compacted)];
         let grants = self.leases.iter().map(|(lease, logged)| (lease, logged.ttl_s));
-        controls.extend(grants.map(|(lease, ttl_s)| Control::Grant { lease, ttl_s }));
-        controls.push(Control::Remaining(left));
         let owner = |(lease, user): (_, &Bytes)| Control::LeaseOwner { lease, user: user.clone() };
-        controls.extend(self.leases.owners().map(owner));
+        [Control::Map { version, ranges }, Control::Compact(self.compacted)]
+            .into_iter()
+            .chain(grants.map(|(lease, ttl_s)| Control::Grant { lease, ttl_s }))
+            .chain([Control::Remaining(left)])
+            .chain(self.leases.owners().map(owner))
+            .chain(self.controls_after_leases())
+    }
+
+    fn controls_after_leases(&self) -> Vec<Control> {
+        let mut controls = Vec::new();
         controls
             .extend(Some(self.limits.limits()).filter(|it| !it.is_empty()).map(Control::Limits));
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
@@ -199,7 +206,7 @@ mod tests {
             state.change(&control);
         }
         let mut again = ControlState::default();
-        state.controls().iter().for_each(|control| again.change(control));
+        state.controls().for_each(|control| again.change(&control));
         assert_eq!(again, state);
         assert_eq!((state.leases.len(), state.compacted), (2, Revision(5)));
     }
