@@ -449,6 +449,27 @@ fn unbounded_lists_wait_for_memory() {
 }
 
 #[test]
+fn canceled_costly_calls_leave_at_most_two_requests_behind() {
+    for path in [
+        "etcdserverpb.Maintenance/HashKV",
+        "etcdserverpb.Lease/LeaseLeases",
+        "etcdserverpb.Auth/AuthDisable",
+    ] {
+        let mut world = World::new();
+        world.model.is_paused = true;
+        for _ in 0..100 {
+            let call = world.start_as(Caller::default(), path, Bytes::new());
+            world.cancel(&call);
+        }
+        assert_eq!(world.queue.in_flight(), 2, "{path}");
+        let call = world.start_as(Caller::default(), path, Bytes::new());
+        world.model.is_paused = false;
+        world.run();
+        assert!(matches!(world.outcome(&call), Some(Ok(_))), "{path}");
+    }
+}
+
+#[test]
 fn local_calls_do_not_wait_behind_blocked_ones() {
     const RANGE: &str = "etcdserverpb.KV/Range";
     let list = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };

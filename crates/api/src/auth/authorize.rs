@@ -15,6 +15,7 @@ use cored_store::types::LeaseId;
 use futures_lite::future;
 
 use crate::auth::tokens::SignedToken;
+use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::{Api, Caller};
 
@@ -179,9 +180,17 @@ impl Api {
         request: R,
     ) -> Result<Reply<R::Reply>, Status> {
         loop {
-            match self.queue.call(permit, request.clone()).await.map_err(Status::from) {
+            let request = request.clone().into_request();
+            let ticket = self.queue.ticket_for(&request).await;
+            // Each change to users outdates the permits of all that wait behind it.
+            if ticket.is_some() && !self.queue.is_current(permit) {
+                permit = self.permit(&self.identify(caller), check)?;
+            }
+            let in_flight = self.queue.submit(permit, request, Reservation::default(), ticket)?;
+            match in_flight.reply().await.map_err(Status::from) {
+                Ok((reply, _)) => return Ok(reply.typed()),
                 Err(status) if self.catch_up_after(&status, permit).await => {}
-                reply => return reply,
+                Err(status) => return Err(status),
             }
             permit = self.permit(&self.identify(caller), check)?;
         }

@@ -2,6 +2,7 @@
 //! waits. Once per turn, the core's main loop (the *drive loop*) takes all queued requests and
 //! delivers replies. Each core has its own queue, which no other thread touches.
 
+mod costly;
 mod in_flight;
 mod member;
 mod renewals;
@@ -25,6 +26,7 @@ use prost::Message;
 
 use crate::shares::Ticket;
 use crate::shares::response_memory::{Account, Reservation};
+use costly::CostlyRequests;
 use renewals::{Batch, OpenBatch};
 use watch_stream::UnreadEvents;
 
@@ -156,6 +158,7 @@ pub struct RequestQueue {
     drive: RefCell<Option<Waker>>,
     /// By [`RequestId::number`].
     slots: RefCell<foldhash::HashMap<u64, Slot>>,
+    costly: CostlyRequests,
     open_batch: RefCell<OpenBatch>,
     /// Calls in flight that share another call's slot.
     joined: Cell<usize>,
@@ -301,6 +304,11 @@ impl RequestQueue {
         let ticket = held.enter(|| request.work(held.allowance)).await;
         let (reply, held) = self.submit(permit, request, held, ticket)?.reply().await?;
         Ok((reply.typed(), held))
+    }
+
+    /// Waits until a [costly] request may be [submitted](RequestQueue::submit) with the returned ticket.
+    pub(crate) async fn ticket_for(&self, request: &Request) -> Ticket {
+        self.costly.enter(request).await
     }
 
     /// Queues a request for the next turn. `held` and `ticket` are kept until the engine replies.

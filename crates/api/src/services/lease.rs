@@ -13,6 +13,7 @@ use cored_store::types::{LeaseId, Revision};
 use crate::auth::authorize::Credential;
 use crate::call::Call;
 use crate::request_queue::KEEP_ALIVE_BATCH_MAX;
+use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::stream::{Requests, Responses};
 use crate::{Api, Caller, Response, decode, decode_streamed, encode, validate};
@@ -72,7 +73,11 @@ impl Api {
         _: pb::LeaseLeasesRequest,
     ) -> Result<pb::LeaseLeasesResponse, Status> {
         let (permit, _) = self.check_lease_keys(&call.who, Access::Read, None).await?;
-        let Reply { revision, body: ids } = self.queue.call(permit, request::LeaseLeases).await?;
+        let ticket = self.queue.ticket_for(&Request::LeaseLeases).await;
+        let in_flight =
+            self.queue.submit(permit, Request::LeaseLeases, Reservation::default(), ticket)?;
+        let (reply, _) = in_flight.reply().await?;
+        let Reply { revision, body: ids } = reply.typed::<Vec<LeaseId>>();
         Ok(pb::LeaseLeasesResponse {
             header: Some(self.queue.header(revision.0)),
             leases: ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),

@@ -28,11 +28,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use cored_net::fair_queue::Source;
 use cored_store::pool::{Account, Pool};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
 use pacing::{Contention, Credit, Others, Rounds};
 
 pub use cored_store::pool::Charge;
+pub(crate) use tokio::sync::Semaphore;
 
 /// The work that an owner may have in the engine while others are active, in small requests. Another
 /// owner's request thus waits a few milliseconds at most, for the core or for the disk.
