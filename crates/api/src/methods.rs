@@ -92,6 +92,7 @@ pub(crate) enum Handler {
     /// writes.
     Keys(for<'a> fn(&'a Api, &'a Call, Bytes) -> Served<'a, Response>),
     /// Runs with this many bytes reserved for its response, and a matching part of the window.
+    /// Unless that is 0, it runs again with more if its response does not fit.
     Unary(usize, for<'a> fn(&'a Rc<Api>, &'a Call, Bytes) -> Served<'a, Bytes>),
     /// May wait indefinitely, so it holds nothing but its request and the copies that it makes.
     Waits(for<'a> fn(&'a Rc<Api>, &'a Call, Bytes) -> Served<'a, Bytes>),
@@ -115,7 +116,7 @@ macro_rules! unary {
     ($($handler:tt)+) => { Handler::Unary(0, typed!($($handler)+)) };
 }
 
-/// For a response that lists all leases, all users, or the like.
+/// For a response that lists all leases, all users, or the like. The method must change nothing.
 macro_rules! listing {
     ($($handler:tt)+) => { Handler::Unary(ReadLimits::RANGE.bytes, typed!($($handler)+)) };
 }
@@ -217,7 +218,7 @@ table! {
     AuthEnable:           Root    Small Admin Confirmed command!(AuthEnableRequest), "auth/enable";
     AuthDisable:          Root    Small Admin Confirmed command!(AuthDisableRequest), "auth/disable";
     UserAdd:              Root    Names Admin Confirmed unary!(user_add), "auth/user/add";
-    UserGet:              Checked Names Admin Confirmed unary!(user_get), "auth/user/get";
+    UserGet:              Checked Names Admin Confirmed listing!(user_get), "auth/user/get";
     UserList:             Root    Small Admin Confirmed listing!(user_list), "auth/user/list";
     UserDelete:           Root    Names Admin Confirmed command!(AuthUserDeleteRequest), "auth/user/delete";
     UserChangePassword:   Root    Names Admin Confirmed unary!(change_password), "auth/user/changepw";

@@ -449,6 +449,25 @@ fn unbounded_lists_wait_for_memory() {
 }
 
 #[test]
+fn a_list_that_exceeds_its_reservation_waits_for_more_memory() {
+    let mut world = World::new();
+    for n in 0..50 {
+        let add = pb::AuthRoleAddRequest { name: format!("{n:060000}") };
+        world.call::<pb::AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", &add).expect("added");
+    }
+    let memory = TestMemory::new(8 << 20, Duration::MAX);
+    let (first, second) = (memory.account(), memory.account());
+    let held = [(first, 4 << 20), (second, 2 << 20)]
+        .map(|(account, bytes)| futures_lite::future::block_on(account.reserve(bytes)));
+    let caller = Caller { memory: memory.account(), ..Caller::default() };
+    let call = world.start_as(caller, "etcdserverpb.Auth/RoleList", Bytes::new());
+    assert_eq!(world.outcome(&call), None);
+    drop(held);
+    world.run();
+    assert!(matches!(world.outcome(&call), Some(Ok(list)) if list.len() > 3_000_000));
+}
+
+#[test]
 fn canceled_costly_calls_leave_at_most_two_requests_behind() {
     for path in [
         "etcdserverpb.Maintenance/HashKV",

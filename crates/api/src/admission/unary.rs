@@ -27,6 +27,9 @@ use crate::{Api, decode};
 /// The response bytes that count as much work as a small request.
 const BYTES_PER_WORK: usize = 16 << 10;
 
+/// The most memory that a listing waits for. A pool might never have room for more.
+const LISTING_BYTES_MAX: usize = 16 << 20;
+
 /// How far a unary call has come.
 pub enum Progress {
     Done(Response),
@@ -213,10 +216,20 @@ impl Api {
             Handler::Keys(serve) => serve(self, call, request).await,
             Handler::Waits(serve) => serve(self, call, request).await.map(Response::from),
             Handler::Unary(bytes, serve) => {
-                let held = call.memory.reserve_for(is_local(call.method, &request), bytes).await;
-                let _ticket = held.enter(|| 1 + bytes / BYTES_PER_WORK).await;
-                self.admit_again(call).await?;
-                Ok(Response::whole(serve(self, call, request).await?, held))
+                let is_local = is_local(call.method, &request);
+                let mut held = call.memory.reserve_for(is_local, bytes).await;
+                loop {
+                    let ticket = held.enter(|| 1 + bytes / BYTES_PER_WORK).await;
+                    self.admit_again(call).await?;
+                    let response = serve(self, call, request.clone()).await?;
+                    let needed_bytes = response.len().min(LISTING_BYTES_MAX);
+                    if bytes == 0 || held.try_grow_to(needed_bytes) {
+                        return Ok(Response::whole(response, held));
+                    }
+                    // A listing changes nothing, so it can be built again once there is memory.
+                    drop((response, ticket));
+                    held.grow_to(needed_bytes).await;
+                }
             }
             Handler::Kv | Handler::Stream(_) => Err(Status::unimplemented(call.method.name())),
         }
