@@ -8,10 +8,9 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::permissions::Permissions;
+use super::permissions::{PermittedKeys, UserPermissions};
 use super::{AuthError, Principal, ROOT, Store};
 use crate::types::KeyRange;
-use crate::types::set::KeySet;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
@@ -99,7 +98,7 @@ impl Store {
         &self,
         who: Option<&Principal>,
         access: Access,
-    ) -> Result<Option<&KeySet>, AuthError> {
+    ) -> Result<Option<PermittedKeys<'_>>, AuthError> {
         if !self.enabled {
             return Ok(None);
         }
@@ -112,13 +111,10 @@ impl Store {
             return Ok(None);
         }
         let permissions = user.permissions.get_or_init(|| {
-            let roles = user.record.roles.iter().filter_map(|name| self.role(name));
-            Permissions::of(roles.flat_map(|role| &role.key_permission))
+            let roles = user.record.roles.iter().filter_map(|name| self.roles.get(name.as_bytes()));
+            UserPermissions::of(roles.map(Arc::as_ref).collect())
         });
-        Ok(Some(match access {
-            Access::Read => &permissions.read,
-            Access::Write => &permissions.write,
-        }))
+        Ok(Some(permissions.keys(access)))
     }
 
     /// Whether `user` may write at least one key.
@@ -184,7 +180,7 @@ impl Store {
         match self.keys_for(who, access) {
             _ if self.check_admin(who).is_ok() => ForbiddenKeys::default(),
             Ok(keys) => {
-                let ranges = keys.map_or_else(Vec::new, KeySet::gaps);
+                let ranges = keys.map_or_else(Vec::new, PermittedKeys::gaps);
                 ForbiddenKeys { ranges, ..ForbiddenKeys::default() }
             }
             Err(why) => ForbiddenKeys { ranges: vec![KeyRange::all()], why },

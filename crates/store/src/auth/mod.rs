@@ -19,7 +19,7 @@ pub use authorize::{Access, ForbiddenKeys, Permit};
 pub use change::{Command, Hash};
 
 use crate::redo::Auth;
-use permissions::Permissions;
+use permissions::{Permissions, UserPermissions};
 
 /// The name of the user that must exist before auth can be enabled, and of the superuser role.
 pub const ROOT: &str = "root";
@@ -96,8 +96,23 @@ pub struct Store {
     /// The auth revision at which auth was last disabled. Older tokens are invalid.
     disabled_at: u64,
     users: BTreeMap<Bytes, Arc<User>>,
-    roles: BTreeMap<Bytes, Arc<authpb::Role>>,
+    roles: BTreeMap<Bytes, Arc<Role>>,
 }
+
+#[derive(Debug)]
+struct Role {
+    record: authpb::Role,
+    /// Computed lazily.
+    permissions: OnceLock<Arc<Permissions>>,
+}
+
+impl PartialEq for Role {
+    fn eq(&self, other: &Role) -> bool {
+        self.record == other.record
+    }
+}
+
+impl Eq for Role {}
 
 #[derive(Clone, Debug, Default)]
 pub struct User {
@@ -106,7 +121,7 @@ pub struct User {
     since: u64,
     /// The union of the permissions of the user's roles, computed lazily. Changing a role
     /// invalidates it by replacing the [`User`].
-    permissions: OnceLock<Permissions>,
+    permissions: OnceLock<UserPermissions>,
 }
 
 impl PartialEq for User {
@@ -142,7 +157,7 @@ impl Store {
     }
 
     pub fn role(&self, name: &str) -> Option<&authpb::Role> {
-        self.roles.get(name.as_bytes()).map(|role| &**role)
+        self.roles.get(name.as_bytes()).map(|role| &role.record)
     }
 
     /// All users, sorted by name.
@@ -152,7 +167,7 @@ impl Store {
 
     /// All roles, sorted by name.
     pub fn roles(&self) -> impl Iterator<Item = &authpb::Role> {
-        self.roles.values().map(|role| &**role)
+        self.roles.values().map(|role| &role.record)
     }
 
     /// Whether a token issued to `user` at auth revision `revision` is still valid. Changing the
@@ -165,7 +180,7 @@ impl Store {
     pub fn is_access_revoked_by(&self, change: &Auth) -> bool {
         let role_loses = |(name, new): &(Bytes, Option<authpb::Role>)| {
             let new = new.as_ref().map_or(&[][..], |role| &role.key_permission);
-            let old = self.roles.get(name).map_or(&[][..], |role| &role.key_permission);
+            let old = self.roles.get(name).map_or(&[][..], |role| &role.record.key_permission);
             old.iter().any(|permission| !new.contains(permission))
         };
         let user_loses = |(name, new): &(Bytes, Option<authpb::User>)| {
@@ -191,7 +206,10 @@ impl Store {
         (self.enabled, self.revision) = (*enabled, (*revision).max(1));
         for (name, role) in roles {
             match role {
-                Some(role) => drop(self.roles.insert(name.clone(), Arc::new(role.clone()))),
+                Some(record) => {
+                    let role = Role { record: record.clone(), permissions: OnceLock::new() };
+                    self.roles.insert(name.clone(), Arc::new(role));
+                }
                 None => drop(self.roles.remove(name)),
             }
             self.invalidate_role(name, role.is_none());
@@ -240,7 +258,7 @@ impl Store {
     /// The redo record that turns an empty store into this one.
     pub fn record(&self) -> Auth {
         let users = self.users.iter().map(|(name, user)| (name.clone(), Some(user.record.clone())));
-        let roles = self.roles.iter().map(|(name, role)| (name.clone(), Some((**role).clone())));
+        let roles = self.roles.iter().map(|(name, role)| (name.clone(), Some(role.record.clone())));
         Auth {
             enabled: self.enabled,
             revision: self.revision,

@@ -1,18 +1,81 @@
 //! A user's effective permissions: the union of its roles' readable and writable key ranges.
 
+use std::cmp::Reverse;
+use std::sync::Arc;
+
 use cored_proto::authpb::{self, permission::Type};
 
+use super::{Access, Role};
 use crate::types::KeyRange;
-use crate::types::set::KeySet;
+use crate::types::set::{self, KeySet};
+
+/// The users of a role share its permissions, or a large role would take its memory once for each
+/// user. A check has to search each role separately then, so only this many of a user's are shared.
+const SHARED_ROLES_MAX: usize = 8;
+
+/// The permissions of a user's largest roles, and the union of the others'.
+#[derive(Clone, Debug)]
+pub(super) struct UserPermissions(Vec<Arc<Permissions>>);
+
+/// The keys to which a user has one kind of access.
+#[derive(Clone, Copy)]
+pub(super) struct PermittedKeys<'a> {
+    parts: &'a [Arc<Permissions>],
+    access: Access,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Permissions {
-    pub(super) read: KeySet,
-    pub(super) write: KeySet,
+    read: KeySet,
+    write: KeySet,
+}
+
+impl UserPermissions {
+    pub(super) fn of(mut roles: Vec<&Role>) -> UserPermissions {
+        roles.sort_by_key(|role| Reverse(role.record.key_permission.len()));
+        let (largest, others) = roles.split_at(roles.len().min(SHARED_ROLES_MAX));
+        let mut parts = Vec::new();
+        for role in largest {
+            let of_role = || Arc::new(Permissions::of(role.record.key_permission.iter()));
+            parts.push(Arc::clone(role.permissions.get_or_init(of_role)));
+        }
+        if !others.is_empty() {
+            let permissions = others.iter().flat_map(|role| &role.record.key_permission);
+            parts.push(Arc::new(Permissions::of(permissions)));
+        }
+        UserPermissions(parts)
+    }
+
+    pub(super) fn keys(&self, access: Access) -> PermittedKeys<'_> {
+        PermittedKeys { parts: &self.0, access }
+    }
+}
+
+impl<'a> PermittedKeys<'a> {
+    /// Whether they include all of a request's range.
+    pub(super) fn covers(self, key: &[u8], range_end: &[u8]) -> bool {
+        set::covers(self.sets(), key, range_end)
+    }
+
+    /// All other keys, in ascending order.
+    pub(super) fn gaps(self) -> Vec<KeyRange> {
+        set::gaps(self.sets())
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.sets().all(KeySet::is_empty)
+    }
+
+    fn sets(self) -> impl Iterator<Item = &'a KeySet> + Clone {
+        self.parts.iter().map(move |part| match self.access {
+            Access::Read => &part.read,
+            Access::Write => &part.write,
+        })
+    }
 }
 
 impl Permissions {
-    pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a authpb::Permission>) -> Permissions {
+    fn of<'a>(permissions: impl Iterator<Item = &'a authpb::Permission>) -> Permissions {
         let mut merged = Permissions::default();
         for permission in permissions {
             // An unknown permission type grants nothing, as in etcd.
@@ -43,6 +106,8 @@ fn grant(keys: &mut KeySet, key: &[u8], range_end: &[u8]) {
 
 #[cfg(test)]
 mod tests {
+    use std::iter::once;
+
     use super::*;
 
     fn keys(ranges: &[(&str, &str)]) -> KeySet {
@@ -67,10 +132,10 @@ mod tests {
             start: start.into(),
             end: (end != "∞").then(|| end.into()),
         };
-        assert_eq!(keys(&[]).gaps(), [KeyRange::all()]);
+        assert_eq!(set::gaps(once(&keys(&[]))), [KeyRange::all()]);
         let some = keys(&[("b", "c"), ("k", "")]);
-        assert_eq!(some.gaps(), [range("", "b"), range("c", "k"), range("k\0", "∞")]);
-        assert_eq!(keys(&[("b", "\0")]).gaps(), [range("", "b")]);
+        assert_eq!(set::gaps(once(&some)), [range("", "b"), range("c", "k"), range("k\0", "∞")]);
+        assert_eq!(set::gaps(once(&keys(&[("b", "\0")]))), [range("", "b")]);
     }
 
     #[test]
@@ -94,9 +159,13 @@ mod tests {
             ("d", "b", true),
             ("f", "b", false),
         ] {
-            assert_eq!(some.covers(key.as_bytes(), end.as_bytes()), covered, "{key:?} {end:?}");
+            assert_eq!(
+                set::covers(once(&some), key.as_bytes(), end.as_bytes()),
+                covered,
+                "{key:?} {end:?}"
+            );
         }
-        assert!(keys(&[("\0", "m"), ("m", "\0")]).covers(b"\0", b"\0"));
-        assert!(!keys(&[("\0", "\0")]).covers(b"", b""));
+        assert!(set::covers(once(&keys(&[("\0", "m"), ("m", "\0")])), b"\0", b"\0"));
+        assert!(!set::covers(once(&keys(&[("\0", "\0")])), b"", b""));
     }
 }

@@ -246,6 +246,26 @@ fn cached_permissions_track_role_changes() {
 }
 
 #[test]
+fn a_range_may_span_the_permissions_of_many_roles() {
+    let mut store = store_with_auth();
+    for n in 10..30 {
+        let name = n.to_string();
+        run(&mut store, role(&name));
+        run(&mut store, allow(&name, Type::Read, &name, &(n + 1).to_string()));
+        run(&mut store, grant("ann", &name));
+    }
+    let may = |store: &Store, key: &[u8], end: &[u8]| {
+        store.check(principal(store, "ann").as_ref(), Access::Read, key, end).is_ok()
+    };
+    assert!(may(&store, b"10", b"30") && !may(&store, b"10", b"31"));
+    for name in ["12", "28"] {
+        let mut store = store.clone();
+        run(&mut store, revoke("ann", name));
+        assert!(!may(&store, b"10", b"30") && may(&store, b"13", b"28"), "{name}");
+    }
+}
+
+#[test]
 fn a_watch_continues_until_its_permission_is_revoked() {
     let mut store = store_with_auth();
     let ann = principal(&store, "ann");

@@ -35,27 +35,57 @@ impl KeySet {
         self.0.iter().map(|(start, end)| KeyRange { start: start.clone(), end: end.clone() })
     }
 
-    /// The complement of the set, in ascending order.
-    pub fn gaps(&self) -> Vec<KeyRange> {
-        let starts = std::iter::once(Some(Vec::new())).chain(self.0.values().cloned());
-        let ends = self.0.keys().cloned().map(Some).chain([None]);
-        let gaps =
-            starts.zip(ends).filter_map(|(start, end)| Some(KeyRange { start: start?, end }));
-        gaps.filter(|gap| !gap.is_empty()).collect()
-    }
-
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether the set contains all of a request's range (see [`KeyRange::from_request`]). For an
-    /// inverted range, it must contain `key`. O(log ranges).
-    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+    /// The end of the range that contains `key`, if any. The inner `None` is unbounded.
+    fn end_after(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
-        match self.0.range::<[u8], _>(up_to_key).next_back() {
-            Some((_, Some(end))) => key < &end[..] && range_end != [0] && range_end <= &end[..],
-            Some((_, None)) => true,
-            None => false,
+        let (_, end) = self.0.range::<[u8], _>(up_to_key).next_back()?;
+        let end = end.as_deref();
+        end.is_none_or(|end| key < end).then_some(end)
+    }
+}
+
+/// The complement of the union of `sets`, in ascending order.
+pub fn gaps<'a>(sets: impl Iterator<Item = &'a KeySet>) -> Vec<KeyRange> {
+    let mut ranges: Vec<_> = sets.flat_map(|set| &set.0).collect();
+    // Each set is sorted already, so this only merges them.
+    ranges.sort_by_key(|(start, _)| *start);
+    let mut gaps = Vec::new();
+    let mut covered_to: &[u8] = &[];
+    for (start, end) in ranges {
+        if covered_to < &start[..] {
+            gaps.push(KeyRange { start: covered_to.to_vec(), end: Some(start.clone()) });
+        }
+        let Some(end) = end else { return gaps };
+        covered_to = covered_to.max(end);
+    }
+    gaps.push(KeyRange { start: covered_to.to_vec(), end: None });
+    gaps
+}
+
+/// Whether the union of `sets` contains all of a request's range (see [`KeyRange::from_request`]). For
+/// an inverted range, it must contain `key`. O(sets × log ranges) each time that the range passes from
+/// one set into another.
+pub fn covers<'a>(
+    sets: impl Iterator<Item = &'a KeySet> + Clone,
+    key: &[u8],
+    range_end: &[u8],
+) -> bool {
+    let mut covered_to = key;
+    loop {
+        let from = covered_to;
+        for end in sets.clone().filter_map(|set| set.end_after(from)) {
+            let Some(end) = end else { return true };
+            if range_end != [0] && range_end <= end {
+                return true;
+            }
+            covered_to = covered_to.max(end);
+        }
+        if covered_to == from {
+            return false;
         }
     }
 }
@@ -71,6 +101,8 @@ fn later(a: Option<Vec<u8>>, b: Option<Vec<u8>>) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::iter::once;
+
     use cored_random::Random;
 
     use super::*;
@@ -82,16 +114,22 @@ mod tests {
         for _ in 0..500 {
             let mut ranges = Vec::new();
             let mut all = KeySet::default();
+            let mut parts: [KeySet; 3] = Default::default();
             for _ in 0..next(12) {
                 let start = next(40) as u8;
                 let end = (next(12) > 0).then(|| vec![(u64::from(start) + next(8)) as u8]);
                 let range = KeyRange { start: vec![start], end };
                 all.add(range.clone());
+                parts[next(3) as usize].add(range.clone());
                 ranges.push(range);
             }
             for key in 0..50 {
                 let held = ranges.iter().any(|range| range.contains(&[key]));
-                assert_eq!(all.covers(&[key], &[]), held, "{key} in {ranges:?}");
+                assert_eq!(covers(once(&all), &[key], &[]), held, "{key} in {ranges:?}");
+                assert_eq!(gaps(parts.iter()).iter().any(|gap| gap.contains(&[key])), !held);
+                let end = key + 1 + next(8) as u8;
+                let is_held = |key| ranges.iter().any(|range| range.contains(&[key]));
+                assert_eq!(covers(parts.iter(), &[key], &[end]), (key..end).all(is_held));
             }
             let ends = all.0.values().map(|end| end.as_deref());
             assert!(ends.zip(all.0.keys().skip(1)).all(|(end, next)| !reaches(end, next)));
