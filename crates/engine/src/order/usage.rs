@@ -76,6 +76,12 @@ impl Usage {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }
 
+    /// The memory that users and roles may take. Every core has a copy, and a checkpoint makes several
+    /// more, so they get only an eighth of what the index does.
+    pub fn auth_bytes_max(&self) -> usize {
+        (self.index_bytes_max.load(Relaxed) / 8) as usize
+    }
+
     /// Sets the lowest limit on the index among the members, as far as this one knows them.
     pub fn set_index_bytes_max(&self, bytes: u64) {
         self.index_bytes_max.store(bytes, Relaxed);

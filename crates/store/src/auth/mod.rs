@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use cored_proto::authpb;
+use prost::Message as _;
 
 pub use authorize::{Access, ForbiddenKeys, Permit};
 pub use change::{Command, Hash};
@@ -23,6 +24,9 @@ use permissions::{Permissions, UserPermissions};
 
 /// The name of the user that must exist before auth can be enabled, and of the superuser role.
 pub const ROOT: &str = "root";
+
+/// The memory of a user, a role, a permission or a granted role, without its names and keys.
+const ENTRY_BYTES: usize = 256;
 
 /// The caller of a request, as identified by its token or client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +106,8 @@ pub struct Store {
 #[derive(Debug)]
 struct Role {
     record: authpb::Role,
+    /// See [`role_bytes`].
+    bytes: usize,
     /// Computed lazily.
     permissions: OnceLock<Arc<Permissions>>,
 }
@@ -197,6 +203,26 @@ impl Store {
             || change.users.iter().any(user_loses)
     }
 
+    /// Whether `change` would make users and roles grow, to more than about `bytes_max` of memory.
+    pub fn would_exceed(&self, change: &Auth, bytes_max: usize) -> bool {
+        let mut old_bytes = 0;
+        let mut new_bytes = 0;
+        for (name, new) in &change.users {
+            old_bytes += self.users.get(name).map_or(0, |old| user_bytes(&old.record));
+            new_bytes += new.as_ref().map_or(0, user_bytes);
+        }
+        for (name, new) in &change.roles {
+            old_bytes += self.roles.get(name).map_or(0, |old| old.bytes);
+            new_bytes += new.as_ref().map_or(0, role_bytes);
+        }
+        if new_bytes <= old_bytes {
+            return false;
+        }
+        let users_bytes: usize = self.users().map(user_bytes).sum();
+        let roles_bytes: usize = self.roles.values().map(|role| role.bytes).sum();
+        users_bytes + roles_bytes + new_bytes - old_bytes > bytes_max
+    }
+
     /// Applies a redo record. Idempotent.
     pub fn apply(&mut self, change: &Auth) {
         let Auth { enabled, revision, users, roles } = change;
@@ -207,7 +233,11 @@ impl Store {
         for (name, role) in roles {
             match role {
                 Some(record) => {
-                    let role = Role { record: record.clone(), permissions: OnceLock::new() };
+                    let role = Role {
+                        record: record.clone(),
+                        bytes: role_bytes(record),
+                        permissions: OnceLock::new(),
+                    };
                     self.roles.insert(name.clone(), Arc::new(role));
                 }
                 None => drop(self.roles.remove(name)),
@@ -266,6 +296,16 @@ impl Store {
             roles: roles.collect(),
         }
     }
+}
+
+/// The approximate memory of a user. Its name is also the key of its entry.
+fn user_bytes(user: &authpb::User) -> usize {
+    user.name.len() + user.encoded_len() + ENTRY_BYTES * (1 + user.roles.len())
+}
+
+/// Likewise for a role.
+fn role_bytes(role: &authpb::Role) -> usize {
+    role.name.len() + role.encoded_len() + ENTRY_BYTES * (1 + role.key_permission.len())
 }
 
 impl User {

@@ -13,7 +13,7 @@ use pb::alarm_request::AlarmAction;
 use super::records::{ControlRecords, OnEffect};
 use crate::control_state::Alarms;
 use crate::engine::{core::Core, message::Origin};
-use crate::request::ReplyBody;
+use crate::request::{Error, ReplyBody};
 
 /// The state as it will be once all logged records are in effect.
 #[derive(Default)]
@@ -131,7 +131,11 @@ impl ProposedState {
             permitted = permitted.and_then(|()| self.auth.check_credential(by));
         }
         let change = permitted.and_then(|()| self.auth.change(command));
+        let bytes_max = core.order.usage().auth_bytes_max();
         let (control, reply) = match change {
+            Ok(Some(change)) if self.auth.would_exceed(&change, bytes_max) => {
+                (Control::NoOp, Err(Error::NoSpace))
+            }
             Ok(Some(change)) => {
                 Arc::make_mut(&mut self.auth).apply(&change);
                 (Control::Auth(change), Ok(ReplyBody::Done))

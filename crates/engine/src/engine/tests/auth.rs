@@ -56,6 +56,24 @@ fn put(key: &str) -> Request {
     Request::Put(pb::PutRequest { key: key.to_owned().into(), ..Default::default() })
 }
 
+#[test]
+fn users_and_roles_cannot_outgrow_the_memory() {
+    let mut node = node_with_auth();
+    let memory = Memory { index_bytes_max: 80_000, ..Memory::ample(u64::MAX) };
+    node.turn(0, vec![Input::Memory(memory)]);
+    let name = |n: usize| format!("{n:01000}");
+    let add = |node: &mut Node, n| node.change_users(1, ROOT, Command::RoleAdd { name: name(n) });
+    let added: Vec<_> = (0..4).map(|n| add(&mut node, n)).collect();
+    assert_eq!(added, [Ok(()), Ok(()), Ok(()), Err(Error::NoSpace)]);
+    node.change_users(1, ROOT, Command::RoleDelete { name: name(0) }).expect("it shrinks");
+    assert_eq!(add(&mut node, 3), Ok(()));
+
+    node.turn(0, vec![Input::Memory(Memory { index_bytes_max: 8000, ..memory })]);
+    let change =
+        Command::UserChangePassword { name: "ann".into(), password: Some(Hash::default()) };
+    node.change_users(1, ROOT, change).expect("it does not grow");
+}
+
 /// etcd checks permissions when a request arrives, and again when it is applied. Users may change
 /// in between.
 #[test]
