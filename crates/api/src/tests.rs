@@ -164,6 +164,8 @@ fn updating_an_unknown_member_fails() {
         world.call::<pb::MemberUpdateResponse>(path, &request).expect_err("no URL")
     };
     assert_eq!(update(IDENTITY.member_id, ""), Status::MEMBER_BAD_URLS);
+    let long = format!("http://{}a:1", "a.".repeat(1024));
+    assert_eq!(update(IDENTITY.member_id, &long), Status::MEMBER_BAD_URLS);
     assert_eq!(update(7, ""), Status::fixed(Code::NotFound, "etcdserver: member not found"));
 }
 

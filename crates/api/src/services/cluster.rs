@@ -11,6 +11,9 @@ use crate::Api;
 use crate::call::Call;
 use crate::status::Status;
 
+/// Of one member. Every status request copies them, without reserving memory.
+const PEER_URLS_BYTES_MAX: usize = 2 << 10;
+
 impl Api {
     pub(crate) async fn member_add(
         &self,
@@ -102,6 +105,9 @@ impl Api {
 
 /// Sorts and normalizes peer URLs, which is how the membership stores them.
 fn peer_urls(texts: &[String]) -> Result<Vec<String>, Status> {
+    if texts.iter().map(String::len).sum::<usize>() > PEER_URLS_BYTES_MAX {
+        return Err(Status::MEMBER_BAD_URLS);
+    }
     let urls = Url::parse_all(texts).filter(|urls| !urls.is_empty());
     let urls = urls.ok_or(Status::MEMBER_BAD_URLS)?;
     Ok(urls.iter().map(ToString::to_string).collect())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, Permit, Principal};
 use cored_store::redo::Control;
-use cored_store::standby::{SourceRecord, Standby, StandbyChange};
+use cored_store::standby::{SourceRecord, Standby, StandbyChange, is_fence};
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
@@ -14,6 +14,9 @@ use super::records::{ControlRecords, OnEffect};
 use crate::control_state::Alarms;
 use crate::engine::{core::Core, message::Origin};
 use crate::request::{Error, ReplyBody};
+
+/// A client may raise alarms of any kind for any ID, and every status response lists them all.
+const ALARMS_MAX: usize = 64;
 
 /// The state as it will be once all logged records are in effect.
 #[derive(Default)]
@@ -101,6 +104,9 @@ impl ProposedState {
         if alarm == AlarmType::None as i32 {
             return core.reply_state(origin, Ok(ReplyBody::Alarms(Vec::new())));
         }
+        if on && !self.has_room_for(core, pb::AlarmMember { member_id, alarm }) {
+            return core.reply_state(origin, Err(Error::TooManyRequests));
+        }
         let changes = self.alarms.set(alarm, member_id, on);
         let reported = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
         let reply = Ok(ReplyBody::Alarms(reported.into_iter().collect()));
@@ -112,6 +118,19 @@ impl ProposedState {
         } else {
             core.reply_after_writes(origin, reply);
         }
+    }
+
+    /// Whether `new` may be raised. An alarm that protects data always may.
+    fn has_room_for(&self, core: &Core, new: pb::AlarmMember) -> bool {
+        if self.alarms.logged().count() < ALARMS_MAX {
+            return true;
+        }
+        if is_fence(&new) && !self.alarms.is_fenced() {
+            return true;
+        }
+        let is_member = core.members.configuration.members.iter().any(|it| it.id == new.member_id);
+        let stops_writes = matches!(new.alarm(), AlarmType::Nospace | AlarmType::Corrupt);
+        is_member && stops_writes || self.alarms.of(new.alarm).any(|raised| raised == new)
     }
 
     /// Changes users or roles, if the client is permitted to. Permission is checked against all

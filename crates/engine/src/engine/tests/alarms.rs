@@ -1,6 +1,7 @@
 //! Raising and clearing alarms, and the requests that they reject.
 
 use super::*;
+use cored_store::standby::fence_id;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
@@ -39,6 +40,23 @@ fn put_op(key: &str) -> pb::request_op::Request {
 fn delete_op(key: &str) -> pb::request_op::Request {
     let delete = pb::DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() };
     pb::request_op::Request::RequestDeleteRange(delete)
+}
+
+#[test]
+fn invented_alarms_are_bounded_and_do_not_displace_real_ones() {
+    let mut node = two();
+    let corrupt = AlarmType::Corrupt as i32;
+    for member_id in 1000..1064 {
+        alarm(&mut node, 0, AlarmAction::Activate, 7, member_id);
+    }
+    let action = AlarmAction::Activate as i32;
+    let another = Request::Alarm(pb::AlarmRequest { action, member_id: 999, alarm: corrupt });
+    assert_eq!(node.call(1, another).err(), Some(Error::TooManyRequests));
+    let own_id = node.engines[0].core.members.id;
+    for (kind, member_id) in [(7, 1000), (corrupt, own_id), (corrupt, fence_id(5, 1))] {
+        alarm(&mut node, 0, AlarmAction::Activate, kind, member_id);
+    }
+    assert_eq!(get(&mut node, 1).split(' ').count(), 66);
 }
 
 /// The responses match etcd 3.7.3, including their order.
