@@ -265,9 +265,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a new leader gives leases less than their logged TTL",
         rule: "R13",
-        file: "crates/engine/src/engine/control/leases.rs",
-        replace: "self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms());",
-        with: "self.ends.clock.grant(lease, ttl_s.min(1), left_s, core.now_ms());",
+        file: "crates/store/src/lease/clock.rs",
+        replace: "Lease::new(logged.ttl_s, logged.left_s, now_ms)",
+        with: "Lease::new(logged.ttl_s.min(1), logged.left_s, now_ms)",
     },
     Mutant {
         name: "a copied checkpoint is published before its blocks are durable",

@@ -78,6 +78,7 @@ impl CheckpointState {
                 _ => {}
             }
         }
+        checkpoint.control.leases.shrink_to_fit();
         Ok(checkpoint)
     }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Table;
 use crate::types::LeaseId;
 
 /// A lease's remaining TTL is logged again once it has dropped below the logged value by
@@ -34,6 +35,13 @@ struct Lease {
 }
 
 impl Lease {
+    /// A lease with `left_s` seconds left; 0 means the full TTL.
+    fn new(ttl_s: i64, left_s: i64, now_ms: u64) -> Lease {
+        let logged_s = if left_s > 0 { left_s.min(ttl_s) } else { ttl_s };
+        let deadline_ms = now_ms.saturating_add(millis(logged_s));
+        Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_expiring: false }
+    }
+
     /// Seconds left, rounded up: a lease may outlive its TTL but must never expire early.
     fn left_s(&self, now_ms: u64) -> i64 {
         self.deadline_ms.saturating_sub(now_ms).div_ceil(1000) as i64
@@ -58,12 +66,22 @@ pub struct Clock {
 }
 
 impl Clock {
+    /// Starts all leases with their logged remaining TTLs. Granting them one by one, in order, would
+    /// leave the nodes of the trees half empty.
+    pub fn of(table: &Table, now_ms: u64) -> Clock {
+        let leases: BTreeMap<LeaseId, Lease> = table
+            .iter()
+            .map(|(id, logged)| (id, Lease::new(logged.ttl_s, logged.left_s, now_ms)))
+            .collect();
+        let deadlines = leases.iter().map(|(id, lease)| (lease.deadline_ms, *id)).collect();
+        let log_due =
+            leases.iter().filter_map(|(id, lease)| Some((lease.log_due_ms()?, *id))).collect();
+        Clock { leases, deadlines, log_due }
+    }
+
     /// Adds a lease with `left_s` seconds left; 0 means the full TTL.
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, left_s: i64, now_ms: u64) {
-        let logged_s = if left_s > 0 { left_s.min(ttl_s) } else { ttl_s };
-        let deadline_ms = now_ms.saturating_add(millis(logged_s));
-        let lease = Lease { ttl_s, deadline_ms, logged_s, logging_s: None, is_expiring: false };
-        self.insert(id, lease);
+        self.insert(id, Lease::new(ttl_s, left_s, now_ms));
     }
 
     /// Resets a lease to its full TTL. Returns `None` if the lease is unknown or has expired, even

@@ -33,6 +33,13 @@ impl Table {
         self.leases.insert(lease, logged);
     }
 
+    /// Rebuilds the trees with full nodes. Insertions in order, as from a checkpoint, leave them half
+    /// empty, so the leases would take more memory than before a restart.
+    pub fn shrink_to_fit(&mut self) {
+        self.leases = std::mem::take(&mut self.leases).into_iter().collect();
+        self.owners = std::mem::take(&mut self.owners).into_iter().collect();
+    }
+
     /// Sets a lease's remaining TTL. Does nothing if the lease does not exist.
     pub fn set_left(&mut self, lease: LeaseId, left_s: i64) {
         if let Some(logged) = self.leases.get_mut(&lease) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_store::lease::{Clock, LoggedLease};
+use cored_store::lease::Clock;
 use cored_store::redo::Control;
 use cored_store::tenants::Kind;
 use cored_store::txn::TxnError;
@@ -36,10 +36,7 @@ pub struct Leases {
 impl Leases {
     /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
     pub fn begin(&mut self, core: &Core) {
-        self.ends.clock = Clock::default();
-        for (lease, LoggedLease { ttl_s, left_s }) in core.control.leases.iter() {
-            self.ends.clock.grant(lease, ttl_s, left_s, core.now_ms());
-        }
+        self.ends.clock = Clock::of(&core.control.leases, core.now_ms());
     }
 
     /// Drops pending changes and waiting clients when the epoch ends.

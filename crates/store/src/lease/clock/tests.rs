@@ -10,6 +10,20 @@ const A: LeaseId = LeaseId(10);
 const B: LeaseId = LeaseId(-20);
 
 #[test]
+fn a_clock_starts_with_the_logged_remaining_ttls() {
+    let mut table = Table::default();
+    table.grant(A, 100);
+    table.grant(B, 100);
+    table.set_left(A, 30);
+    table.shrink_to_fit();
+    let mut clock = Clock::of(&table, 1_000);
+    assert!(clock.by_expiry().eq([A, B]));
+    assert_eq!(clock.take_times_to_log(11_000, 9), [(B, 90), (A, 20)]);
+    assert_eq!(clock.expired(30_999, 9), []);
+    assert_eq!(clock.expired(31_000, 9), [A]);
+}
+
+#[test]
 fn an_expired_lease_is_reported_once_unless_retried() {
     let mut clock = Clock::default();
     clock.grant(A, 10, 0, 1_000);
