@@ -75,7 +75,7 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
         others: 0,
         compacted: COMPACTED,
         cuts: Vec::new(),
-        control: backup.records(),
+        control: backup.records().into(),
         contents,
     };
     stream_of(&manifest, load(&manifest, |_| memory.bytes.clone()))

@@ -152,7 +152,7 @@ fn write<E: From<Error>>(
         others: position.others,
         compacted,
         cuts: vec![CUT; lanes],
-        control,
+        control: control.into(),
         contents,
     };
     let path = manifest_file(directory, CHECKPOINT_NUMBER);

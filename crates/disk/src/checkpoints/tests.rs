@@ -184,7 +184,7 @@ fn changes(
         at: at.into(),
         compacted: if compact { at } else { Revision::ZERO },
         cuts: vec![Cut { index: at.0 as u64, term: 1 }; usize::from(LANES)].into(),
-        control,
+        control: control.into(),
         layers: store.frozen().cloned().into_iter().collect(),
         checkpoint: latest.map(|found| Arc::clone(&found.checkpoint)),
         defragments_through: None,
@@ -297,7 +297,7 @@ fn a_foreign_or_newer_manifest_is_rejected() {
     disk.assert_open_fails(19, &[MANIFEST_1, "it has 1 lanes"]);
     back();
     for (tag, code) in [(0xff, 16), (0, 19)] {
-        disk.rewrite(|manifest| manifest.control = vec![tag; 9]);
+        disk.rewrite(|manifest| manifest.control = vec![tag; 9].into());
         let checkpoint = disk.open().state().expect_err("control records of no known kind");
         assert_eq!(checkpoint.code(), code, "{checkpoint}");
         back();

@@ -63,7 +63,7 @@ pub struct Manifest {
     /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
     /// Redo records that rebuild the control state at that position from empty.
-    pub control: Vec<u8>,
+    pub control: Bytes,
     pub contents: Contents,
 }
 
@@ -97,8 +97,10 @@ impl Manifest {
     }
 
     pub fn encode(&self) -> Vec<u8> {
+        // With many leases, the control state is too large to be copied when the buffer grows.
+        let entries = self.cuts.len() + self.contents.blocks.len() + self.contents.segments.len();
         let mut out =
-            Vec::with_capacity(HEAD_BYTES + 256 + self.contents.blocks.len() * 2 * BLOCK_BYTES);
+            Vec::with_capacity(HEAD_BYTES + 256 + self.control.len() + entries * 2 * BLOCK_BYTES);
         out.put_slice(MAGIC);
         out.put_u32_le(0);
         let format = self.contents.format;
@@ -168,7 +170,7 @@ impl Manifest {
             at: Revision(reader.i64()?),
             compacted: Revision(reader.i64()?),
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
-            control: reader.string()?.to_vec(),
+            control: Bytes::copy_from_slice(reader.string()?),
             contents: Contents {
                 blocks: reader.many(BLOCK_BYTES, |it| block(it, format))?,
                 segments: Vec::new(),

@@ -30,7 +30,7 @@ fn manifest() -> Manifest {
         others: 6,
         compacted: Revision(5),
         cuts: vec![Cut { index: 9, term: 2 }, Cut { index: 0, term: 0 }],
-        control: b"records".to_vec(),
+        control: "records".into(),
         contents: Contents {
             blocks: vec![block(b""), block(b"m")],
             segments: vec![SegmentRef {

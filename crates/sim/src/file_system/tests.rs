@@ -73,7 +73,7 @@ fn build(checkpoints: &mut Checkpoints, number: usize) -> bool {
             at: at.into(),
             compacted: at,
             cuts: vec![Cut { index: at.0 as u64, term: 1 }].into(),
-            control,
+            control: control.into(),
             layers: store.frozen().cloned().into_iter().collect(),
             checkpoint: checkpoints.checkpoint().cloned(),
             defragments_through: None,

@@ -402,7 +402,7 @@ impl CheckpointDirector {
             at,
             compacted,
             cuts: vec![Cut::default(); usize::from(core.lane_count)].into(),
-            control,
+            control: control.into(),
             layers: Vec::new(),
             checkpoint: self.latest.clone(),
             defragments_through: self.defragmentation.as_mut().map(Defragmentation::begin_step),
@@ -438,7 +438,7 @@ impl CheckpointDirector {
         // core may have committed one below lane 0's cut without having switched to it yet (R14).
         let (mut members, configuration) = (Vec::new(), (*core.members.configuration).clone());
         redo::encode(&mut members, &Record::Members(configuration), *release);
-        build.control.splice(..0, members);
+        build.control = [&members, &build.control[..]].concat().into();
         core.order.hold_cuts(false);
         // A hand-over may be waiting.
         core.want_turn();

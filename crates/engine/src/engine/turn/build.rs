@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_store::format_version::{MANIFESTS, Release};
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::build::{Build, Cleaning, Sink};
@@ -23,7 +24,7 @@ pub struct CheckpointBuild {
     /// For each lane, the last entry up to which the checkpoint contains all records.
     pub cuts: Arc<[Cut]>,
     /// Control state and membership, encoded as redo records.
-    pub control: Vec<u8>,
+    pub control: Bytes,
     /// The frozen layers of all shards.
     pub layers: Vec<Arc<Layer>>,
     /// The previous checkpoint.
@@ -40,7 +41,9 @@ impl CheckpointBuild {
         if compacted > self.compacted {
             self.compacted = compacted;
             let control = Control::Compact(compacted);
-            redo::encode_control(&mut self.control, self.at, &control, Release::OLDEST);
+            let mut record = Vec::new();
+            redo::encode_control(&mut record, self.at, &control, Release::OLDEST);
+            self.control = [&self.control[..], &record].concat().into();
         }
     }
 
