@@ -68,6 +68,7 @@ const ATTACKS: &[Attack] = &[
     Attack { name: "stalled backups", connections: Fixed(16), bytes: stalled_backup },
     Attack { name: "digests", connections: Fixed(4), bytes: digests },
     Attack { name: "comparisons of many values", connections: Fixed(8), bytes: value_comparisons },
+    Attack { name: "kept values", connections: Fixed(4), bytes: kept_values },
     Attack { name: "pipelined metrics", connections: Fixed(32), bytes: pipelined_metrics },
 ];
 
@@ -294,6 +295,19 @@ fn value_comparisons(random: &mut Random) -> Vec<u8> {
     let txn = pb::TxnRequest { compare, ..load::txn([put]) };
     for _ in 0..16 {
         script.call(TXN, &txn);
+    }
+    script.bytes
+}
+
+/// Small writes that store large values again.
+fn kept_values(random: &mut Random) -> Vec<u8> {
+    let mut script = Script::new(random);
+    let keep = |n| {
+        let key = format!("{}{n}", LARGE_VALUES.start).into();
+        Request::RequestPut(pb::PutRequest { key, ignore_value: true, ..Default::default() })
+    };
+    for values in [1, 4, 7, 48] {
+        script.call(TXN, &load::txn((0..values).map(keep)));
     }
     script.bytes
 }
