@@ -110,10 +110,8 @@ impl Store {
         if user.has_role(ROOT) {
             return Ok(None);
         }
-        let permissions = user.permissions.get_or_init(|| {
-            let roles = user.record.roles.iter().filter_map(|name| self.roles.get(name.as_bytes()));
-            UserPermissions::of(roles.map(Arc::as_ref).collect())
-        });
+        let permissions =
+            user.permissions.get_or_init(|| UserPermissions::of(self.roles_of(user).collect()));
         Ok(Some(permissions.keys(access)))
     }
 

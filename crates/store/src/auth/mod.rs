@@ -205,22 +205,26 @@ impl Store {
 
     /// Whether `change` would make users and roles grow, to more than about `bytes_max` of memory.
     pub fn would_exceed(&self, change: &Auth, bytes_max: usize) -> bool {
-        let mut old_bytes = 0;
-        let mut new_bytes = 0;
-        for (name, new) in &change.users {
-            old_bytes += self.users.get(name).map_or(0, |old| user_bytes(&old.record));
-            new_bytes += new.as_ref().map_or(0, user_bytes);
+        let mut changed = self.clone();
+        changed.apply(change);
+        let bytes = changed.bytes();
+        bytes > bytes_max && bytes > self.bytes()
+    }
+
+    /// The approximate memory, once every user has made a request.
+    fn bytes(&self) -> usize {
+        let mut bytes = self.roles.values().map(|role| role.bytes).sum();
+        for user in self.users.values() {
+            let roles_bytes = || self.roles_of(user).map(|role| role.bytes);
+            // Only the permissions of its largest role are shared.
+            let copied_bytes = roles_bytes().sum::<usize>() - roles_bytes().max().unwrap_or(0);
+            bytes += user_bytes(&user.record) + copied_bytes;
         }
-        for (name, new) in &change.roles {
-            old_bytes += self.roles.get(name).map_or(0, |old| old.bytes);
-            new_bytes += new.as_ref().map_or(0, role_bytes);
-        }
-        if new_bytes <= old_bytes {
-            return false;
-        }
-        let users_bytes: usize = self.users().map(user_bytes).sum();
-        let roles_bytes: usize = self.roles.values().map(|role| role.bytes).sum();
-        users_bytes + roles_bytes + new_bytes - old_bytes > bytes_max
+        bytes
+    }
+
+    fn roles_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a Role> {
+        user.record.roles.iter().filter_map(|name| self.roles.get(name.as_bytes())).map(Arc::as_ref)
     }
 
     /// Applies a redo record. Idempotent.

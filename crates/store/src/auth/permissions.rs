@@ -1,6 +1,5 @@
 //! A user's effective permissions: the union of its roles' readable and writable key ranges.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use cored_proto::authpb::{self, permission::Type};
@@ -9,20 +8,18 @@ use super::{Access, Role};
 use crate::types::KeyRange;
 use crate::types::set::{self, KeySet};
 
-/// The users of a role share its permissions, or a large role would take its memory once for each
-/// user. A check has to search each role separately then, so only this many of a user's are shared.
-const SHARED_ROLES_MAX: usize = 8;
-
-/// The permissions of a user's largest roles, and the union of the others'.
-#[derive(Clone, Debug)]
-pub(super) struct UserPermissions(Vec<Arc<Permissions>>);
+/// A user's permissions, in two parts, so that a large role does not take its memory once per user.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UserPermissions {
+    /// Those of its largest role.
+    shared: Arc<Permissions>,
+    /// Those of its other roles, [extended](KeySet::extend_with_touching) with `shared`.
+    own: Permissions,
+}
 
 /// The keys to which a user has one kind of access.
 #[derive(Clone, Copy)]
-pub(super) struct PermittedKeys<'a> {
-    parts: &'a [Arc<Permissions>],
-    access: Access,
-}
+pub(super) struct PermittedKeys<'a>([&'a KeySet; 2]);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Permissions {
@@ -32,45 +29,37 @@ pub(super) struct Permissions {
 
 impl UserPermissions {
     pub(super) fn of(mut roles: Vec<&Role>) -> UserPermissions {
-        roles.sort_by_key(|role| Reverse(role.record.key_permission.len()));
-        let (largest, others) = roles.split_at(roles.len().min(SHARED_ROLES_MAX));
-        let mut parts = Vec::new();
-        for role in largest {
-            let of_role = || Arc::new(Permissions::of(role.record.key_permission.iter()));
-            parts.push(Arc::clone(role.permissions.get_or_init(of_role)));
-        }
-        if !others.is_empty() {
-            let permissions = others.iter().flat_map(|role| &role.record.key_permission);
-            parts.push(Arc::new(Permissions::of(permissions)));
-        }
-        UserPermissions(parts)
+        roles.sort_by_key(|role| role.bytes);
+        let Some(largest) = roles.pop() else { return UserPermissions::default() };
+        let of_largest = || Arc::new(Permissions::of(largest.record.key_permission.iter()));
+        let shared = Arc::clone(largest.permissions.get_or_init(of_largest));
+        let mut own = Permissions::of(roles.iter().flat_map(|role| &role.record.key_permission));
+        own.read.extend_with_touching(&shared.read);
+        own.write.extend_with_touching(&shared.write);
+        UserPermissions { shared, own }
     }
 
     pub(super) fn keys(&self, access: Access) -> PermittedKeys<'_> {
-        PermittedKeys { parts: &self.0, access }
+        match access {
+            Access::Read => PermittedKeys([&self.shared.read, &self.own.read]),
+            Access::Write => PermittedKeys([&self.shared.write, &self.own.write]),
+        }
     }
 }
 
-impl<'a> PermittedKeys<'a> {
+impl PermittedKeys<'_> {
     /// Whether they include all of a request's range.
     pub(super) fn covers(self, key: &[u8], range_end: &[u8]) -> bool {
-        set::covers(self.sets(), key, range_end)
+        self.0.iter().any(|keys| keys.covers(key, range_end))
     }
 
     /// All other keys, in ascending order.
     pub(super) fn gaps(self) -> Vec<KeyRange> {
-        set::gaps(self.sets())
+        set::gaps(self.0.into_iter())
     }
 
     pub(super) fn is_empty(self) -> bool {
-        self.sets().all(KeySet::is_empty)
-    }
-
-    fn sets(self) -> impl Iterator<Item = &'a KeySet> + Clone {
-        self.parts.iter().map(move |part| match self.access {
-            Access::Read => &part.read,
-            Access::Write => &part.write,
-        })
+        self.0.iter().all(|keys| keys.is_empty())
     }
 }
 
@@ -159,13 +148,9 @@ mod tests {
             ("d", "b", true),
             ("f", "b", false),
         ] {
-            assert_eq!(
-                set::covers(once(&some), key.as_bytes(), end.as_bytes()),
-                covered,
-                "{key:?} {end:?}"
-            );
+            assert_eq!(some.covers(key.as_bytes(), end.as_bytes()), covered, "{key:?} {end:?}");
         }
-        assert!(set::covers(once(&keys(&[("\0", "m"), ("m", "\0")])), b"\0", b"\0"));
-        assert!(!set::covers(once(&keys(&[("\0", "\0")])), b"", b""));
+        assert!(keys(&[("\0", "m"), ("m", "\0")]).covers(b"\0", b"\0"));
+        assert!(!keys(&[("\0", "\0")]).covers(b"", b""));
     }
 }

@@ -39,12 +39,36 @@ impl KeySet {
         self.0.is_empty()
     }
 
-    /// The end of the range that contains `key`, if any. The inner `None` is unbounded.
-    fn end_after(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        let up_to_key = (Bound::Unbounded, Bound::Included(key));
-        let (_, end) = self.0.range::<[u8], _>(up_to_key).next_back()?;
-        let end = end.as_deref();
-        end.is_none_or(|end| key < end).then_some(end)
+    /// Whether the set contains all of a request's range (see [`KeyRange::from_request`]). For an
+    /// inverted range, it must contain `key`. O(log ranges).
+    pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+        match self.last_from(key) {
+            Some((_, Some(end))) => key < &end[..] && range_end != [0] && range_end <= &end[..],
+            Some((_, None)) => true,
+            None => false,
+        }
+    }
+
+    /// Adds the ranges of `other` that overlap or touch either end of one of its own. Whatever the two
+    /// sets cover together is then covered by one of them alone, and this one has no more ranges than
+    /// before.
+    pub fn extend_with_touching(&mut self, other: &KeySet) {
+        let mut touching = Vec::new();
+        for (start, end) in &self.0 {
+            for key in std::iter::once(start).chain(end) {
+                let found = other.last_from(key).filter(|(_, end)| reaches(end.as_deref(), key));
+                touching.extend(found);
+            }
+        }
+        touching.dedup();
+        for (start, end) in touching {
+            self.add(KeyRange { start: start.clone(), end: end.clone() });
+        }
+    }
+
+    /// The last range that starts at or before `key`.
+    fn last_from(&self, key: &[u8]) -> Option<(&Vec<u8>, &Option<Vec<u8>>)> {
+        self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
     }
 }
 
@@ -66,30 +90,6 @@ pub fn gaps<'a>(sets: impl Iterator<Item = &'a KeySet>) -> Vec<KeyRange> {
     gaps
 }
 
-/// Whether the union of `sets` contains all of a request's range (see [`KeyRange::from_request`]). For
-/// an inverted range, it must contain `key`. O(sets × log ranges) each time that the range passes from
-/// one set into another.
-pub fn covers<'a>(
-    sets: impl Iterator<Item = &'a KeySet> + Clone,
-    key: &[u8],
-    range_end: &[u8],
-) -> bool {
-    let mut covered_to = key;
-    loop {
-        let from = covered_to;
-        for end in sets.clone().filter_map(|set| set.end_after(from)) {
-            let Some(end) = end else { return true };
-            if range_end != [0] && range_end <= end {
-                return true;
-            }
-            covered_to = covered_to.max(end);
-        }
-        if covered_to == from {
-            return false;
-        }
-    }
-}
-
 /// Whether a range with this `end` extends at least to `key`.
 fn reaches(end: Option<&[u8]>, key: &[u8]) -> bool {
     end.is_none_or(|end| end >= key)
@@ -101,8 +101,6 @@ fn later(a: Option<Vec<u8>>, b: Option<Vec<u8>>) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use std::iter::once;
-
     use cored_random::Random;
 
     use super::*;
@@ -114,22 +112,27 @@ mod tests {
         for _ in 0..500 {
             let mut ranges = Vec::new();
             let mut all = KeySet::default();
-            let mut parts: [KeySet; 3] = Default::default();
+            let mut parts: [KeySet; 2] = Default::default();
             for _ in 0..next(12) {
                 let start = next(40) as u8;
                 let end = (next(12) > 0).then(|| vec![(u64::from(start) + next(8)) as u8]);
                 let range = KeyRange { start: vec![start], end };
                 all.add(range.clone());
-                parts[next(3) as usize].add(range.clone());
+                parts[next(2) as usize].add(range.clone());
                 ranges.push(range);
             }
+            let [own, other] = &mut parts;
+            let count = own.0.len();
+            own.extend_with_touching(other);
+            assert!(own.0.len() <= count);
             for key in 0..50 {
                 let held = ranges.iter().any(|range| range.contains(&[key]));
-                assert_eq!(covers(once(&all), &[key], &[]), held, "{key} in {ranges:?}");
+                assert_eq!(all.covers(&[key], &[]), held, "{key} in {ranges:?}");
                 assert_eq!(gaps(parts.iter()).iter().any(|gap| gap.contains(&[key])), !held);
                 let end = key + 1 + next(8) as u8;
                 let is_held = |key| ranges.iter().any(|range| range.contains(&[key]));
-                assert_eq!(covers(parts.iter(), &[key], &[end]), (key..end).all(is_held));
+                let is_covered = parts.iter().any(|part| part.covers(&[key], &[end]));
+                assert_eq!(is_covered, (key..end).all(is_held));
             }
             let ends = all.0.values().map(|end| end.as_deref());
             assert!(ends.zip(all.0.keys().skip(1)).all(|(end, next)| !reaches(end, next)));
