@@ -175,7 +175,10 @@ impl Store {
             Some(known) => known.perm_type = new.perm_type,
             None => {
                 let at = permissions.partition_point(|it| it.key <= key);
-                permissions.insert(at, new.clone());
+                // The request's keys would keep its whole buffer, however large that is.
+                let key = Bytes::copy_from_slice(key);
+                let range_end = Bytes::copy_from_slice(end);
+                permissions.insert(at, Permission { perm_type: new.perm_type, key, range_end });
             }
         }
         Ok(Some(self.set_role(role)))

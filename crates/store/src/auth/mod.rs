@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use cored_proto::authpb;
-use prost::Message as _;
+use prost::Message;
 
 pub use authorize::{Access, ForbiddenKeys, Permit};
 pub use change::{Command, Hash};
@@ -27,6 +27,10 @@ pub const ROOT: &str = "root";
 
 /// The memory of a user, a role, a permission or a granted role, without its names and keys.
 const ENTRY_BYTES: usize = 256;
+
+/// Every change logs a whole user or role, so the record of one may take only this fraction (1/n) of the
+/// memory for all.
+const RECORD_SHARE: usize = 8;
 
 /// The caller of a request, as identified by its token or client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,12 +207,18 @@ impl Store {
             || change.users.iter().any(user_loses)
     }
 
-    /// Whether `change` would make users and roles grow, to more than about `bytes_max` of memory.
+    /// Whether `change` would make users and roles grow, to more than about `bytes_max` of memory, or
+    /// the record of one of them beyond an eighth of that.
     pub fn would_exceed(&self, change: &Auth, bytes_max: usize) -> bool {
         let mut changed = self.clone();
         changed.apply(change);
         let bytes = changed.bytes();
-        bytes > bytes_max && bytes > self.bytes()
+        let users = change.users.iter().filter_map(|(_, user)| user.as_ref());
+        let roles = change.roles.iter().filter_map(|(_, role)| role.as_ref());
+        let record_bytes = users.map(Message::encoded_len).sum::<usize>()
+            + roles.map(Message::encoded_len).sum::<usize>();
+        let is_too_large = bytes > bytes_max || record_bytes > bytes_max / RECORD_SHARE;
+        is_too_large && bytes > self.bytes()
     }
 
     /// The approximate memory, once every user has made a request.

@@ -266,6 +266,32 @@ fn a_range_may_span_the_permissions_of_many_roles() {
 }
 
 #[test]
+fn the_bound_on_memory_counts_copied_roles_and_large_records() {
+    let mut store = store_with_auth();
+    for name in ["x", "y"] {
+        run(&mut store, role(name));
+        run(&mut store, allow(name, Type::Read, &name.repeat(10_000), ""));
+    }
+    let exceeds = |store: &Store, command, bytes_max| {
+        store.would_exceed(&store.change(&command).expect("valid").expect("a change"), bytes_max)
+    };
+    assert!(!exceeds(&store, grant("ann", "x"), 30_000), "it is shared");
+    run(&mut store, grant("ann", "x"));
+    assert!(exceeds(&store, grant("ann", "y"), 30_000));
+    assert!(exceeds(&store, allow("x", Type::Read, "z", ""), 70_000));
+    assert!(!exceeds(&store, allow("x", Type::Read, "z", ""), 90_000));
+}
+
+#[test]
+fn a_permission_does_not_keep_the_buffer_of_its_request() {
+    let mut store = store_with_auth();
+    let request = Bytes::from(vec![b'k'; 1000]);
+    let permission = Some(Permission { key: request.slice(..1), ..Default::default() });
+    run(&mut store, Command::RoleGrantPermission { role: "a".into(), permission });
+    assert!(request.is_unique());
+}
+
+#[test]
 fn a_watch_continues_until_its_permission_is_revoked() {
     let mut store = store_with_auth();
     let ann = principal(&store, "ann");
