@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::{Error, ReadLimits, Request};
-use cored_proto::authpb::{User, UserAddOptions};
+use cored_proto::authpb::{Permission, Role, User, UserAddOptions};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::grpc::health::v1 as healthpb;
 use cored_store::auth::Store;
@@ -488,6 +488,35 @@ fn canceled_costly_calls_leave_at_most_two_requests_behind() {
         world.run();
         assert!(matches!(world.outcome(&call), Some(Ok(_))), "{path}");
     }
+}
+
+#[test]
+fn few_lease_calls_of_a_user_with_large_permissions_are_in_flight() {
+    let mut world = World::new();
+    let permission = Permission { key: vec![b'k'; 300_000].into(), ..Default::default() };
+    let role = Role { name: "r".into(), key_permission: vec![permission] };
+    let user = |name: &'static str| {
+        (
+            name.into(),
+            Some(User { name: name.into(), roles: vec!["r".into()], ..Default::default() }),
+        )
+    };
+    let (users, roles) = (vec![user("u"), user("v")], vec![("r".into(), Some(role))]);
+    let mut auth = Store::default();
+    auth.apply(&Auth { enabled: true, revision: 2, users, roles });
+    world.model.auth = Arc::new(auth);
+    world.queue.publish(|view| view.auth = Some(world.model.auth.clone()));
+    world.model.is_paused = true;
+    let mut revoke = |user: &str| {
+        let caller = Caller { common_name: Some(user.into()), ..Caller::default() };
+        world.start_as(caller, "etcdserverpb.Lease/LeaseRevoke", Bytes::new())
+    };
+    let mut calls: Vec<_> = (0..100).map(|_| revoke("u")).collect();
+    calls.push(revoke("v"));
+    assert_eq!(world.queue.in_flight(), 3 + 1);
+    world.model.is_paused = false;
+    world.run();
+    assert!(calls.iter().all(|call| world.outcome(call).is_some()));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use cored_store::types::LeaseId;
 use futures_lite::future;
 
 use crate::auth::tokens::SignedToken;
-use crate::shares::response_memory::Reservation;
+use crate::shares::Ticket;
 use crate::status::Status;
 use crate::{Api, Caller};
 
@@ -181,14 +181,13 @@ impl Api {
     ) -> Result<Reply<R::Reply>, Status> {
         loop {
             let request = request.clone().into_request();
-            let ticket = self.queue.ticket_for(&request).await;
+            let ticket = self.queue.costly.enter(&request).await;
             // Each change to users outdates the permits of all that wait behind it.
             if ticket.is_some() && !self.queue.is_current(permit) {
                 permit = self.permit(&self.identify(caller), check)?;
             }
-            let in_flight = self.queue.submit(permit, request, Reservation::default(), ticket)?;
-            match in_flight.reply().await.map_err(Status::from) {
-                Ok((reply, _)) => return Ok(reply.typed()),
+            match self.queue.call_with_ticket(permit, request, ticket).await.map_err(Status::from) {
+                Ok(reply) => return Ok(reply.typed()),
                 Err(status) if self.catch_up_after(&status, permit).await => {}
                 Err(status) => return Err(status),
             }
@@ -317,8 +316,7 @@ impl Api {
         }
     }
 
-    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`). Also
-    /// returns the key ranges that the caller may not access.
+    /// Checks that the caller has `access` to all keys of `leases` (of all leases if `None`).
     ///
     /// Fails with [`Status::PERMISSION_DENIED`] if a key is forbidden. Other permission errors are
     /// reported only if the leases have keys.
@@ -327,14 +325,27 @@ impl Api {
         who: &Credential,
         access: Access,
         leases: Option<Vec<LeaseId>>,
-    ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
-        let (permit, forbidden) = self.forbidden(who, access)?;
+    ) -> Result<Permit, Status> {
+        let (_of_user, ticket) = self.wait_to_copy_forbidden(who).await?;
+        let permit = self.permit(who, Store::check_authenticated)?;
+        let forbidden = self.forbidden(who, access)?;
         if !forbidden.ranges.is_empty() {
-            let forbidden = Arc::clone(&forbidden);
-            self.call_for_header(permit, Request::CheckLeaseKeys { leases, forbidden }).await?;
+            let check = Request::CheckLeaseKeys { leases, forbidden };
+            self.queue.call_with_ticket(permit, check, ticket).await?;
             self.queue.auth()?.admit(permit)?;
         }
-        Ok((permit, forbidden))
+        Ok(permit)
+    }
+
+    /// Waits until a request may carry the result of [`Api::forbidden`]. The call keeps the first
+    /// ticket, and the request the second.
+    pub(crate) async fn wait_to_copy_forbidden(
+        &self,
+        who: &Credential,
+    ) -> Result<(Ticket, Ticket), Status> {
+        let Some(user) = who.user() else { return Ok((None, None)) };
+        let bytes = self.queue.auth()?.forbidden_bytes(user);
+        Ok(self.queue.costly.enter_forbidden(user, bytes).await)
     }
 
     /// Returns the key ranges to which the caller does not have `access`.
@@ -342,9 +353,7 @@ impl Api {
         &self,
         who: &Credential,
         access: Access,
-    ) -> Result<(Permit, Arc<ForbiddenKeys>), Status> {
-        let permit = self.permit(who, Store::check_authenticated)?;
-        let forbidden = self.queue.auth()?.forbidden(who.principal()?, access);
-        Ok((permit, Arc::new(forbidden)))
+    ) -> Result<Arc<ForbiddenKeys>, Status> {
+        Ok(Arc::new(self.queue.auth()?.forbidden(who.principal()?, access)))
     }
 }

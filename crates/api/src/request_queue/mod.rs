@@ -158,7 +158,7 @@ pub struct RequestQueue {
     drive: RefCell<Option<Waker>>,
     /// By [`RequestId::number`].
     slots: RefCell<foldhash::HashMap<u64, Slot>>,
-    costly: CostlyRequests,
+    pub(crate) costly: CostlyRequests,
     open_batch: RefCell<OpenBatch>,
     /// Calls in flight that share another call's slot.
     joined: Cell<usize>,
@@ -306,9 +306,15 @@ impl RequestQueue {
         Ok((reply.typed(), held))
     }
 
-    /// Waits until a [costly] request may be [submitted](RequestQueue::submit) with the returned ticket.
-    pub(crate) async fn ticket_for(&self, request: &Request) -> Ticket {
-        self.costly.enter(request).await
+    /// Like [`RequestQueue::call`], for a [costly] request. Keeps `ticket` until the engine replies.
+    pub(crate) async fn call_with_ticket(
+        &self,
+        permit: Permit,
+        request: Request,
+        ticket: Ticket,
+    ) -> Result<Reply, Error> {
+        let in_flight = self.submit(permit, request, Reservation::default(), ticket)?;
+        in_flight.reply().await.map(|(reply, _)| reply)
     }
 
     /// Queues a request for the next turn. `held` and `ticket` are kept until the engine replies.

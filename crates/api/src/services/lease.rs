@@ -13,7 +13,6 @@ use cored_store::types::{LeaseId, Revision};
 use crate::auth::authorize::Credential;
 use crate::call::Call;
 use crate::request_queue::KEEP_ALIVE_BATCH_MAX;
-use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::stream::{Requests, Responses};
 use crate::{Api, Caller, Response, decode, decode_streamed, encode, validate};
@@ -31,9 +30,12 @@ impl Api {
         let id = LeaseId(request.id);
         // Check the caller's access to the lease's keys before the revocation starts, so that a denied
         // request leaves the lease untouched.
-        let (permit, forbidden) =
-            self.check_lease_keys(&call.who, Access::Write, Some(vec![id])).await?;
-        let header = self.call_for_header(permit, Request::LeaseRevoke { id, forbidden }).await?;
+        let permit = self.check_lease_keys(&call.who, Access::Write, Some(vec![id])).await?;
+        let (_of_user, ticket) = self.wait_to_copy_forbidden(&call.who).await?;
+        let revoke =
+            Request::LeaseRevoke { id, forbidden: self.forbidden(&call.who, Access::Write)? };
+        let revision = self.queue.call_with_ticket(permit, revoke, ticket).await?.revision;
+        let header = self.queue.header(revision.0);
         Ok(pb::LeaseRevokeResponse { header: Some(header) })
     }
 
@@ -48,13 +50,13 @@ impl Api {
             self.check_lease_keys(&call.who, Access::Read, Some(vec![LeaseId(request.id)])).await?;
         }
         let held = call.memory.reserve(if request.keys { LEASE_KEYS_BYTES } else { 0 }).await;
-        let (permit, forbidden) = self.forbidden(&call.who, Access::Read)?;
+        let permit = self.permit(&call.who, Store::check_authenticated)?;
         let query = request::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys };
         let (reply, held) = self.queue.call_with_reservation(permit, query, held).await?;
         let Reply { revision, body: lease } = reply;
         if !lease.keys.is_empty() {
-            forbidden.check(&lease.keys)?;
             self.queue.auth()?.admit(permit)?;
+            self.forbidden(&call.who, Access::Read)?.check(&lease.keys)?;
         }
         let header = Some(self.queue.header(revision.0));
         let response = pb::LeaseTimeToLiveResponse {
@@ -72,11 +74,20 @@ impl Api {
         call: &Call,
         _: pb::LeaseLeasesRequest,
     ) -> Result<pb::LeaseLeasesResponse, Status> {
-        let (permit, _) = self.check_lease_keys(&call.who, Access::Read, None).await?;
-        let ticket = self.queue.ticket_for(&Request::LeaseLeases).await;
-        let in_flight =
-            self.queue.submit(permit, Request::LeaseLeases, Reservation::default(), ticket)?;
-        let (reply, _) = in_flight.reply().await?;
+        let reply = loop {
+            let ticket = self.queue.costly.enter(&Request::LeaseLeases).await;
+            // Users may have changed while the call was waiting.
+            let who = self.identify(call);
+            let permit = self.permit(&who, Store::check_authenticated)?;
+            let listed = async {
+                let permit = self.check_lease_keys(&who, Access::Read, None).await?;
+                Ok(self.queue.call_with_ticket(permit, Request::LeaseLeases, ticket).await?)
+            };
+            match listed.await {
+                Err(status) if self.catch_up_after(&status, permit).await => {}
+                listed => break listed?,
+            }
+        };
         let Reply { revision, body: ids } = reply.typed::<Vec<LeaseId>>();
         Ok(pb::LeaseLeasesResponse {
             header: Some(self.queue.header(revision.0)),

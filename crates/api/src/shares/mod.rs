@@ -201,7 +201,12 @@ impl Shares {
 }
 
 /// Inserts an entry, and removes the dead ones before the map would grow.
-fn insert<K: Hash + Eq, V>(map: &mut HashMap<K, V>, key: K, value: V, is_live: fn(&V) -> bool) {
+pub(crate) fn insert<K: Hash + Eq, V>(
+    map: &mut HashMap<K, V>,
+    key: K,
+    value: V,
+    is_live: fn(&V) -> bool,
+) {
     if map.len() == map.capacity() {
         map.retain(|_, value| is_live(value));
         map.reserve(map.len());

@@ -185,6 +185,14 @@ impl Store {
         }
     }
 
+    /// About the memory that [`Store::forbidden`] takes for `user`, at most.
+    pub fn forbidden_bytes(&self, user: &str) -> usize {
+        let Some(user) = self.user(user).filter(|user| self.enabled && !user.has_role(ROOT)) else {
+            return 0;
+        };
+        self.roles_of(user).map(|role| role.bytes).sum()
+    }
+
     pub fn check_range(&self, who: Option<&Principal>, range: &pb::RangeRequest) -> CheckResult {
         self.check(who, Access::Read, &range.key, &range.range_end)
     }
