@@ -76,9 +76,9 @@ impl Usage {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }
 
-    /// The memory that users and roles may take. Every core has a copy, and a checkpoint makes several
-    /// more, so they get only an eighth of what the index does.
-    pub fn auth_bytes_max(&self) -> usize {
+    /// The memory that a part of the control state, such as users and roles, may take. Every core has a
+    /// copy, and a checkpoint makes several more, so each gets only an eighth of what the index does.
+    pub fn control_bytes_max(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 8) as usize
     }
 

@@ -34,6 +34,10 @@ pub const PREFIX_KINDS: [Kind; 2] = [Kind::Bytes, Kind::Keys];
 /// user has this name.
 pub const DEFAULT_USER: &[u8] = b"";
 
+/// The memory of a subject's entry without its name, and about how many it has outside the shards.
+const SUBJECT_BYTES: usize = 256;
+const SUBJECT_COPIES: usize = 4;
+
 /// A subject's limits, indexed by [`Kind`].
 type Maxima = [Option<i64>; KINDS.len()];
 
@@ -63,6 +67,18 @@ impl Table {
                 self.0.remove(&limit.subject);
             }
         }
+    }
+
+    /// The approximate memory that the limits take in a member with this many shards. Each shard
+    /// counts the keys of every limited prefix.
+    pub fn memory_bytes(&self, shards: usize) -> usize {
+        let mut bytes = 0;
+        for (subject, maxima) in &self.0 {
+            let is_prefix = PREFIX_KINDS.iter().any(|kind| maxima[*kind as usize].is_some());
+            let copies = SUBJECT_COPIES + if is_prefix { shards } else { 0 };
+            bytes += copies * (SUBJECT_BYTES + subject.len());
+        }
+        bytes
     }
 
     /// The limits of the [`DEFAULT_USER`], if it has any.

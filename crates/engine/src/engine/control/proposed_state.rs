@@ -1,4 +1,4 @@
-//! Changes to alarms, users and roles, the standby's state, and published member names and client
+//! Changes to alarms, users and roles, limits, the standby's state, and published member names and client
 //! URLs. The coordinator checks changes against the *proposed* state, which includes pending records.
 
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, Permit, Principal};
 use cored_store::redo::Control;
 use cored_store::standby::{SourceRecord, Standby, StandbyChange, is_fence};
+use cored_store::tenants::{self, Limit};
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
@@ -23,6 +24,7 @@ const ALARMS_MAX: usize = 64;
 pub struct ProposedState {
     alarms: Alarms,
     auth: Arc<auth::Store>,
+    limits: tenants::Table,
     standby: Standby,
 }
 
@@ -31,6 +33,7 @@ impl ProposedState {
     pub fn begin(&mut self, core: &Core) {
         self.alarms.clone_from(&core.control.alarms);
         self.auth.clone_from(&core.control.auth);
+        self.limits.clone_from(&core.control.limits);
         self.standby.clone_from(&core.control.standby);
     }
 
@@ -150,7 +153,7 @@ impl ProposedState {
             permitted = permitted.and_then(|()| self.auth.check_credential(by));
         }
         let change = permitted.and_then(|()| self.auth.change(command));
-        let bytes_max = core.order.usage().auth_bytes_max();
+        let bytes_max = core.order.usage().control_bytes_max();
         let (control, reply) = match change {
             Ok(Some(change)) if self.auth.would_exceed(&change, bytes_max) => {
                 (Control::NoOp, Err(Error::NoSpace))
@@ -167,6 +170,32 @@ impl ProposedState {
             return core.reply_after_writes(origin, reply);
         }
         records.log(core, control, OnEffect::Reply(origin, reply));
+    }
+
+    /// Sets or removes limits of users and prefixes, unless they would take too much memory.
+    pub fn change_limits(
+        &mut self,
+        core: &mut Core,
+        records: &mut ControlRecords,
+        origin: Origin,
+        changes: Vec<Limit>,
+    ) {
+        let mut changed = self.limits.clone();
+        changed.apply(&changes);
+        let shards = usize::from(core.lane_count);
+        let bytes = changed.memory_bytes(shards);
+        let bytes_max = core.order.usage().control_bytes_max();
+        if bytes > bytes_max && bytes > self.limits.memory_bytes(shards) {
+            return core.reply_state(origin, Err(Error::NoSpace));
+        }
+        self.limits = changed;
+        records.log(core, Control::Limits(changes), OnEffect::Reply(origin, Ok(ReplyBody::Done)));
+    }
+
+    /// Logs the changes that give a standby the limits of its source.
+    pub fn copy_limits(&mut self, core: &mut Core, changes: Vec<Limit>) {
+        self.limits.apply(&changes);
+        core.log_control(Control::Limits(changes));
     }
 
     /// Replaces all users and roles with those of the source cluster.

@@ -78,7 +78,7 @@ impl Coordinator {
         }
         let limits = limits.map(|limits| core.control.limits.changes_to(&limits));
         if let Some(changes) = limits.filter(|changes| !changes.is_empty()) {
-            core.log_control(Control::Limits(changes));
+            self.leading.proposed.copy_limits(core, changes);
         }
         if let Some(source) = source {
             self.leading.proposed.replace_source(core, source);

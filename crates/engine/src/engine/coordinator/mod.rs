@@ -14,7 +14,6 @@ use std::sync::Arc;
 use cored_store::format_version::Release;
 use cored_store::mvcc::Digest;
 use cored_store::probe::{probe, probe_if};
-use cored_store::redo::Control;
 use cored_store::types::{CoreId, KeyRange, LaneId, Position, Revision};
 
 use crate::engine::checkpoint::director::CheckpointDirector;
@@ -188,8 +187,7 @@ impl Coordinator {
                 return proposed.change_auth(core, records, origin, by.as_ref(), &command);
             }
             Command::Limits(limits) => {
-                let then = OnEffect::Reply(origin, Ok(ReplyBody::Done));
-                return records.log(core, Control::Limits(limits), then);
+                return self.leading.proposed.change_limits(core, records, origin, limits);
             }
             Command::Defragment => return self.checkpoint.defragment(core, origin, fx),
             Command::Checkpoint => return self.checkpoint.request(core, origin, fx),

@@ -58,6 +58,17 @@ fn a_full_prefix_rejects_only_writes_that_grow_it() {
 }
 
 #[test]
+fn limits_cannot_outgrow_the_memory() {
+    let mut node = two();
+    set(&mut node, Kind::Keys, "a", 1);
+    node.turn(0, vec![Input::Memory(Memory { index_bytes_max: 8000, ..Memory::ample(u64::MAX) })]);
+    let limit = Limit { kind: Kind::Keys.into(), subject: "b".into(), max: 1, ..Limit::default() };
+    assert_eq!(node.call(1, Request::Limits(vec![limit])).err(), Some(Error::NoSpace));
+    set(&mut node, Kind::Keys, "a", 2);
+    set(&mut node, Kind::Keys, "a", -1);
+}
+
+#[test]
 fn a_user_has_no_more_leases_than_its_limit() {
     let grant =
         |id, user: &str| Request::LeaseGrant { id: LeaseId(id), ttl_s: 9, user: Some(user.into()) };
