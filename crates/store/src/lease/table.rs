@@ -21,6 +21,8 @@ pub struct Table {
     /// The leases that count toward a user's limit, and their number for each user.
     owners: BTreeMap<LeaseId, Bytes>,
     owned: BTreeMap<Bytes, usize>,
+    /// The total length of the names in `owners`.
+    owners_bytes: usize,
 }
 
 impl Table {
@@ -51,6 +53,7 @@ impl Table {
         if let Some(user) = self.owners.remove(&lease) {
             let count = self.owned.get_mut(&user).expect("an owner has leases");
             *count -= 1;
+            self.owners_bytes -= user.len();
             if *count == 0 {
                 self.owned.remove(&user);
             }
@@ -62,12 +65,18 @@ impl Table {
     pub fn set_owner(&mut self, lease: LeaseId, user: &Bytes) {
         if self.contains(lease) && !self.owners.contains_key(&lease) {
             self.owners.insert(lease, user.clone());
+            self.owners_bytes += user.len();
             *self.owned.entry(user.clone()).or_default() += 1;
         }
     }
 
     pub fn owners(&self) -> impl Iterator<Item = (LeaseId, &Bytes)> {
         self.owners.iter().map(|(lease, user)| (*lease, user))
+    }
+
+    /// The bytes of the owners' names. The table and a checkpoint have the name once for each lease.
+    pub fn owners_bytes(&self) -> usize {
+        self.owners_bytes
     }
 
     /// The number of leases that count toward `user`.

@@ -70,6 +70,9 @@ impl Leases {
         {
             return core.reply_after_writes(origin, Err(TxnError::TooManyLeases.into()));
         }
+        if limit.is_some() && self.owners_bytes(core) >= core.order.usage().control_bytes_max() {
+            return core.reply_state(origin, Err(Error::NoSpace));
+        }
         self.granting.insert(lease);
         let mut at = core.log_control(Control::Grant { lease, ttl_s });
         if let Some((user, _)) = limit {
@@ -77,6 +80,12 @@ impl Leases {
             at = core.log_control(Control::LeaseOwner { lease, user });
         }
         core.reply_at(at, origin, Ok(ReplyBody::Ttl(ttl_s)));
+    }
+
+    /// The bytes of the owners' names in all leases, including those that are being granted.
+    fn owners_bytes(&self, core: &Core) -> usize {
+        let uncounted = self.uncounted.iter().map(|(user, count)| user.len() * count);
+        core.control.leases.owners_bytes() + uncounted.sum::<usize>()
     }
 
     /// Updates the leader's lease clock for a control record that has taken effect.

@@ -69,6 +69,21 @@ fn limits_cannot_outgrow_the_memory() {
 }
 
 #[test]
+fn the_names_of_the_leases_owners_cannot_outgrow_the_memory() {
+    let mut node = two();
+    set(&mut node, Kind::Leases, "a long name", 100);
+    node.turn(0, vec![Input::Memory(Memory { index_bytes_max: 160, ..Memory::ample(u64::MAX) })]);
+    let grant = |node: &mut Node, id| {
+        let user = Some("a long name".into());
+        node.call(1, Request::LeaseGrant { id: LeaseId(id), ttl_s: 60, user }).map(drop)
+    };
+    assert_eq!([1, 2, 3].map(|id| grant(&mut node, id)), [Ok(()), Ok(()), Err(Error::NoSpace)]);
+    let revoke = Request::LeaseRevoke { id: LeaseId(1), forbidden: Default::default() };
+    node.call(0, revoke).expect("it exists");
+    assert_eq!(grant(&mut node, 3), Ok(()));
+}
+
+#[test]
 fn a_user_has_no_more_leases_than_its_limit() {
     let grant =
         |id, user: &str| Request::LeaseGrant { id: LeaseId(id), ttl_s: 9, user: Some(user.into()) };
