@@ -23,7 +23,10 @@ const CORES_PER_THREAD: u16 = 4;
 pub(super) fn issuer(config: &Config) -> Result<Issuer, Failure> {
     Ok(match &config.auth_token {
         AuthToken::None => Issuer::None,
-        AuthToken::Simple => Issuer::Simple(Sessions::new(config.auth_token_ttl)),
+        AuthToken::Simple => {
+            let tokens_max = super::limits::tokens_max(cored_os::memory_bytes());
+            Issuer::Simple(Sessions::new(config.auth_token_ttl, tokens_max))
+        }
         AuthToken::Jwt(options) => Issuer::Jwt(Jwt::open(options)?),
     })
 }

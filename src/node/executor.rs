@@ -318,6 +318,10 @@ fn settings(shared: &Shared) -> Settings {
     let ticks = config.election.as_millis() / config.heartbeat.as_millis();
     let least_ms = ticks * 3 / 2 * config.heartbeat.as_millis();
     Settings {
+        cached_tokens_max: super::limits::cached_tokens_max(
+            shared.memory_bytes,
+            shared.config.cores,
+        ),
         write_rows_bytes_max: super::limits::write_rows_bytes_max(shared.memory_bytes),
         max_request_bytes: config.max_request_bytes,
         max_txn_ops: config.max_txn_ops,

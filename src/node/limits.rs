@@ -103,6 +103,16 @@ pub(super) fn write_rows_bytes_max(memory_bytes: u64) -> usize {
     ((memory_bytes / 64) as usize).clamp(2 << 20, cored_store::txn::RESPONSE_BYTES_MAX)
 }
 
+/// The simple tokens that a member stores. At about 250 bytes each, they take an eighth of its memory.
+pub(super) fn tokens_max(memory_bytes: u64) -> usize {
+    (memory_bytes / 2048) as usize
+}
+
+/// The tokens that each core caches. A signed one takes up to a kilobyte, so they take a sixteenth.
+pub(super) fn cached_tokens_max(memory_bytes: u64, cores: u16) -> usize {
+    ((memory_bytes / 16 / 1024 / u64::from(cores)) as usize).min(100_000)
+}
+
 /// The sizes of the pools that a core's clients share. Each gets a sixteenth of the memory, within
 /// bounds that suit the largest requests and responses.
 pub(super) struct ClientPools {

@@ -116,6 +116,8 @@ pub struct Settings {
     pub max_txn_ops: usize,
     /// The most bytes of rows that the engine builds for a write's response. More are deferred.
     pub write_rows_bytes_max: usize,
+    /// The most tokens whose users this core remembers.
+    pub cached_tokens_max: usize,
     /// `--advertise-client-urls`.
     pub client_urls: Vec<String>,
     pub leader: Arc<Leader>,
@@ -172,7 +174,7 @@ impl Api {
         source: Option<Rc<dyn Source>>,
         metrics: Arc<cored_metrics::CoreMetrics>,
     ) -> Rc<Api> {
-        let tokens = TokenCache::new(Arc::clone(&settings.issuer));
+        let tokens = TokenCache::new(Arc::clone(&settings.issuer), settings.cached_tokens_max);
         Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })
     }
 

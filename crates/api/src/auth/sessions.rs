@@ -23,9 +23,14 @@ const AWAITED_MAX: usize = 1000;
 /// Maximum tokens per user. Adding another evicts the oldest.
 const PER_USER_MAX: usize = 100_000;
 
+/// When the table is full, the user with the most tokens loses this fraction (1/n) of them. Finding
+/// that user takes too long to do it for every login.
+const EVICTED_SHARE: usize = 8;
+
 /// The member's table of simple tokens.
 pub struct Sessions {
     ttl_ms: u64,
+    tokens_max: usize,
     open: Mutex<SessionTable>,
 }
 
@@ -51,10 +56,10 @@ pub struct Session {
 }
 
 impl Sessions {
-    /// Tokens expire after `ttl` without use.
-    pub fn new(ttl: Duration) -> Sessions {
+    /// Tokens expire after `ttl` without use. All users together have at most `tokens_max`.
+    pub fn new(ttl: Duration, tokens_max: usize) -> Sessions {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Sessions { ttl_ms, open: Mutex::default() }
+        Sessions { ttl_ms, tokens_max, open: Mutex::default() }
     }
 
     /// How long a core may cache a valid token. Cache hits are not recorded here, so tokens stay
@@ -68,6 +73,9 @@ impl Sessions {
         let mut open = self.open();
         if open.sessions.len() >= open.sweep_at {
             open.sweep(|session| self.is_live(session, now_ms));
+        }
+        if open.sessions.len() >= self.tokens_max {
+            open.evict();
         }
         let open = &mut *open;
         let user: Arc<str> = match open.by_user.get_key_value(user) {
@@ -119,6 +127,18 @@ impl Sessions {
 }
 
 impl SessionTable {
+    /// Removes the oldest tokens of the user who has the most, so that a flood of logins costs only
+    /// its own user's sessions.
+    fn evict(&mut self) {
+        let Some(tokens) = self.by_user.values_mut().max_by_key(|tokens| tokens.len()) else {
+            return;
+        };
+        for token in tokens.drain(..tokens.len().div_ceil(EVICTED_SHARE)) {
+            self.sessions.remove(&token);
+        }
+        tokens.shrink_to(2 * tokens.len());
+    }
+
     fn sweep(&mut self, counts: impl Fn(&Session) -> bool) {
         self.sessions.retain(|_, session| counts(session));
         let sessions = &self.sessions;
@@ -207,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_token_stays_valid_while_it_is_used() {
-        let (sessions, auth) = (Sessions::new(Duration::from_secs(300)), store(4, "x"));
+        let (sessions, auth) = (Sessions::new(Duration::from_secs(300), usize::MAX), store(4, "x"));
         sessions.add("t".to_owned(), "ann", 4, 0);
         let found = |now_ms| sessions.find("t", &auth, now_ms).is_some();
         assert!(found(300_000) && found(600_000) && found(900_000));
@@ -217,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_password_change_invalidates_tokens() {
-        let sessions = Sessions::new(Duration::from_secs(300));
+        let sessions = Sessions::new(Duration::from_secs(300), usize::MAX);
         let mut auth = store(4, "x");
         sessions.add("t".to_owned(), "ann", 4, 0);
         let user = User { password: "y".into(), ..User::default() };
@@ -230,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_token_that_arrives_before_its_user_becomes_valid_later() {
-        let sessions = Sessions::new(Duration::from_secs(300));
+        let sessions = Sessions::new(Duration::from_secs(300), usize::MAX);
         sessions.add("t".to_owned(), "ann", 4, 0);
         assert!(sessions.find("t", &Store::default(), 0).is_none());
         assert!(sessions.find("t", &store(4, "x"), 0).is_some());
@@ -238,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_request_waits_for_a_token_of_another_member() {
-        let sessions = Sessions::new(Duration::from_secs(300));
+        let sessions = Sessions::new(Duration::from_secs(300), usize::MAX);
         let (token, other) = (token(39), token(39));
         let cx = &mut Context::from_waker(Waker::noop());
         for text in ["", "letters", "abcdefghijklmnop", "abcdefghijklmno1.7", "abcdefghijklmnop.x"]
@@ -257,7 +277,7 @@ mod tests {
 
     #[test]
     fn many_requests_with_invalid_tokens_do_not_wait() {
-        let sessions = Sessions::new(Duration::from_secs(300));
+        let sessions = Sessions::new(Duration::from_secs(300), usize::MAX);
         let cx = &mut Context::from_waker(Waker::noop());
         let token = token(39);
         let new = || Box::pin(sessions.arrival(&token).expect("it looks like a token"));
@@ -270,7 +290,7 @@ mod tests {
 
     #[test]
     fn expired_tokens_are_removed() {
-        let (sessions, auth) = (Sessions::new(Duration::from_secs(1)), store(4, "x"));
+        let (sessions, auth) = (Sessions::new(Duration::from_secs(1), usize::MAX), store(4, "x"));
         for n in 0..10_000_u64 {
             sessions.add(n.to_string(), "ann", 4, n);
         }
@@ -279,6 +299,17 @@ mod tests {
         assert_eq!(open.by_user["ann"].len(), open.sessions.len());
         drop(open);
         assert!(sessions.find("9999", &auth, 9_999).is_some());
+    }
+
+    #[test]
+    fn a_full_table_evicts_the_tokens_of_the_user_with_the_most() {
+        let (sessions, auth) = (Sessions::new(Duration::from_secs(300), 100), store(4, "x"));
+        sessions.add("t".to_owned(), "ann", 4, 0);
+        for n in 0..5000 {
+            sessions.add(n.to_string(), &format!("user {}", n / 1000), 4, 0);
+            assert!(sessions.open().sessions.len() <= 100);
+        }
+        assert!(sessions.find("t", &auth, 0).is_some());
     }
 
     #[test]

@@ -12,9 +12,6 @@ use crate::auth::jwt::Jwt;
 use crate::auth::sessions::{self, Sessions, TokenArrival};
 use crate::status::Status;
 
-/// The cache is cleared when it exceeds this many tokens.
-const CACHED_MAX: usize = 100_000;
-
 /// How long a standby remembers that its source has accepted a token. That only allows large
 /// requests, which the source still authorizes.
 const AT_SOURCE_MS: u64 = 60_000;
@@ -105,6 +102,8 @@ impl SignedToken {
 
 pub(crate) struct TokenCache {
     issuer: Arc<Issuer>,
+    /// Each table is cleared when it exceeds this many tokens.
+    cached_max: usize,
     known: RefCell<CacheState>,
     salts: RandomState,
 }
@@ -127,15 +126,15 @@ struct CacheState {
 }
 
 impl TokenCache {
-    pub(crate) fn new(issuer: Arc<Issuer>) -> TokenCache {
-        TokenCache { issuer, known: RefCell::default(), salts: RandomState::new() }
+    pub(crate) fn new(issuer: Arc<Issuer>, cached_max: usize) -> TokenCache {
+        TokenCache { issuer, cached_max, known: RefCell::default(), salts: RandomState::new() }
     }
 
     /// Looks up a simple token.
     pub(crate) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
         let Issuer::Simple(sessions) = &*self.issuer else { return None };
         let mut known = self.known.borrow_mut();
-        if known.revision != auth.revision() || known.tokens.len() > CACHED_MAX {
+        if known.revision != auth.revision() || known.tokens.len() > self.cached_max {
             (known.revision, known.tokens) = (auth.revision(), HashMap::new());
         }
         if let Some((principal, until_ms)) = known.tokens.get(token)
@@ -167,7 +166,7 @@ impl TokenCache {
 
     pub(crate) fn set_verified(&self, token: &str, signed: Option<SignedToken>) {
         let mut known = self.known.borrow_mut();
-        if known.signed.len() > CACHED_MAX {
+        if known.signed.len() > self.cached_max {
             known.signed.clear();
         }
         match signed {
@@ -183,7 +182,7 @@ impl TokenCache {
 
     pub(crate) fn set_known_at_source(&self, token: &str, now_ms: u64) {
         let at_source = &mut self.known.borrow_mut().at_source;
-        if at_source.len() > CACHED_MAX {
+        if at_source.len() > self.cached_max {
             at_source.clear();
         }
         at_source.insert(self.salts.hash_one(token), now_ms + AT_SOURCE_MS);
@@ -196,7 +195,7 @@ impl TokenCache {
 
     pub(crate) fn set_source_user(&self, token: &str, user: &str) {
         let users = &mut self.known.borrow_mut().source_users;
-        if users.len() > CACHED_MAX {
+        if users.len() > self.cached_max {
             users.clear();
         }
         users.insert(self.salts.hash_one(token), user.into());

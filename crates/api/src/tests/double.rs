@@ -68,6 +68,7 @@ pub struct Stream {
 
 pub fn settings() -> Settings {
     Settings {
+        cached_tokens_max: 100_000,
         write_rows_bytes_max: cored_store::txn::RESPONSE_BYTES_MAX,
         source: None,
         follow_reads_locally: false,
@@ -81,7 +82,7 @@ pub fn settings() -> Settings {
         usage: Arc::default(),
         pins: Arc::default(),
         min_lease_ttl_s: 2,
-        issuer: Arc::new(Issuer::Simple(Sessions::new(Duration::from_secs(300)))),
+        issuer: Arc::new(Issuer::Simple(Sessions::new(Duration::from_secs(300), usize::MAX))),
         logins: Arc::new(Logins::new(usize::MAX)),
         passwords: Arc::new(Passwords::new(4)),
         signatures: Arc::default(),
