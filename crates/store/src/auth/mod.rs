@@ -112,8 +112,22 @@ struct Role {
     record: authpb::Role,
     /// See [`role_bytes`].
     bytes: usize,
+    /// The start and the end of its longest range together.
+    longest_range_bytes: usize,
     /// Computed lazily.
     permissions: OnceLock<Arc<Permissions>>,
+}
+
+impl Role {
+    fn new(record: &authpb::Role) -> Role {
+        let ranges_bytes = record.key_permission.iter().map(|it| it.key.len() + it.range_end.len());
+        Role {
+            record: record.clone(),
+            bytes: role_bytes(record),
+            longest_range_bytes: ranges_bytes.max().unwrap_or(0),
+            permissions: OnceLock::new(),
+        }
+    }
 }
 
 impl PartialEq for Role {
@@ -225,9 +239,7 @@ impl Store {
     fn bytes(&self) -> usize {
         let mut bytes = self.roles.values().map(|role| role.bytes).sum();
         for user in self.users.values() {
-            let roles_bytes = || self.roles_of(user).map(|role| role.bytes);
-            // Only the permissions of its largest role are shared.
-            let copied_bytes = roles_bytes().sum::<usize>() - roles_bytes().max().unwrap_or(0);
+            let copied_bytes = UserPermissions::own_bytes(self.roles_of(user).collect());
             bytes += user_bytes(&user.record) + copied_bytes;
         }
         bytes
@@ -246,14 +258,7 @@ impl Store {
         (self.enabled, self.revision) = (*enabled, (*revision).max(1));
         for (name, role) in roles {
             match role {
-                Some(record) => {
-                    let role = Role {
-                        record: record.clone(),
-                        bytes: role_bytes(record),
-                        permissions: OnceLock::new(),
-                    };
-                    self.roles.insert(name.clone(), Arc::new(role));
-                }
+                Some(record) => drop(self.roles.insert(name.clone(), Arc::new(Role::new(record)))),
                 None => drop(self.roles.remove(name)),
             }
             self.invalidate_role(name, role.is_none());

@@ -39,6 +39,16 @@ impl UserPermissions {
         UserPermissions { shared, own }
     }
 
+    /// The approximate memory of what [`UserPermissions::of`] does not share. Each of its ranges may get
+    /// its keys from the largest role.
+    pub(super) fn own_bytes(mut roles: Vec<&Role>) -> usize {
+        roles.sort_by_key(|role| role.bytes);
+        let Some(largest) = roles.pop() else { return 0 };
+        let bytes: usize = roles.iter().map(|role| role.bytes).sum();
+        let ranges: usize = roles.iter().map(|role| role.record.key_permission.len()).sum();
+        bytes + largest.bytes.min(ranges * largest.longest_range_bytes)
+    }
+
     pub(super) fn keys(&self, access: Access) -> PermittedKeys<'_> {
         match access {
             Access::Read => PermittedKeys([&self.shared.read, &self.own.read]),

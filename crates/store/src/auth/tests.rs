@@ -275,6 +275,8 @@ fn the_bound_on_memory_counts_copied_roles_and_large_records() {
     let exceeds = |store: &Store, command, bytes_max| {
         store.would_exceed(&store.change(&command).expect("valid").expect("a change"), bytes_max)
     };
+    assert!(exceeds(&store, grant("ann", "x"), 30_000), "her own range may copy its key");
+    run(&mut store, revoke("ann", "a"));
     assert!(!exceeds(&store, grant("ann", "x"), 30_000), "it is shared");
     run(&mut store, grant("ann", "x"));
     assert!(exceeds(&store, grant("ann", "y"), 30_000));
