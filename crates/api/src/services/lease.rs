@@ -5,7 +5,7 @@ use std::iter;
 use bytes::Bytes;
 use cored_engine::request::{self, Reply, Request};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{Access, Store};
+use cored_store::auth::{Access, Permit, Store};
 use cored_store::tenants::Kind;
 use cored_store::txn::{TxnError, cost};
 use cored_store::types::{LeaseId, Revision};
@@ -28,14 +28,16 @@ impl Api {
         request: pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
         let id = LeaseId(request.id);
-        // Check the caller's access to the lease's keys before the revocation starts, so that a denied
-        // request leaves the lease untouched.
-        let permit = self.check_lease_keys(&call.who, Access::Write, Some(vec![id])).await?;
-        let (_of_user, ticket) = self.wait_to_copy_forbidden(&call.who).await?;
-        let revoke =
-            Request::LeaseRevoke { id, forbidden: self.forbidden(&call.who, Access::Write)? };
-        let revision = self.queue.call_with_ticket(permit, revoke, ticket).await?.revision;
-        let header = self.queue.header(revision.0);
+        let revoke = async |who: Credential, _| {
+            // Check the caller's access to the lease's keys before the revocation starts, so that a
+            // denied request leaves the lease untouched.
+            let permit = self.check_lease_keys(&who, Access::Write, Some(vec![id])).await?;
+            let (_of_user, ticket) = self.wait_to_copy_forbidden(&who).await?;
+            let revoke =
+                Request::LeaseRevoke { id, forbidden: self.forbidden(&who, Access::Write)? };
+            Ok(self.queue.call_with_ticket(permit, revoke, ticket).await?)
+        };
+        let header = self.queue.header(self.retry_if_outdated(call, revoke).await?.revision.0);
         Ok(pb::LeaseRevokeResponse { header: Some(header) })
     }
 
@@ -74,20 +76,13 @@ impl Api {
         call: &Call,
         _: pb::LeaseLeasesRequest,
     ) -> Result<pb::LeaseLeasesResponse, Status> {
-        let reply = loop {
+        let list = async |_, _| {
             let ticket = self.queue.costly.enter(&Request::LeaseLeases).await;
             // Users may have changed while the call was waiting.
-            let who = self.identify(call);
-            let permit = self.permit(&who, Store::check_authenticated)?;
-            let listed = async {
-                let permit = self.check_lease_keys(&who, Access::Read, None).await?;
-                Ok(self.queue.call_with_ticket(permit, Request::LeaseLeases, ticket).await?)
-            };
-            match listed.await {
-                Err(status) if self.catch_up_after(&status, permit).await => {}
-                listed => break listed?,
-            }
+            let permit = self.check_lease_keys(&self.identify(call), Access::Read, None).await?;
+            Ok(self.queue.call_with_ticket(permit, Request::LeaseLeases, ticket).await?)
         };
+        let reply = self.retry_if_outdated(call, list).await?;
         let Reply { revision, body: ids } = reply.typed::<Vec<LeaseId>>();
         Ok(pb::LeaseLeasesResponse {
             header: Some(self.queue.header(revision.0)),
@@ -140,21 +135,30 @@ impl Api {
             let header = Some(self.queue.header(revision.0));
             responses.push(encode(&pb::LeaseKeepAliveResponse { header, id: id.0, ttl }));
         };
+        let renew = async |who: Credential, permit| {
+            // An anonymous caller gets this far only if authentication is disabled.
+            if !matches!(who, Credential::Anonymous) {
+                let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
+                self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
+            }
+            Ok(self.queue.keep_alive(permit, ids, respond).await?)
+        };
+        self.retry_if_outdated(caller, renew).await
+    }
+
+    /// Runs `attempt` for an authenticated caller, and again if users or roles have changed meanwhile.
+    /// An unrelated change must not fail a call, or close its stream.
+    async fn retry_if_outdated<T>(
+        &self,
+        caller: &Caller,
+        attempt: impl AsyncFn(Credential, Permit) -> Result<T, Status>,
+    ) -> Result<T, Status> {
         loop {
             let who = self.identify(caller);
             let permit = self.permit(&who, Store::check_authenticated)?;
-            let renewed = async {
-                // An anonymous caller gets this far only if authentication is disabled.
-                if !matches!(who, Credential::Anonymous) {
-                    let _ticket = caller.memory.reserve(0).await.enter(|| ids.len()).await;
-                    self.check_lease_keys(&who, Access::Write, Some(ids.to_vec())).await?;
-                }
-                Ok(self.queue.keep_alive(permit, ids, respond).await?)
-            };
-            // An error closes the stream, which an unrelated change to users or roles must not do.
-            match renewed.await {
+            match attempt(who, permit).await {
                 Err(status) if self.catch_up_after(&status, permit).await => {}
-                renewed => return renewed,
+                result => return result,
             }
         }
     }
