@@ -25,6 +25,6 @@ pub const OF_CLUSTER: &[Mutant] = &[Mutant {
     name: "a follower accepts all entries while it is out of memory",
     rule: "load",
     file: "crates/engine/src/engine/requests/backpressure.rs",
-    replace: "if !is_used_up ||",
-    with: "if true || !is_used_up ||",
+    replace: "if core.is_leading() || entry_bytes",
+    with: "if true || core.is_leading() || entry_bytes",
 }];

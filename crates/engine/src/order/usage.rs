@@ -82,6 +82,11 @@ impl Usage {
         (self.index_bytes_max.load(Relaxed) / 8) as usize
     }
 
+    /// See [`Usage::set_index_bytes_max`].
+    pub fn index_bytes_max(&self) -> u64 {
+        self.index_bytes_max.load(Relaxed)
+    }
+
     /// Sets the lowest limit on the index among the members, as far as this one knows them.
     pub fn set_index_bytes_max(&self, bytes: u64) {
         self.index_bytes_max.store(bytes, Relaxed);

@@ -5,7 +5,8 @@
 //!
 //! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
 //! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
-//! members proceeds without it.
+//! members proceeds without it. It also drops those that would use up its memory before that can be
+//! noticed: one that has lagged gets within milliseconds what the leader spread over many checkpoints.
 
 use std::collections::VecDeque;
 
@@ -31,17 +32,29 @@ const BURST_MS: u64 = 200;
 /// epoch.
 const ALWAYS_ACCEPTED_BYTES: usize = 1024;
 
+/// A follower accepts entries at the rate that would use up its room in this time.
+const ENTRIES_HEADROOM_S: u64 = 2;
+
+/// A burst may take a quarter of the room. It is generous, because a dropped entry may be resent only
+/// with the next Raft tick.
+const ENTRIES_BURST_MS: u64 = 500;
+
+/// However little room it has, a follower accepts this fraction (1/n) of its largest index per second,
+/// because the entries may be the deletions that make room.
+const ENTRIES_MIN_SHARE: u64 = 16;
+
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
 /// client requests.
 #[derive(Default)]
 pub struct Backpressure {
     /// `None` if there is no limit.
     bytes_per_s: Option<u64>,
+    /// For small and for large writes. If both have a queue, each gets half the rate.
     shares: [TokenBucket; 2],
+    /// For the entries that a follower accepts.
+    entries: TokenBucket,
 }
 
-/// One of two token buckets, for small and large writes. If both have a queue, each gets half the
-/// rate.
 #[derive(Default)]
 struct TokenBucket {
     /// Bytes that may be written now. Negative after a large request.
@@ -73,8 +86,21 @@ impl Backpressure {
 
     /// Whether this follower drops the entries in `message`.
     pub fn rejects(&mut self, core: &Core, message: &PeerMessage) -> bool {
-        let is_used_up = self.bytes_per_s.is_some_and(|left| left <= WRITE_BYTES_MIN);
-        if !is_used_up || core.is_leading() || message.entry_bytes() <= ALWAYS_ACCEPTED_BYTES {
+        let entry_bytes = message.entry_bytes();
+        if core.is_leading() || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
+            return false;
+        }
+        // Raft rejects those behind a dropped one anyway, and that tells the leader to resend it.
+        if let PeerMessage::Raft(lane, append) = message
+            && append.index > core.lanes[core.lane_index(*lane)].group.last_index()
+        {
+            return false;
+        }
+        let bytes_per_s = self.entry_bytes_per_s(core);
+        if !self.entries.take(entry_bytes, bytes_per_s, ENTRIES_BURST_MS, core.now_ms()) {
+            return true;
+        }
+        if self.bytes_per_s.is_none_or(|left| left > WRITE_BYTES_MIN) {
             return false;
         }
         // The leader logs nothing that needs space then, and its deletions are the remedy, unless
@@ -84,6 +110,17 @@ impl Backpressure {
         }
         probe("a follower throttles entries");
         !self.take(message.version_bytes(), core.now_ms())
+    }
+
+    /// The rate at which a follower's memory lasts until its limits can react. It is not divided
+    /// between the cores, because one often has all keys.
+    fn entry_bytes_per_s(&self, core: &Core) -> u64 {
+        let usage = core.order.usage();
+        let for_room = match self.bytes_per_s {
+            Some(limit) if usage.is_short_of_memory() => limit,
+            _ => usage.spare_memory_bytes() / ENTRIES_HEADROOM_S,
+        };
+        for_room.max(usage.index_bytes_max() / ENTRIES_MIN_SHARE)
     }
 
     /// Whether a request must wait. If not, its bytes are charged.
@@ -116,18 +153,24 @@ impl Backpressure {
         let Some(bytes_per_s) = self.bytes_per_s else { return true };
         let in_use = self.shares.iter().filter(|share| !share.waiting.is_empty()).count();
         let bytes_per_s = bytes_per_s / in_use.max(1) as u64;
-        let share = self.share(bytes);
+        self.share(bytes).take(bytes, bytes_per_s, BURST_MS, now_ms)
+    }
+}
+
+impl TokenBucket {
+    /// Charges `bytes` and returns true, unless earlier ones have used up the rate.
+    fn take(&mut self, bytes: usize, bytes_per_s: u64, burst_ms: u64, now_ms: u64) -> bool {
         let earned = |ms: u64| i64::try_from(bytes_per_s.saturating_mul(ms) / 1000);
         let earned = |ms| earned(ms).unwrap_or(i64::MAX);
-        let passed_ms = now_ms - share.credited_ms;
+        let passed_ms = now_ms - self.credited_ms;
         if earned(passed_ms) > 0 {
-            share.credited_ms = now_ms;
-            let most = earned(BURST_MS).max(1);
-            share.credit = share.credit.saturating_add(earned(passed_ms)).min(most);
+            self.credited_ms = now_ms;
+            let most = earned(burst_ms).max(1);
+            self.credit = self.credit.saturating_add(earned(passed_ms)).min(most);
         }
-        let may_write = share.credit > 0;
+        let may_write = self.credit > 0;
         if may_write {
-            share.credit -= bytes as i64;
+            self.credit -= bytes as i64;
         }
         may_write
     }

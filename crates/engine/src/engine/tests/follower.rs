@@ -228,27 +228,46 @@ fn a_follower_keeps_no_lease_timers() {
     assert_eq!(coordinator.leases.ends.clock.by_expiry().count(), 0, "nothing would remove them");
 }
 
+/// Has the leader send an entry of `len` bytes, while writes are throttled to `limit`. Returns the
+/// follower's last index.
+fn append(node: &mut Node, limit: Option<u64>, index: u64, len: usize) -> u64 {
+    let Engine { core, backpressure, .. } = &mut node.engines[0];
+    backpressure.limit(core, limit);
+    let entry = Entry { index, term: 5, data: vec![0; len].into(), ..Entry::default() };
+    let message = RaftMessage {
+        msg_type: MessageType::MsgAppend,
+        from: LEADER,
+        to: 1,
+        term: 5,
+        index: index - 1,
+        log_term: if index > 1 { 5 } else { 0 },
+        entries: vec![entry].into(),
+        ..RaftMessage::default()
+    };
+    node.hear(LEADER, PeerMessage::Raft(LaneId(0), message));
+    node.engines[0].core.lanes[0].group.last_index()
+}
+
+#[test]
+fn a_follower_accepts_a_backlog_only_as_fast_as_its_memory_allows() {
+    let mut node = following(None);
+    let memory =
+        Memory { room_bytes: 10 << 20, index_bytes_max: 40 << 20, ..Memory::ample(8 << 20) };
+    node.turn(0, vec![Input::Memory(memory)]);
+    node.tick(500);
+    // Deletions are not exempt.
+    node.engines[0].core.control.alarms.set(redo::FULL_MEMBER, 1, true);
+    assert_eq!([1, 2, 3, 4].map(|index| append(&mut node, None, index, 1 << 20)), [1, 2, 3, 3]);
+    node.tick(200);
+    assert_eq!(append(&mut node, None, 5, 1 << 20), 3, "it follows a gap, and costs nothing");
+    assert_eq!(append(&mut node, None, 4, 1 << 20), 4);
+}
+
 /// Dropping entries is safe: the leader resends them, or this member copies a checkpoint.
 #[test]
 fn a_follower_drops_entries_when_it_is_out_of_memory() {
     let mut node = following(None);
-    let append = |node: &mut Node, limit, index, len| {
-        let Engine { core, backpressure, .. } = &mut node.engines[0];
-        backpressure.limit(core, limit);
-        let entry = Entry { index, term: 5, data: vec![0; len].into(), ..Entry::default() };
-        let message = RaftMessage {
-            msg_type: MessageType::MsgAppend,
-            from: LEADER,
-            to: 1,
-            term: 5,
-            index: index - 1,
-            log_term: if index > 1 { 5 } else { 0 },
-            entries: vec![entry].into(),
-            ..RaftMessage::default()
-        };
-        node.hear(LEADER, PeerMessage::Raft(LaneId(0), message));
-        node.engines[0].core.lanes[0].group.last_index()
-    };
+    node.tick(1);
     assert_eq!(append(&mut node, Some(0), 1, 10_000), 0);
     assert_eq!(append(&mut node, Some(0), 1, 100), 1, "a new leader needs small ones");
     assert_eq!(append(&mut node, Some(10 << 20), 2, 10_000), 2);
