@@ -88,6 +88,9 @@ pub(super) async fn serve<C: Service>(
                 socket.abort();
                 return Poll::Ready(None);
             }
+            if registration.defers() {
+                return Poll::Pending;
+            }
             let was_paused = socket.set_paused(verdict == Verdict::Pause);
             if verdict == Verdict::Pause && !was_paused {
                 log_pause(&origin);

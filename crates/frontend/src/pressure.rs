@@ -12,6 +12,8 @@
 //! ```
 //!
 //! Each core publishes what its connections hold, ranks those of all cores, and acts on its own.
+//! Until those that it has picked are closed, the others wait. They would run first otherwise, and a
+//! few hundred of them can take all that is left within one poll each.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -84,11 +86,15 @@ pub(super) enum Verdict {
 pub(super) struct Registry {
     memory: ClientMemory,
     entries: RefCell<BTreeMap<u64, Rc<Entry>>>,
+    /// How many of them have [`Verdict::Close`].
+    closing: Cell<usize>,
 }
 
 struct Entry {
     footprint: Rc<Footprint>,
     verdict: Cell<Verdict>,
+    /// Whether it has skipped a poll, which it makes up for once no connection is closing.
+    is_deferred: Cell<bool>,
     waker: Cell<Option<Waker>>,
 }
 
@@ -137,13 +143,14 @@ impl ClientMemory {
 
 impl Registry {
     pub(super) fn new(memory: ClientMemory) -> Registry {
-        Registry { memory, entries: RefCell::default() }
+        Registry { memory, entries: RefCell::default(), closing: Cell::new(0) }
     }
 
     pub(super) fn register(&self, footprint: &Rc<Footprint>) -> Registration<'_> {
         let entry = Rc::new(Entry {
             footprint: Rc::clone(footprint),
             verdict: Cell::default(),
+            is_deferred: Cell::new(false),
             waker: Cell::new(None),
         });
         self.entries.borrow_mut().insert(footprint.share().number(), Rc::clone(&entry));
@@ -204,6 +211,15 @@ impl Registry {
         for (number, entry) in entries.iter() {
             entry.set(verdicts.get(number).copied().unwrap_or_default());
         }
+        self.closing.set(entries.values().filter(|it| it.verdict.get() == Verdict::Close).count());
+    }
+
+    fn wake_deferred(&self) {
+        for entry in self.entries.borrow().values() {
+            if entry.is_deferred.take() {
+                entry.waker.take().into_iter().for_each(Waker::wake);
+            }
+        }
     }
 }
 
@@ -254,11 +270,28 @@ impl Registration<'_> {
         self.entry.waker.set(Some(waker));
         self.entry.verdict.get()
     }
+
+    /// Whether the connection must skip this poll, because others are about to be closed. If so, its
+    /// task is woken afterwards. Must follow [`Registration::verdict`].
+    #[inline]
+    pub(super) fn defers(&self) -> bool {
+        if self.registry.closing.get() == 0 {
+            return false;
+        }
+        self.entry.is_deferred.set(true);
+        true
+    }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
         self.registry.entries.borrow_mut().remove(&self.entry.footprint.share().number());
+        if self.entry.verdict.get() == Verdict::Close {
+            self.registry.closing.update(|count| count - 1);
+            if self.registry.closing.get() == 0 {
+                self.registry.wake_deferred();
+            }
+        }
     }
 }
 

@@ -72,6 +72,28 @@ fn a_connection_learns_its_verdict_before_the_task_of_the_registry_runs() {
 }
 
 #[test]
+fn the_others_wait_until_the_picked_connections_are_closed() {
+    struct Flag(AtomicBool);
+    impl std::task::Wake for Flag {
+        fn wake(self: Arc<Flag>) {
+            self.0.store(true, Relaxed);
+        }
+    }
+    let [core] = cores();
+    let [first, second] = [1, 2].map(|host| core.connect(host, 9 * MIB));
+    core.registry.apply(close(10 * MIB));
+    let newcomer = core.connect(3, 0);
+    let is_woken = Arc::new(Flag(AtomicBool::new(false)));
+    let waker = Waker::from(Arc::clone(&is_woken));
+    assert_eq!(newcomer.verdict(&Context::from_waker(&waker)), Read);
+    assert!(newcomer.defers());
+    drop(first);
+    assert!(!is_woken.0.load(Relaxed));
+    drop(second);
+    assert!(is_woken.0.load(Relaxed) && !newcomer.defers());
+}
+
+#[test]
 fn clients_that_hold_little_together_are_spared() {
     let [core] = cores();
     let all = [(1, 9), (2, 2), (3, 1)].map(|(host, mib)| core.connect(host, mib * MIB));
