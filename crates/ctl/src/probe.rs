@@ -49,7 +49,8 @@ pub async fn survey_cluster(client: &Client) -> (Vec<Member>, Vec<ProbeResult>) 
         cluster_id = listed.header.unwrap_or_default().cluster_id;
         members.extend(listed.members);
     }
-    members.sort_by_key(|member| member.id);
+    // A new member knows its client URLs before the others do.
+    members.sort_by_key(|member| (member.id, member.client_ur_ls.is_empty()));
     members.dedup_by_key(|member| member.id);
     let seen = survey(&Prober::Members(client), &settings.endpoints, &members, cluster_id).await;
     (members, seen)
