@@ -12,6 +12,7 @@ use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::http::{b64, number};
 use crate::common::wait::{Period, wait_until};
 use crate::common::{Http, Process, Server};
+use cored_store::format_version::Release;
 use serde_json::{Value, json};
 
 const MEMORY_BYTES: u64 = 128 << 20;
@@ -288,12 +289,21 @@ fn a_watcher_of_more_deleted_values_than_the_memory_holds_is_canceled() {
     server.assert_serves();
 }
 
+/// Writes have allowances only once the cluster version is the latest, shortly after the first start.
+fn wait_for_allowances(server: &Server) {
+    wait_until("the cluster version is the latest", || {
+        let (_, status) = server.call("/v3/maintenance/status", &json!({}));
+        status["coredClusterVersion"] == Release::OWN.to_string()
+    });
+}
+
 #[test]
 fn a_small_member_builds_no_large_response_to_a_write() {
     let Some(cgroup) = Cgroup::with_memory("rows", MEMORY_BYTES) else {
         return common::skip("permission to create a cgroup with a memory limit");
     };
     let server = Server::start_with(|command| cgroup.add(command));
+    wait_for_allowances(&server);
     let value = "v".repeat(1 << 20);
     for n in 0..3 {
         server.put_large(&format!("a{n}"), &value);
@@ -368,6 +378,7 @@ fn small_requests_that_keep_large_values_wait_for_memory() {
         return common::skip("permission to create a cgroup with a memory limit");
     };
     let server = Server::start_with(|command| cgroup.add(command));
+    wait_for_allowances(&server);
     let value = "v".repeat(1_400_000);
     for n in 0..10 {
         server.put_large(&n.to_string(), &value);
