@@ -29,8 +29,7 @@ pub(super) struct Permissions {
 
 impl UserPermissions {
     pub(super) fn of(mut roles: Vec<&Role>) -> UserPermissions {
-        roles.sort_by_key(|role| role.bytes);
-        let Some(largest) = roles.pop() else { return UserPermissions::default() };
+        let Some(largest) = take_largest(&mut roles) else { return UserPermissions::default() };
         let of_largest = || Arc::new(Permissions::of(largest.record.key_permission.iter()));
         let shared = Arc::clone(largest.permissions.get_or_init(of_largest));
         let mut own = Permissions::of(roles.iter().flat_map(|role| &role.record.key_permission));
@@ -42,8 +41,7 @@ impl UserPermissions {
     /// The approximate memory of what [`UserPermissions::of`] does not share. Each of its ranges may get
     /// its keys from the largest role.
     pub(super) fn own_bytes(mut roles: Vec<&Role>) -> usize {
-        roles.sort_by_key(|role| role.bytes);
-        let Some(largest) = roles.pop() else { return 0 };
+        let Some(largest) = take_largest(&mut roles) else { return 0 };
         let bytes: usize = roles.iter().map(|role| role.bytes).sum();
         let ranges: usize = roles.iter().map(|role| role.record.key_permission.len()).sum();
         bytes + largest.bytes.min(ranges * largest.longest_range_bytes)
@@ -92,6 +90,12 @@ impl Permissions {
         }
         merged
     }
+}
+
+/// Removes the role whose permissions are shared.
+fn take_largest<'a>(roles: &mut Vec<&'a Role>) -> Option<&'a Role> {
+    roles.sort_by_key(|role| role.bytes);
+    roles.pop()
 }
 
 fn grant(keys: &mut KeySet, key: &[u8], range_end: &[u8]) {
