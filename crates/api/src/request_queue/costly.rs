@@ -10,12 +10,14 @@ use cored_engine::request::Request;
 
 use crate::shares::{self, Semaphore, Ticket};
 
-/// Of each kind, per core.
+/// Maximum requests of each kind that a core has in flight.
 const IN_FLIGHT_MAX: usize = 2;
 
-/// A request that names a lease carries a copy of its caller's forbidden ranges. Up to the first size,
-/// the limit on requests in flight suffices. The others are the budgets of a user and of a core.
+/// A request that names a lease carries a copy of its caller's forbidden ranges. Copies up to this size
+/// are bounded only by the limit on requests in flight.
 const FORBIDDEN_BYTES_UNCOUNTED: usize = 2 << 10;
+
+/// The budgets for larger copies.
 const FORBIDDEN_BYTES_PER_USER: usize = 1 << 20;
 const FORBIDDEN_BYTES_PER_CORE: usize = 4 << 20;
 

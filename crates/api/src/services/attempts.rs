@@ -55,7 +55,7 @@ impl Api {
             if write.kept_values() == 0 {
                 return None;
             }
-            // A value that could be put can be kept.
+            // Any single value that a client could write must fit.
             bytes_max = bytes_max.max(self.settings.max_request_bytes);
         }
         // A put has only one row, which cannot be deferred.

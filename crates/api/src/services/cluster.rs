@@ -11,7 +11,8 @@ use crate::Api;
 use crate::call::Call;
 use crate::status::Status;
 
-/// Of one member. Every status request copies them, without reserving memory.
+/// Maximum total length of a member's peer URLs. Every status request copies them, without reserving
+/// memory.
 const PEER_URLS_BYTES_MAX: usize = 2 << 10;
 
 impl Api {
