@@ -19,6 +19,7 @@ use http::{Method as Verb, Request, Response, StatusCode};
 use sha2::{Digest, Sha256};
 
 use super::body::Body;
+use super::receiving::{IncomingBody, discard};
 use super::{ConnectionInfo, Front, Service, cross_site, grpc};
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -64,12 +65,14 @@ pub(super) fn not_found() -> Response<Body> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-pub(super) async fn respond<C: Service, B>(
+pub(super) async fn respond<C: Service, B: IncomingBody>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     path: &str,
-    request: &Request<B>,
+    mut request: Request<B>,
 ) -> Response<Body> {
+    // No endpoint has a use for the body, but only its end shows that the request is well-formed.
+    discard(request.body_mut()).await;
     let changes = CHANGING_PATHS.contains(&path);
     if changes
         && (request.method() != Verb::POST

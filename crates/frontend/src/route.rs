@@ -68,7 +68,7 @@ async fn respond<C: Service, B: IncomingBody>(
     let path = decoded(request.uri().path()).into_owned();
     if origin.offer == Protocols::Monitoring {
         return match endpoints::is_monitoring(&path) {
-            true => endpoints::respond(front, origin, &path, &request).await,
+            true => endpoints::respond(front, origin, &path, request).await,
             false => endpoints::not_found(),
         };
     }
@@ -100,7 +100,7 @@ async fn respond<C: Service, B: IncomingBody>(
             false => json::respond(front, origin, below, parts, body).await,
         }
     } else {
-        endpoints::respond(front, origin, &path, &request).await
+        endpoints::respond(front, origin, &path, request).await
     };
     if let Some(allowed) = allowed {
         cors(response.headers_mut(), allowed);

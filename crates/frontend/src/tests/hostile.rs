@@ -138,6 +138,23 @@ fn an_http2_violation_gets_a_goaway_with_the_reason() {
 }
 
 #[test]
+fn an_endpoint_rejects_a_malformed_request_whose_body_is_late() {
+    let server = TestServer::open();
+    client(&server, async |client| {
+        let mut client = client.ready().await.expect("open");
+        let post = http::Request::post("http://x/metrics").header("content-length", "1");
+        let post = post.body(()).expect("a request");
+        let (malformed, mut sender) = client.send_request(post, false).expect("open");
+        // Once a later request has its response, the server has started the first one.
+        let get = http::Request::get("http://x/metrics");
+        assert_eq!(call(&client, get, &[]).await.expect("a response").status, 200);
+        sender.send_data("test".into(), true).expect("the stream is still open");
+        let error = malformed.await.expect_err("no response");
+        assert_eq!(error.reason(), Some(h2::Reason::PROTOCOL_ERROR));
+    });
+}
+
+#[test]
 fn incomplete_headers_time_out() {
     let limits = FrontLimits { head_timeout: Duration::from_millis(100), ..FrontLimits::default() };
     let server = TestServer::with(limits);
