@@ -88,9 +88,12 @@ impl Runner<'_> {
                 not_run(Outcome::SkippedWithoutRoot)
             }
             Some(need) => not_run(Outcome::Failed(format!("needs {}", need.name))),
-            None if suite.mode == Mode::Background => {
+            // Nobody watches CI, and the report repeats the end of a log.
+            None if suite.mode == Mode::Background || is_ci() => {
                 let log = format!("{LOGS}/{}.log", suite.name);
-                let row = self.steps(suite.name, suite.steps, 19, Some(&log));
+                let niceness = if suite.mode == Mode::Background { 19 } else { 0 };
+                println!("\n=== {} runs: {log}", suite.name);
+                let row = self.steps(suite.name, suite.steps, niceness, Some(&log));
                 print_log(&log);
                 row
             }
@@ -162,6 +165,17 @@ fn print_log(path: &str) {
     print!("{}", String::from_utf8_lossy(&fs::read(path).expect("the log was just written")));
 }
 
+/// Writes the end of a suite's output, which is usually why it has failed.
+fn write_log_end(out: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
+    const LINES: usize = 50;
+    // A suite that lacked a need has not run.
+    let Ok(log) = fs::read(format!("{LOGS}/{name}.log")) else { return Ok(()) };
+    let log = String::from_utf8_lossy(&log);
+    writeln!(out, "\n=== the end of {name}")?;
+    let skipped = log.lines().count().saturating_sub(LINES);
+    log.lines().skip(skipped).try_for_each(|line| writeln!(out, "{line}"))
+}
+
 impl Report {
     pub fn has_failed(&self) -> bool {
         self.suites.iter().any(|row| matches!(row.outcome, Outcome::Failed(_)))
@@ -174,6 +188,11 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for row in &self.suites {
+            if is_ci() && matches!(row.outcome, Outcome::Failed(_)) {
+                write_log_end(out, &row.name)?;
+            }
+        }
         for (title, rows) in [("builds and installs", &self.needs), ("suites", &self.suites)] {
             writeln!(out, "\n=== {title}")?;
             for Row { name, seconds, outcome } in rows {
