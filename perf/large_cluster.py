@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Runs `cored-loadgen k8s-cluster`, the load of 100,000 Kubernetes nodes, on one cored and then on one etcd.
 
-Each server first gets 2 GB of objects, and needs up to 10 GB of disk. The run has two compaction intervals, so memory is
-flat if its peak in the second half is no higher than in the first. After cored has stopped, a probe repeats the writes of
-its WAL on the idle disk, for a tenth of the time. The report is rewritten after each server.
+Each server first gets 2 GB of objects, and needs up to 10 GB of disk. The history is largest after two of the run's four
+compaction intervals, so memory is flat if its peak in the second half is no higher than in the first.
+After cored has stopped, a probe repeats the writes of its WAL on the idle disk, for a tenth of the time.
+The report is rewritten after each server.
 """
 
 import collections
@@ -54,7 +55,7 @@ def run(server, binary, options):
     """
     window_s = 60 * options.minutes
     warmup_s = window_s / 20
-    flags = f"k8s-cluster --keys {options.keys} --duration {window_s}s --warmup {warmup_s}s --compact-interval {window_s / 2}s"
+    flags = f"k8s-cluster --keys {options.keys} --duration {window_s}s --warmup {warmup_s}s --compact-interval {window_s / 4}s"
     samples = []
     with Servers(server, binary, 1, options.loadgen, quota_backend_bytes=32 << 30) as servers, open("result", "w+") as output:
         process = servers.processes[0]

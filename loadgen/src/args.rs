@@ -167,7 +167,7 @@ pub struct Args {
     #[arg(long)]
     pub prev_kv: bool,
 
-    /// How often k8s-cluster compacts
+    /// How often k8s-cluster compacts, and how much history it keeps
     #[arg(long, value_parser = parse_duration, default_value = "5m")]
     pub compact_interval: Duration,
 

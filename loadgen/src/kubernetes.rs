@@ -11,8 +11,8 @@
 //! connection for each resource, and watches the resource with `prev_kv`. One client lists the
 //! resources in turn, page by page at the revision of the first page. All requests are open loops.
 //!
-//! A compaction keeps the last tenth of its interval. Kubernetes keeps a whole interval, but then a
-//! run of two intervals would never remove any history.
+//! As in Kubernetes, a compaction keeps a whole interval of history. The first one that removes any
+//! therefore comes after two intervals.
 
 mod resource;
 
@@ -239,7 +239,6 @@ impl Clients {
         let mut due = self.timeline.load_start + interval;
         let mut compacted = 0;
         while due < self.timeline.window_end {
-            tokio::time::sleep_until(due.checked_sub(interval / 10).unwrap_or(due).into()).await;
             let revision = self.leases().written.get().revision;
             tokio::time::sleep_until(due.into()).await;
             if revision > compacted {
@@ -249,7 +248,8 @@ impl Clients {
                 };
                 self.measure(COMPACT, due, call).await;
             }
-            (due, compacted) = (due + interval, revision);
+            due += interval;
+            compacted = revision;
         }
     }
 

@@ -62,7 +62,7 @@ impl Load {
             // The warm-up puts the second compaction into the window.
             Load::K8sCluster => (
                 Load::K8sCluster,
-                "--keys 1000000 --val-size 2048 --watchers 3 --warmup 30s --duration 10m"
+                "--keys 1000000 --val-size 2048 --watchers 3 --warmup 30s --duration 15m"
                     .to_owned(),
             ),
             Load::ConfigWatch => (
