@@ -157,7 +157,7 @@ def report_path(options):
     return options.report or f"{ROOT}/{'target/perf' if options.quick else 'perf/reports'}/{options.report_name}"
 
 
-def write_report(options, title, body, problems):
+def write_report(options, title, body, problems, prints=True):
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     facts = [f"{CPUS} CPUs ({cpu_model()}) and {memory_gib:.0f} GiB for the servers and the load generator, Linux {os.uname().release}",
              f"cored: commit {commit()}"]
@@ -171,7 +171,8 @@ def write_report(options, title, body, problems):
         text += "\n## Problems\n\n" + "".join(f"- {problem}\n" for problem in problems)
     with open(report_path(options), "w") as file:
         file.write(text)
-    print(f"\n{text}\nwritten: {report_path(options)}", flush=True)
+    if prints:
+        print(f"\n{text}\nwritten: {report_path(options)}", flush=True)
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ import json
 import os
 import pathlib
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -168,6 +169,49 @@ def memory_cgroup(mib):
         yield ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', group]
     finally:
         os.rmdir(group)
+
+
+class Volume:
+    """A cgroup that can limit the disk of the current directory like a cloud volume. Needs root.
+
+    `wrapper` is the prefix for commands that run in it. Reads and writes are limited separately. Version 1 of cgroups does
+    not limit what the kernel writes back from the page cache by itself, but it does limit what a sync writes.
+    """
+
+    def __init__(self):
+        self.is_version_1 = os.path.isdir("/sys/fs/cgroup/blkio")
+        self.group = pathlib.Path(tempfile.mkdtemp(prefix="cored-", dir="/sys/fs/cgroup" + "/blkio" * self.is_version_1))
+        self.wrapper = ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(self.group)]
+        number = os.stat(".").st_dev
+        device = pathlib.Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+        # A partition cannot be limited.
+        self.device = ((device.parent if (device / "partition").exists() else device) / "dev").read_text().strip()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        # The kernel's I/O workers leave the group shortly after their process has ended.
+        until("an empty cgroup", lambda: not (self.group / "cgroup.procs").read_text())
+        self.group.rmdir()
+
+    def limit(self, iops, bytes_per_s):
+        if not self.is_version_1:
+            (self.group / "io.max").write_text(f"{self.device} riops={iops} wiops={iops} rbps={bytes_per_s} wbps={bytes_per_s}")
+            return
+        for direction in "read", "write":
+            (self.group / f"blkio.throttle.{direction}_iops_device").write_text(f"{self.device} {iops}")
+            (self.group / f"blkio.throttle.{direction}_bps_device").write_text(f"{self.device} {bytes_per_s}")
+
+    def written(self):
+        """The operations and the bytes written so far."""
+        if self.is_version_1:
+            files = [f"blkio.throttle.io_{name}" for name in ("serviced", "service_bytes")]
+            found = [re.search(rf"^{self.device} Write (\d+)", (self.group / file).read_text(), re.MULTILINE) for file in files]
+        else:
+            text = (self.group / "io.stat").read_text()
+            found = [re.search(rf"^{self.device} .*\b{name}=(\d+)", text, re.MULTILINE) for name in ("wios", "wbytes")]
+        return [int(match[1]) if match else 0 for match in found]
 
 
 def create_certificates(directory, names, hosts="IP:127.0.0.1", key="rsa:2048", common_name=None):

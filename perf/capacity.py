@@ -1,0 +1,222 @@
+#!/usr/bin/env python3
+"""Finds how many Kubernetes nodes cored and etcd carry on a disk that is limited like a cloud volume.
+
+The capacity is the largest number of nodes for which `cored-loadgen k8s-cluster` has no failed request, a p99 of writes
+below 100 ms, and a p99 of pages below 1 s. A run lasts three compaction intervals, of which the last two end in a
+compaction. The search doubles or halves the nodes, and then bisects. cored finally runs at 80 % of its capacity.
+
+Each member has a cgroup of its own, which limits its disk once the objects have been written. Needs root. The report is
+rewritten after each run. With Kubernetes' interval, a search takes about two hours, and there are eight.
+"""
+
+import contextlib
+import dataclasses
+import json
+import math
+import os
+import pathlib
+import subprocess
+import sys
+import time
+
+import bench
+from bench import Servers, goal, number, ratio, table
+from chart import log_chart
+from harness import Volume
+from stalls import probe_disk, quantile
+
+BYTES_PER_S = 125_000_000
+WRITE_P99_MS, PAGE_P99_MS = 100, 1000
+OBJECTS_PER_NODE = 10
+# The load generator needs a hundred objects.
+NODES_MIN = 10
+# The machine limits a run in which the servers and the load generator use this share of its CPUs.
+CPU_BOUND_SHARE = 0.75
+
+
+@dataclasses.dataclass(frozen=True)
+class Setup:
+    members: int
+    iops: int
+
+    def __str__(self):
+        return f"{self.members} member{'s' * (self.members > 1)}, {self.iops:,} IOPS"
+
+
+@dataclasses.dataclass
+class Run:
+    nodes: int
+    write_p99_ms: float
+    page_p99_ms: float
+    updates: int
+    compactions: int
+    failures: int
+    # Of the busiest volume, during the warm-up and the window.
+    writes_per_s: float
+    bytes_per_s: float
+    # In CPUs.
+    server_cpu: float
+    loadgen_cpu: float
+
+    def is_carried(self):
+        return not self.failures and self.write_p99_ms < WRITE_P99_MS and self.page_p99_ms < PAGE_P99_MS
+
+
+class OnVolumes(Servers):
+    def __init__(self, name, binary, loadgen, volumes):
+        self.volumes = volumes
+        super().__init__(name, binary, len(volumes), loadgen, quota_backend_bytes=64 << 30)
+
+    def command(self, index):
+        return [*self.volumes[index].wrapper, self.binary]
+
+    def has_watchers(self):
+        """The load generator creates them once it has written all objects."""
+        return self.metrics(0)["etcd_debugging_mvcc_watcher_total"] > 0
+
+
+def measure(server, binary, setup, nodes, options):
+    interval_s = options.interval
+    # The warm-up shifts the window, so that it includes the work of the last compaction.
+    warmup_s = max(interval_s / 3, 1)
+    flags = (f"k8s-cluster --keys {nodes * OBJECTS_PER_NODE} --compact-interval {interval_s}s --warmup {warmup_s}s "
+             f"--duration {3 * interval_s}s")  # fmt: skip
+    with contextlib.ExitStack() as stack:
+        volumes = [stack.enter_context(Volume()) for _ in range(setup.members)]
+        servers = stack.enter_context(OnVolumes(server, binary, options.loadgen, volumes))
+        loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=subprocess.PIPE)
+        stack.callback(loadgen.wait)
+        stack.callback(loadgen.kill)
+        while loadgen.poll() is None and not servers.has_watchers():
+            time.sleep(0.2)
+        for volume in volumes:
+            volume.limit(setup.iops, BYTES_PER_S)
+        began = time.monotonic()
+        before = [volume.written() for volume in volumes]
+        output, _ = loadgen.communicate()
+        seconds = time.monotonic() - began
+        written = [[new - old for new, old in zip(volume.written(), first)] for volume, first in zip(volumes, before)]
+    assert loadgen.returncode in (0, 3, 4), f"cored-loadgen exited with code {loadgen.returncode}"
+    result = json.loads(output)
+    kinds = result["kinds"]
+    writes, written_bytes = max(written)
+    run = Run(
+        nodes=nodes,
+        write_p99_ms=max(kinds[kind]["response_ms"]["p99"] for kind in ("lease", "pod")),
+        page_p99_ms=kinds["page"]["response_ms"]["p99"],
+        updates=kinds["lease"]["ok"] + kinds["pod"]["ok"],
+        compactions=kinds["compact"]["ok"],
+        failures=sum(result["errors"].values()) + result["unanswered"] + result["watch"]["missed"] + result["watch"]["out_of_order"],
+        writes_per_s=writes / seconds,
+        bytes_per_s=written_bytes / seconds,
+        server_cpu=result["cpu"]["server_s"] / result["window_s"],
+        loadgen_cpu=result["cpu"]["own_s"] / result["window_s"],
+    )
+    print(f"{server}, {setup}: {run}", flush=True)
+    return run
+
+
+def capacity(runs):
+    """The most nodes that were carried, below the fewest that were not. None if there is no such run."""
+    limit = min((run.nodes for run in runs if not run.is_carried()), default=math.inf)
+    return max((run.nodes for run in runs if run.nodes < limit), default=None)
+
+
+def next_nodes(runs, options):
+    """Returns the size of the search's next run, or None if it has ended."""
+    if options.nodes:
+        return options.nodes[len(runs)] if len(runs) < len(options.nodes) and all(run.is_carried() for run in runs) else None
+    if not runs:
+        return options.start
+    low = capacity(runs)
+    high = min((run.nodes for run in runs if not run.is_carried()), default=None)
+    if high is None:
+        return 2 * low
+    if low is None:
+        return high // 2 if high >= 2 * NODES_MIN else None
+    return round(math.sqrt(low * high)) if high > options.precision * low else None
+
+
+def text(results, margins, options):
+    body = (
+        f"The [`k8s-cluster` preset](../README.md#the-load-generator) with a compaction interval of {options.interval:g} s, on "
+        f"volumes of {BYTES_PER_S / 1e6:g} MB/s. The capacity is the largest number of nodes without failures, and with a p99 "
+        f"below {WRITE_P99_MS} ms for writes and {PAGE_P99_MS:,} ms for pages. Latencies count from when a request was due. "
+        f"All members and the load generator share the {bench.CPUS} CPUs and one device. Each figure comes from one run.\n"
+    )
+    for setup, servers in results.items():
+        found = {server: capacity(runs) for server, runs in servers.items()}
+        body += f"\n## {setup}\n\n"
+        for server, runs in servers.items():
+            failed = min((run for run in runs if not run.is_carried()), key=lambda run: run.nodes, default=None)
+            body += f"- {server} carries {found[server] or 0:,} nodes"
+            if failed:
+                cpus = failed.server_cpu + failed.loadgen_cpu
+                body += f", but not {failed.nodes:,}"
+                body += f", which keep {cpus:.2f} of the {bench.CPUS} CPUs busy" * (cpus >= CPU_BOUND_SHARE * bench.CPUS)
+            body += ".\n"
+        goals = [goal("Capacity / etcd's", ratio(found.get("cored"), found.get("etcd")), "≥", 10)]
+        if setup in margins:
+            run, disk_p99_ms = margins[setup]
+            label = f"p99 of writes with {run.nodes:,} nodes (ms); the disk's own is {number(disk_p99_ms)}"
+            goals.append(goal(label, run.write_p99_ms, "≤", round(max(25, 1.5 * disk_p99_ms))))
+        body += "\n" + table(["cored", "measured", "goal", "met"], goals)
+        lines = {server: sorted((run.nodes, run.write_p99_ms) for run in runs) for server, runs in servers.items() if runs}
+        if lines:
+            report = pathlib.Path(bench.report_path(options))
+            chart = report.with_name(f"{report.stem}-{setup.members}-{setup.iops}.svg")
+            chart.write_text(log_chart(f"p99 of writes (ms): {setup}", "nodes", lines, 10, ("limit", WRITE_P99_MS)))
+            body += f"\n![The p99 of writes by the number of nodes]({chart.name})\n"
+        body += "\n" + table(
+            ["server", "nodes", "p99 of writes (ms)", "of pages", "failures", "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
+            [[server, f"{run.nodes:,}", number(run.write_p99_ms), number(run.page_p99_ms), f"{run.failures:,}", number(run.writes_per_s),
+              number(run.bytes_per_s / 1e6), number(run.server_cpu), number(run.loadgen_cpu)]
+             for server, runs in servers.items() for run in sorted(runs, key=lambda run: run.nodes)],
+        )  # fmt: skip
+    return body
+
+
+def at_margin(setup, runs, options):
+    """Runs cored at 80 % of its capacity. Returns that run, and the p99 of the same writes on the idle, unlimited disk."""
+    run = measure("cored", options.cored, setup, round(0.8 * capacity(runs)), options)
+    os.sync()
+    latencies = probe_disk("probe", run.bytes_per_s / run.writes_per_s, run.writes_per_s, options.interval / 3)
+    return run, quantile(latencies, 0.99)
+
+
+def main():
+    def numbers(text):
+        return [int(word) for word in text.split(",")]
+
+    parser = bench.parser(__doc__, "capacity")
+    parser.add_argument("--etcd-dir", type=os.path.abspath, help="without it, only cored runs")
+    parser.add_argument("--baseline", type=os.path.abspath, help="another cored to measure as well")
+    parser.add_argument("--members", type=numbers, default=[1, 3], help="default: 1,3")
+    parser.add_argument("--iops", type=numbers, default=[3000, 500], help="default: 3000,500")
+    parser.add_argument("--interval", type=float, help="seconds between compactions; default: 300, as in Kubernetes")
+    parser.add_argument("--start", type=int, default=10_000, help="the nodes of a search's first run; default: 10,000")
+    parser.add_argument("--precision", type=float, default=1.2, help="a search ends when its bounds differ by this factor")
+    parser.add_argument("--nodes", type=numbers, help="instead of a search, run these until one is too many")
+    options = parser.parse_args()
+    options.interval = options.interval or (1 if options.quick else 300)
+    options.nodes = options.nodes or ([1000] if options.quick else None)
+    binaries = {"cored": options.cored, "baseline": options.baseline, "etcd": options.etcd_dir and f"{options.etcd_dir}/etcd"}
+    binaries = {server: binary for server, binary in binaries.items() if binary}
+    results, margins, problems = {}, {}, []
+    with bench.scratch_directory():
+        for setup in (Setup(members, iops) for members in options.members for iops in options.iops):
+            servers = results[setup] = {server: [] for server in binaries}
+            # The servers take turns, so that a change in the machine affects all of them.
+            with bench.noting(problems, str(setup)):
+                while due := {server: nodes for server, runs in servers.items() if (nodes := next_nodes(runs, options))}:
+                    for server, nodes in due.items():
+                        servers[server].append(measure(server, binaries[server], setup, nodes, options))
+                        bench.write_report(options, "Capacity on a cloud disk", text(results, margins, options), problems, prints=False)
+                if not options.nodes and capacity(servers["cored"]):
+                    margins[setup] = at_margin(setup, servers["cored"], options)
+        bench.write_report(options, "Capacity on a cloud disk", text(results, margins, options), problems)
+    sys.exit(bool(problems))
+
+
+if __name__ == "__main__":
+    main()
