@@ -31,6 +31,7 @@ pub use values::ValueReader;
 pub(super) use block::{
     Block, SegmentUse, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
 };
+pub(super) use packed::partition_point;
 pub(super) use row::BlockStats;
 
 use std::collections::BTreeMap;
@@ -290,6 +291,17 @@ impl Checkpoint {
             }
         }
         Some(change)
+    }
+
+    /// Calls `is_early` for O(log n) keys, including the last one for which it is true. The keys
+    /// for which it is true must come first.
+    pub(super) fn bisect<'a>(&'a self, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
+        let blocks = self.blocks();
+        let early = partition_point(0..blocks.len(), |number| is_early(&blocks[number].first_key));
+        if let Some(number) = early.checked_sub(1) {
+            let keys = self.view(number).keys;
+            partition_point(0..keys.keys(), |k| is_early(keys.key(k)));
+        }
     }
 
     /// A cursor over the keys in `range`, each with all its versions.

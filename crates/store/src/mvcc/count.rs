@@ -84,7 +84,7 @@ impl Store {
         self.count(&KeyRange::all(), None)
     }
 
-    fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
+    pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let mut live = self.checkpoint.live_at(range, at, steps)?;
         if at < self.checkpoint.at() {
             return Some(live);

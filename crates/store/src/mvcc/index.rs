@@ -15,6 +15,7 @@ use leaf::Leaf;
 use node_keys::{FANOUT, NodeKeys};
 pub(super) use node_keys::{common_prefix_len, hint};
 
+use super::checkpoint::partition_point;
 use super::slots::{SlotId, Slots};
 
 /// A node smaller than this is merged with a sibling, if the result has at most [`JOINED_MAX`].
@@ -213,6 +214,27 @@ impl Index {
                 Node::Inner(inner) => {
                     let child = inner.child(key, slots);
                     inner.sums[..child].iter().for_each(|s| sum.add(*s));
+                    node = &inner.children[child];
+                }
+            }
+        }
+    }
+
+    /// Calls `is_early` for O(log n) keys, including the last one for which it is true. The keys
+    /// for which it is true must come first.
+    pub(super) fn bisect<'a>(&self, slots: &'a Slots, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
+        let mut count_early = |keys: &NodeKeys| {
+            partition_point(0..keys.len(), |at| is_early(slots.key(keys.slot(at))))
+        };
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Leaf(leaf) => {
+                    count_early(&leaf.keys);
+                    return;
+                }
+                Node::Inner(inner) => {
+                    let Some(child) = count_early(&inner.keys).checked_sub(1) else { return };
                     node = &inner.children[child];
                 }
             }

@@ -268,6 +268,11 @@ impl Layer {
         LayerCursor { slots: &self.slots, places: self.index.cursor(start, visit) }
     }
 
+    /// See [`Index::bisect`].
+    pub(super) fn bisect<'a>(&'a self, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
+        self.index.bisect(&self.slots, is_early);
+    }
+
     pub(super) fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
         self.first_slot(range).map(|slot| self.slots.key(slot))
     }

@@ -26,15 +26,49 @@ impl<'a> LayerMerge<'a> {
         range: &'a KeyRange,
         relevant_only: bool,
     ) -> LayerMerge<'a> {
+        LayerMerge::with_checkpoint(
+            store,
+            range,
+            &range.start,
+            store.checkpoint.keys(range),
+            relevant_only,
+        )
+    }
+
+    /// Like [`LayerMerge::new`] for the keys from `start` on, which must be in `range`.
+    pub(super) fn starting_at(
+        store: &'a Store,
+        range: &'a KeyRange,
+        start: &'a [u8],
+        relevant_only: bool,
+    ) -> LayerMerge<'a> {
+        let rest = KeyRange { start: start.to_vec(), end: range.end.clone() };
+        LayerMerge::with_checkpoint(
+            store,
+            range,
+            start,
+            store.checkpoint.keys(&rest),
+            relevant_only,
+        )
+    }
+
+    fn with_checkpoint(
+        store: &'a Store,
+        range: &'a KeyRange,
+        start: &'a [u8],
+        checkpoint: OwnedKeys<'a>,
+        relevant_only: bool,
+    ) -> LayerMerge<'a> {
+        let frozen_start = start.max(store.checkpoint.merged_end());
         LayerMerge {
-            active: store.active.cursor(&range.start, range.end.as_deref(), relevant_only),
+            active: store.active.cursor(start, range.end.as_deref(), relevant_only),
             frozen: FrozenCursor::new(
                 store.frozen_parts(range),
                 range,
-                store.checkpoint.merged_end(),
+                frozen_start,
                 relevant_only,
             ),
-            checkpoint: store.checkpoint.keys(range),
+            checkpoint,
             compared_bytes: 0,
         }
     }

@@ -42,6 +42,7 @@ mod loads;
 mod merge;
 mod owned_checkpoint;
 mod revisions;
+mod scan;
 mod slots;
 mod tallies;
 #[cfg(test)]
@@ -66,14 +67,13 @@ use std::fmt;
 
 use crate::redo::{ChangeRef, Reader, RecordRef};
 use crate::types::{KeyRange, LeaseId, Revision};
-use crate::work::{BYTES_PER_KEY, Meter};
+use crate::work::Meter;
 use compact::GcProgress;
 use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
 use known_counts::KnownCounts;
 use layer::LowerVersion;
 use loads::Attempt;
-use merge::LayerMerge;
 use owned_checkpoint::OwnedCheckpoint;
 use slots::{KeyEntry, SlotId};
 use tallies::Tallies;
@@ -244,8 +244,8 @@ impl Store {
     /// Visits the keys in `range` that are live at `at` (`None` means latest), in key order, until
     /// `each` returns false.
     ///
-    /// O(log n + keys visited). If `at` is below the highest revision, the scan also steps over
-    /// deleted keys that have not been garbage collected.
+    /// O(log n + keys visited). It also steps over deleted keys that have not been garbage
+    /// collected, but skips a long run of them with O(log n) counts.
     pub fn scan<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -289,54 +289,6 @@ impl Store {
         each: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) -> Option<Vec<u8>> {
         self.scan_within(range, at, &mut keys_max, each)
-    }
-
-    /// Like [`Store::scan_some`], and deducts the examined keys from `keys_left`. A long key counts
-    /// as several, and a range of a single key is free.
-    pub fn scan_within<'a>(
-        &'a self,
-        range: &'a KeyRange,
-        at: Revision,
-        keys_left: &mut usize,
-        each: &mut dyn FnMut(VersionRef<'a>) -> bool,
-    ) -> Option<Vec<u8>> {
-        if let Some(key) = range.as_single() {
-            if let Some(version) = self.get_at(key, at) {
-                each(version);
-            }
-            return None;
-        }
-        let successor = |key: &[u8]| Some([key, &[0]].concat());
-        let relevant_only = at >= self.highest;
-        let mut next = None;
-        if self.is_single() {
-            self.active.visit(range, relevant_only, &mut |_, entry| {
-                if *keys_left == 0 {
-                    next = Some(entry.key().to_vec());
-                    return false;
-                }
-                *keys_left = keys_left.saturating_sub(1 + entry.key().len() / BYTES_PER_KEY);
-                let keep_going = entry.live_at(at).is_none_or(&mut *each);
-                if !keep_going {
-                    next = successor(entry.key());
-                }
-                keep_going
-            });
-            return next;
-        }
-        let mut keys = LayerMerge::new(self, range, relevant_only);
-        loop {
-            if *keys_left == 0 {
-                return keys.next_key().map(<[u8]>::to_vec);
-            }
-            let version = keys.next(at)?;
-            *keys_left = keys_left.saturating_sub(1 + keys.compared_bytes / BYTES_PER_KEY);
-            if let Some(version) = version
-                && !each(version)
-            {
-                return successor(version.key);
-            }
-        }
     }
 
     /// The highest revision applied or imported and not rolled back by [`Store::drop_above`]. Never

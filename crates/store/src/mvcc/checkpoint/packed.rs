@@ -136,7 +136,10 @@ impl PackedHistory {
 
 /// Like [`slice::partition_point`], for a range of indexes.
 #[inline]
-pub(super) fn partition_point(mut range: Range<usize>, is_before: impl Fn(usize) -> bool) -> usize {
+pub(in crate::mvcc) fn partition_point(
+    mut range: Range<usize>,
+    mut is_before: impl FnMut(usize) -> bool,
+) -> usize {
     while range.start < range.end {
         let middle = range.start.midpoint(range.end);
         if is_before(middle) {

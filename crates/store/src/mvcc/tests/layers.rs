@@ -269,3 +269,53 @@ fn highest_covers_keys_acquired_through_the_checkpoint() {
     store.own(vec![KeyRange::all()]);
     assert_eq!(store.highest(), Revision(11), "a watcher gets all events up to here");
 }
+
+/// Each letter is a layer: the checkpoint, the frozen one or the active one.
+#[test]
+fn the_first_item_of_a_queue_is_found_without_visiting_the_deleted_ones() {
+    const ITEMS: i64 = 20_000;
+    let item = |n: i64| format!("q/{n:06}");
+    for (put_in, deleted_in) in ["cc", "cf", "ca", "ff", "fa", "aa"].map(|it| it.split_at(1)) {
+        let mut store = Store::default();
+        let mut checkpoints = Checkpoints::of(4096);
+        let mut revision = 1;
+        let mut next = || {
+            revision += 1;
+            revision
+        };
+        for layer in ["c", "f", "a"] {
+            for n in (0..ITEMS).filter(|_| layer == put_in) {
+                put(&mut store, next(), &item(n), "v");
+            }
+            for n in (0..ITEMS - 10).filter(|_| layer == deleted_in) {
+                delete(&mut store, next(), &item(n));
+            }
+            let highest = next();
+            put(&mut store, highest, "z", layer);
+            match layer {
+                "c" => {
+                    store.freeze(Revision(highest));
+                    let frozen = Arc::clone(store.frozen().unwrap());
+                    store.swap(checkpoints.build(Revision(highest), &[&*frozen], Revision::ZERO));
+                }
+                "f" => store.freeze(Revision(highest)),
+                _ => {}
+            }
+        }
+        // A write in flight is above the revision that clients read.
+        let at = store.highest();
+        delete(&mut store, next(), &item(ITEMS - 10));
+        for (at, expected) in [(at, ITEMS - 10), (Revision::MAX, ITEMS - 9)] {
+            let mut first = None;
+            store.scan_some(&range("q/", "q0"), at, 2000, &mut |version| {
+                first = Some(version.key.to_vec());
+                false
+            });
+            assert_eq!(
+                first,
+                Some(item(expected).into()),
+                "put in {put_in}, deleted in {deleted_in}"
+            );
+        }
+    }
+}
