@@ -203,8 +203,15 @@ pub const MUTANTS: &[Mutant] = &[
         name: "responses to peers are sent before the records are durable",
         rule: "R15",
         file: "crates/engine/src/engine/log_writer.rs",
-        replace: "latest.messages.extend(messages);",
-        with: "fx.peers.extend(messages);",
+        replace: "latest.messages.extend(out.after_persist.drain(..).map(to_peer));",
+        with: "fx.peers.extend(out.after_persist.drain(..).map(to_peer));",
+    },
+    Mutant {
+        name: "a response to a heartbeat is sent before its term is durable",
+        rule: "R15",
+        file: "crates/engine/src/engine/log_writer.rs",
+        replace: "&& self.is_durable(self.hard_state_turn)",
+        with: "&& self.hard_state_turn <= self.turn",
     },
     Mutant {
         name: "the commit of a membership change is not logged",

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cored_store::probe::probe_if;
+use raft::eraftpb::MessageType;
 
 use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
@@ -27,6 +28,10 @@ pub struct LogWriter {
     members_version: u64,
     /// That record is durable once this turn is.
     members_turn: u64,
+    /// All lanes' terms and votes are durable once this turn is.
+    hard_state_turn: u64,
+    /// As of the last Raft tick; see [`LogWriter::is_stalled`].
+    was_stalled: bool,
     comparison: DiskComparison,
     /// Whether a commit index has advanced since [`LogWriter::tick`] last logged them.
     has_new_commits: bool,
@@ -104,8 +109,20 @@ impl LogWriter {
 
     /// The latest membership version that this log records as committed, if that is durable.
     pub fn durable_members_version(&self) -> Option<u64> {
-        let is_durable = self.unpersisted.front().is_none_or(|it| it.turn > self.members_turn);
-        is_durable.then_some(self.members_version)
+        self.is_durable(self.members_turn).then_some(self.members_version)
+    }
+
+    fn is_durable(&self, turn: u64) -> bool {
+        self.unpersisted.front().is_none_or(|oldest| oldest.turn > turn)
+    }
+
+    /// Whether a follower may send `message` before its entries are durable. The response to a
+    /// heartbeat confirms reads, which would otherwise wait for writes. It promises only the term.
+    /// A member whose disk has stalled falls silent, so that it does not keep a leader in place.
+    fn may_overtake_entries(&self, message: &RaftMessage) -> bool {
+        message.msg_type == MessageType::MsgHeartbeatResponse
+            && self.is_durable(self.hard_state_turn)
+            && !self.was_stalled
     }
 
     /// Logs any new commit indexes, so that recovery knows that these entries are committed (R15).
@@ -194,10 +211,9 @@ impl LogWriter {
         let is_durable = out.stored.is_empty() && self.unpersisted.is_empty();
         let to_peer = |message: RaftMessage| (message.to, PeerMessage::Raft(lane, message));
         fx.peers.extend(out.messages.drain(..).map(to_peer));
-        let messages = out.after_persist.drain(..).map(to_peer);
         if is_durable {
             group.persisted(ready);
-            fx.peers.extend(messages);
+            fx.peers.extend(out.after_persist.drain(..).map(to_peer));
         } else {
             if let Some(last) = out.stored.last() {
                 self.assign_turn_number(now_ms, fx);
@@ -205,12 +221,17 @@ impl LogWriter {
                     self.comparison.logged(lane_index, index, self.turn, now_ms);
                 }
             }
+            if out.stored.iter().any(|stored| stored.entry_index().is_none()) {
+                self.hard_state_turn = self.turn;
+            }
+            let early = out.after_persist.extract_if(.., |it| self.may_overtake_entries(it));
+            fx.peers.extend(early.map(to_peer));
             let latest = self.unpersisted.back_mut().expect("not empty, or just added to");
             let entry_bytes: usize = out.stored.iter().map(|stored| stored.body.len()).sum();
             latest.entry_bytes += entry_bytes;
             self.waiting_bytes += entry_bytes;
             latest.readies.push((lane_index, ready));
-            latest.messages.extend(messages);
+            latest.messages.extend(out.after_persist.drain(..).map(to_peer));
         }
         fx.records.extend(out.stored.drain(..).map(|stored| (lane, stored)));
         self.has_new_commits |= !out.committed.is_empty();
@@ -225,8 +246,8 @@ impl LogWriter {
     }
 
     pub fn raft_tick(&mut self, core: &mut Core, raft_tick_ms: u64, fx: &mut Effects) {
-        let is_stalled = self.is_stalled(core.now_ms(), raft_tick_ms);
-        self.comparison.tick(core, is_stalled, fx);
+        self.was_stalled = self.is_stalled(core.now_ms(), raft_tick_ms);
+        self.comparison.tick(core, self.was_stalled, fx);
     }
 
     /// Whether no write has completed within an election timeout. Records also queue behind the

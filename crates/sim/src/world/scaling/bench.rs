@@ -29,6 +29,8 @@ pub(super) struct Bench {
     rounds: u64,
     /// The messages between members so far.
     pub(super) peer_messages: u64,
+    /// No disk completes a write before this time.
+    pub(super) stalled_until_ms: u64,
 }
 
 impl Bench {
@@ -41,7 +43,8 @@ impl Bench {
             world.members[member].sizes = Sizes::like_server(cores, limits);
             world.start(member);
         }
-        let mut bench = Bench { world, cores: cores.into(), rounds: 0, peer_messages: 0 };
+        let mut bench =
+            Bench { world, cores: cores.into(), rounds: 0, peer_messages: 0, stalled_until_ms: 0 };
         bench.leader();
         bench
     }
@@ -139,7 +142,9 @@ impl Bench {
                 let place = (member, core);
                 if world.disk_has_work(place) {
                     is_writing = true;
-                    if self.rounds.is_multiple_of(ROUNDS_PER_MS) {
+                    if self.rounds.is_multiple_of(ROUNDS_PER_MS)
+                        && world.now_ms >= self.stalled_until_ms
+                    {
                         world.members[member].disks[core].finish_all();
                     }
                 }
