@@ -109,6 +109,7 @@ struct DriveLoop<D> {
     ticked_ms: Option<u64>,
     /// The log's byte counter at the last tick.
     logged_bytes: u64,
+    busy: BusyTime,
     /// Time spent in turns since the loop last yielded to the executor.
     worked: Duration,
     stopping: bool,
@@ -136,6 +137,7 @@ impl<D: Disk> DriveLoop<D> {
             timer_due_ms: 0,
             ticked_ms: None,
             logged_bytes: 0,
+            busy: BusyTime { since: Instant::now(), idle_time: runtime::idle_time() },
             worked: Duration::ZERO,
             stopping: false,
             parts,
@@ -223,7 +225,8 @@ impl<D: Disk> DriveLoop<D> {
             self.ticked_ms = Some(now_ms);
             let logged = log.stats().bytes;
             let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
-            engine.step(Input::Tick { logged_bytes }, now_ms, fx);
+            let busy_us = self.busy.take(began).as_micros() as u64;
+            engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
             if let Some(watch) = disk_watch {
                 watch.tick(now_ms);
             }
@@ -488,6 +491,22 @@ impl<D: Disk> DriveLoop<D> {
         metrics.wal_groups.set(stats.groups_finished);
         metrics.wal_segment_waits.set(stats.segment_waits);
         metrics.wal_unfinished_since_ms.set(log.waiting_since_ms().map_or(0, |ms| ms.max(1)));
+    }
+}
+
+/// Measures for how long this core's thread has had work, in the engine or for its connections.
+struct BusyTime {
+    since: Instant,
+    /// The executor's total at that time.
+    idle_time: Duration,
+}
+
+impl BusyTime {
+    /// Returns the busy time since the last call.
+    fn take(&mut self, now: Instant) -> Duration {
+        let before =
+            std::mem::replace(self, BusyTime { since: now, idle_time: runtime::idle_time() });
+        (now - before.since).saturating_sub(self.idle_time - before.idle_time)
     }
 }
 

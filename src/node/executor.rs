@@ -248,8 +248,11 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
 
 fn engine_limits() -> cored_store::limits::Limits {
     let mut limits = cored_store::limits::Limits::SERVER;
-    // A debug build fills a core with a fraction of the load.
-    limits.one_core_operations /= if cfg!(debug_assertions) { 10 } else { 1 };
+    if cfg!(debug_assertions) {
+        // A test can thus cause range moves by the rate of its requests, without filling a CPU.
+        limits.one_core_busy_us = 10_000;
+        limits.balanced_operations_min = 1400;
+    }
     limits
 }
 

@@ -50,7 +50,10 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
             (_, Ok(Reply { body, .. })) => *body = ReplyBody::Ttl(7),
             (_, reply) => *reply = Ok(Reply { revision: Revision(3), body: ReplyBody::Done }),
         },
-        PeerMessage::Reads(load) => number(&mut load.operations, random),
+        PeerMessage::Load { busy_us, .. } if random.one_in(2) => number(busy_us, random),
+        PeerMessage::Load { load, .. } | PeerMessage::Reads(load) => {
+            number(&mut load.operations, random)
+        }
         PeerMessage::Space { is_disk_full: is_full, .. } | PeerMessage::Disk { is_full } => {
             *is_full = !*is_full
         }

@@ -33,6 +33,9 @@ use super::{Plan, Random};
 /// A tenth of the default election timeout.
 pub(super) const RAFT_TICK_MS: u64 = 100;
 
+/// For how long a request keeps its core busy: about as long as one of Kubernetes' updates.
+pub(super) const REQUEST_US: u64 = 35;
+
 /// A core's progress through its turn.
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 pub(super) enum Phase {
@@ -66,6 +69,8 @@ pub(super) struct Core {
     pub(super) written: Option<(u64, Vec<(LaneId, LogRecord)>)>,
     pub(super) persisted: Option<u64>,
     logged_bytes: u64,
+    /// The requests that [`Core::take_busy_us`] has accounted for.
+    timed_requests: usize,
     pub(super) turns: u64,
     /// The number of messages received from other cores.
     pub(super) messages: u64,
@@ -95,6 +100,12 @@ impl Core {
     /// The ID of the request that the engine knows as `id`.
     pub(super) fn request_id(&self, id: RequestId) -> Option<u64> {
         self.requests.get(id.number.checked_sub(1)? as usize).copied()
+    }
+
+    /// The simulated busy time since the last call.
+    pub(super) fn take_busy_us(&mut self) -> u64 {
+        let before = std::mem::replace(&mut self.timed_requests, self.requests.len());
+        (self.requests.len() - before) as u64 * REQUEST_US
     }
 
     pub(super) fn take_logged_bytes(&mut self) -> u64 {
@@ -356,6 +367,7 @@ impl Member {
                 written: None,
                 persisted: None,
                 logged_bytes: 0,
+                timed_requests: 0,
                 turns: 0,
                 messages: 0,
             })

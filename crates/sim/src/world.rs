@@ -329,7 +329,8 @@ impl World {
         if interval_ms <= 100 || now_ms >= core.ticked_ms + interval_ms {
             let logged_bytes = core.take_logged_bytes();
             core.ticked_ms = now_ms;
-            core.inputs.push_back(Input::Tick { logged_bytes });
+            let busy_us = core.take_busy_us();
+            core.inputs.push_back(Input::Tick { logged_bytes, busy_us });
         }
         let _ = core.log.tick(now_ms);
     }

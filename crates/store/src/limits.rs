@@ -69,9 +69,11 @@ pub struct Limits {
     /// Bytes of previous values that a core's shards copy into events in one turn. Watchers read
     /// further ones from the history, because a small request can delete more than the memory holds.
     pub turn_previous_bytes: usize,
-    /// Operations per second up to which one core holds all keys. The core is then about half busy
-    /// with Kubernetes' transactions, of which it can do 29,000 a second.
-    pub one_core_operations: u32,
+    /// One core holds all keys while a member's cores are busy for at most this long in each second,
+    /// in total.
+    pub one_core_busy_us: u64,
+    /// With fewer operations per second, no range moves. Their samples would say too little.
+    pub balanced_operations_min: u32,
     /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
     /// that the simulation reports the seed of a livelock instead of spinning.
     pub turn_messages: u64,
@@ -105,7 +107,8 @@ impl Limits {
         held_value_bytes: 4 << 20,
         turn_deliveries: 1 << 18,
         turn_previous_bytes: 4 << 20,
-        one_core_operations: 14_000,
+        one_core_busy_us: 500_000,
+        balanced_operations_min: 100,
         turn_messages: u64::MAX,
     };
 

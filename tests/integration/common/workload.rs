@@ -40,7 +40,7 @@ const LAST: &str = "last";
 const SILENCE: Duration = Duration::from_secs(1);
 
 /// The background reader's reads per transaction, and its pause between transactions. It must
-/// exceed 14,000 reads per second (1,400 in a debug build), or the leader moves no keys.
+/// exceed 1,400 reads per second, or a debug build moves no keys.
 const READS: usize = 125;
 const READS_EVERY: Duration = Duration::from_millis(2);
 

@@ -47,6 +47,7 @@ variants! { PeerMessage {
     12 Disk { is_full },
     13 Reads(load),
     14 Space { is_disk_full, is_memory_full, index_bytes_max },
+    15 Load { load, busy_us },
 } }
 
 // The tags of requests are in `request::table`.
@@ -158,6 +159,11 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
         && !release.knows(MESSAGES, message.tag())
     {
         return PeerMessage::Disk { is_full: is_disk_full || is_memory_full }.put(out);
+    }
+    if let PeerMessage::Load { load, .. } = message
+        && !release.knows(MESSAGES, message.tag())
+    {
+        return encode(out, &PeerMessage::Reads(load.clone()), release);
     }
     let from = out.len();
     message.put(out);

@@ -303,6 +303,10 @@ impl Generator {
                 index_bytes_max: self.number(),
             },
             10 => PeerMessage::Disk { is_full: self.flag() },
+            11 if self.flag() => PeerMessage::Load {
+                load: Load { operations: self.number(), keys: self.many(Generator::bytes) },
+                busy_us: self.number(),
+            },
             11 => PeerMessage::Reads(Load {
                 operations: self.number(),
                 keys: self.many(Generator::bytes),

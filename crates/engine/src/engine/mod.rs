@@ -224,7 +224,8 @@ impl Engine {
             }
             Input::Persisted(turn) => self.log.persisted(core, turn, fx),
             Input::Read(id, values) => core.loads.read_done(id, values),
-            Input::Tick { logged_bytes } => {
+            Input::Tick { logged_bytes, busy_us } => {
+                self.reports.busy_us += busy_us;
                 self.growth.logged(logged_bytes);
                 self.tick(fx);
             }

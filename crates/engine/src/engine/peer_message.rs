@@ -74,6 +74,12 @@ pub enum PeerMessage {
         is_full: bool,
     },
     /// The reads that a follower has served in the last second, if any, for the leader's balancer.
+    Load {
+        load: Load,
+        /// The total busy time of the cores that had a part in them.
+        busy_us: u64,
+    },
+    /// The form of [`PeerMessage::Load`] in release 0.4. Only the codec creates it.
     Reads(Load),
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
     Token(IssuedToken),

@@ -22,6 +22,8 @@ const LEASE_MEMORY_BYTES: usize = 256;
 pub struct Reports {
     /// Requests since the last load report.
     pub requests: u64,
+    /// The busy time since then.
+    pub busy_us: u64,
     load_due_ms: u64,
     /// The last reported size of the leases.
     lease_bytes: i64,
@@ -43,8 +45,10 @@ impl Reports {
         let lanes = core.lanes.iter_mut();
         let loads: Vec<_> = lanes.filter_map(|state| state.shard.sampler().take(ranges)).collect();
         let requests = std::mem::take(&mut self.requests);
+        let busy_us = std::mem::take(&mut self.busy_us);
+        // Moving keys would not relieve a core that has neither.
         if requests > 0 || !loads.is_empty() {
-            core.send(CoreId(0), moves::Message::Load { requests, loads }, fx);
+            core.send(CoreId(0), moves::Message::Load { requests, busy_us, loads }, fx);
         }
         true
     }

@@ -332,7 +332,7 @@ impl Node {
     fn tick(&mut self, ms: u64) {
         self.now_ms += ms;
         for core in 0..self.engines.len() {
-            self.turn(core, vec![Input::Tick { logged_bytes: 0 }]);
+            self.turn(core, vec![Input::Tick { logged_bytes: 0, busy_us: 0 }]);
         }
         self.settle();
     }

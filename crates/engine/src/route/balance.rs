@@ -10,6 +10,9 @@
 //! no load                       nothing moves, and the time does not count
 //! ```
 //!
+//! The *load* is the measured busy time of the busiest member, which decides how many cores are
+//! used. Samples of the operations decide which keys they get.
+//!
 //! The cores in use are read from the range map, so a new leader continues from any map. Time is
 //! counted in calls of [`Balancer::record`]; there is no clock.
 
@@ -23,9 +26,6 @@ use cored_store::types::{KeyRange, LaneId};
 use super::RangeMap;
 use super::load::Distribution;
 use search::MoveSearch;
-
-/// Below this fraction of [`Limits::one_core_operations`], no move pays off.
-const IDLE_SHARE: f64 = 1.0 / 140.0;
 
 /// Limit on the moves in one second, per core. It ends cycles among moves that each improve only
 /// some of the sampled seconds.
@@ -69,6 +69,8 @@ pub struct Second {
     pub keys: Distribution,
     /// The client requests that each of this member's cores received.
     pub requests: Vec<u64>,
+    /// The total busy time of a member's cores, on the member where that is longest.
+    pub busy_us: u64,
 }
 
 impl Second {
@@ -95,13 +97,14 @@ impl Second {
 pub struct Balancer {
     /// The number of cores that have a lane.
     cores: usize,
-    one_core_operations: f64,
+    one_core_busy_us: u64,
+    operations_min: f64,
     /// The decisions left in this second.
     decisions_left: usize,
     /// The last seconds, latest first, back to the last idle one.
     recent: VecDeque<Second>,
-    /// The operations in each of the last seconds that were not idle, latest first.
-    history: VecDeque<f64>,
+    /// The busy time in each of the last seconds that were not idle, latest first.
+    history: VecDeque<u64>,
     gather_delay: usize,
     /// The seconds since ranges were gathered, unless they have spread since.
     since_gathering: Option<u64>,
@@ -113,7 +116,8 @@ impl Balancer {
     pub fn new(lanes: u16, cores: u16, limits: &Limits) -> Balancer {
         Balancer {
             cores: usize::from(lanes.min(cores)),
-            one_core_operations: limits.one_core_operations.into(),
+            one_core_busy_us: limits.one_core_busy_us,
+            operations_min: limits.balanced_operations_min.into(),
             decisions_left: 0,
             recent: VecDeque::new(),
             history: VecDeque::new(),
@@ -133,11 +137,11 @@ impl Balancer {
         self.since_gathering = self.since_gathering.map(|seconds| seconds + 1);
         self.home_delay = self.home_delay.saturating_sub(1);
         self.decisions_left = MOVES_PER_CORE_MAX * self.cores;
-        if second.keys.operations() < IDLE_SHARE * self.one_core_operations {
+        if second.keys.operations() < self.operations_min {
             return self.recent.clear();
         }
         self.history.truncate(GATHER_DELAY_MAX - 1);
-        self.history.push_front(second.keys.operations());
+        self.history.push_front(second.busy_us);
         self.recent.truncate(SAMPLED_SECONDS - 1);
         self.recent.push_front(second);
     }
@@ -146,19 +150,19 @@ impl Balancer {
     /// move.
     pub fn decide(&mut self, map: &RangeMap, is_cluster: bool) -> Option<Move> {
         self.decisions_left = self.decisions_left.checked_sub(1)?;
-        let load = |at: usize| self.recent.get(at).map(|second| second.keys.operations());
+        let load = |at: usize| self.recent.get(at).map(|second| second.busy_us);
         // A single second may be a burst, or the backlog after a stall.
         let sustained = load(0)?.min(load(1)?);
-        let is_high = sustained > self.one_core_operations;
+        let is_high = sustained > self.one_core_busy_us;
         let used = map.lanes();
         let cores_max = self.cores_max();
         let must_wait = if used.len() > 1 { cores_max.is_none() } else { self.home_delay > 0 };
         if !is_high && must_wait {
             return None;
         }
-        let lanes = self.lanes(&used, self.cores_for(sustained), cores_max.unwrap_or(self.cores));
-        let is_relevant =
-            |second: &&Second| !is_high || second.keys.operations() > self.one_core_operations;
+        let lanes =
+            self.lanes(&used, self.cores_for(sustained as f64), cores_max.unwrap_or(self.cores));
+        let is_relevant = |second: &&Second| !is_high || second.busy_us > self.one_core_busy_us;
         let seconds = self.recent.iter().take_while(is_relevant).collect();
         let search = MoveSearch::new(map, lanes, seconds, is_cluster);
         if let Some(next) = search.gather() {
@@ -178,24 +182,23 @@ impl Balancer {
         Some(next)
     }
 
-    /// The cores to use for this many operations a second. With the server's limits, these are 2
-    /// from 14,000, 8 from 27,000, and 16 from 35,000.
+    /// The cores to use for this busy time per second. With the server's limits, these are 2 from
+    /// half a core's time, 8 for a saturated core, and 64 for two.
     ///
-    /// The number grows much faster than the load. The cost of an operation varies tenfold, and a
-    /// saturated core limits the very rate that is measured. Too many cores cost some CPU time,
-    /// whereas too few cost throughput.
-    fn cores_for(&self, operations: f64) -> usize {
-        let ratio = operations / self.one_core_operations;
+    /// The number grows much faster than the load, because a saturated core hides how much more
+    /// work is waiting. Too many cores cost some CPU time, whereas too few cost throughput.
+    fn cores_for(&self, busy_us: f64) -> usize {
+        let ratio = busy_us / self.one_core_busy_us as f64;
         ((ratio * ratio * ratio).ceil() as usize).clamp(1, self.cores)
     }
 
     /// The most cores that the load has justified during the gathering delay, ignoring one past
     /// second. `None` until the load has been observed for that long.
     fn cores_max(&self) -> Option<usize> {
-        let mut loads: Vec<f64> = self.history.iter().take(self.gather_delay).copied().collect();
+        let mut loads: Vec<u64> = self.history.iter().take(self.gather_delay).copied().collect();
         let latest = *loads.first().filter(|_| loads.len() == self.gather_delay)?;
-        loads.sort_by(|a, b| b.total_cmp(a));
-        Some(self.cores_for(GATHER_MARGIN * latest.max(loads[1])))
+        loads.sort_by(|a, b| b.cmp(a));
+        Some(self.cores_for(GATHER_MARGIN * latest.max(loads[1]) as f64))
     }
 
     /// The `min` to `max` lanes that should hold the keys. Lanes in use come first.

@@ -1,8 +1,7 @@
 //! Measures the load on keys: shards sample their operations, and the coordinator combines the
 //! samples of one second.
 //!
-//! Load is counted in operations, not in CPU time. Counts are deterministic, and do not grow when
-//! the same work is spread over more cores.
+//! This load is counted in operations, because timing each of them would cost too much.
 
 use bytes::Bytes;
 use cored_store::types::KeyRange;

@@ -25,6 +25,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::thread::{MembarrierCommand, membarrier};
 use slab::Slab;
 
+use super::add_idle_time;
 use super::ring::{EventFd, Ring};
 
 /// The smallest RLIMIT_MEMLOCK under which glommio creates an executor. It suffices for any number
@@ -178,24 +179,33 @@ impl Executor {
     /// glommio's queue is FIFO. So if no task was woken during a yield, none is runnable.
     async fn run_poller(self: Rc<Executor>, mut signal: EventFd, spin: Duration) {
         let (mut polled, mut worked) = (Instant::now(), Instant::now());
+        // Whether no task has run since the last poll, as while spinning.
+        let mut was_idle = false;
         while !self.is_stopping.get() {
             self.take_inbox();
             let now = Instant::now();
             let is_busy = self.has_woken.get();
             if is_busy {
                 worked = now;
+                was_idle = false;
             }
             if !is_busy || now - polled >= BUSY_POLL_INTERVAL {
                 // Restarts the read, if the last signal has completed it.
                 let _ = signal.poll_event(&mut Context::from_waker(Waker::noop()));
                 let spins = !spin.is_zero() && now - worked < spin;
-                if is_busy || spins || !self.paused.borrow().is_empty() {
+                let is_idle = !is_busy && self.paused.borrow().is_empty();
+                if spins || !is_idle {
                     self.ring.poll(Duration::ZERO);
                 } else {
                     self.sleep(now);
                 }
+                let idle_since = if was_idle { polled } else { now };
                 polled = Instant::now();
+                if is_idle {
+                    add_idle_time(polled - idle_since);
+                }
                 self.wake_due(polled);
+                was_idle = is_idle && !self.has_woken.get();
                 if self.has_woken.get() {
                     worked = polled;
                 }

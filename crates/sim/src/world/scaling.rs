@@ -22,6 +22,7 @@ use pb::watch_request::RequestUnion;
 
 use crate::Random;
 use crate::counts::Cost;
+use crate::member::REQUEST_US;
 use crate::users::Users;
 use bench::{Bench, PUT_BYTES, ROUNDS_PER_MS, TICK_MS};
 
@@ -35,7 +36,7 @@ const BUSY_REQUESTS_PER_S: u64 = 10_000;
 /// # Panics
 /// If a request fails, or the cluster does not settle.
 pub fn count_work(cores: u16) -> Vec<Cost> {
-    let limits = Limits { one_core_operations: 2000, ..Limits::SERVER };
+    let limits = Limits { one_core_busy_us: 2000 * REQUEST_US, ..Limits::SERVER };
     let mut cluster = Bench::start(3, cores, limits);
     fill(&mut cluster);
     let leader = cluster.leader();

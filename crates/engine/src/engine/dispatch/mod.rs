@@ -237,8 +237,8 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
             }
         }
         Message::Arrived => engine.coordinate(|it, core| it.move_ended(core, fx)),
-        Message::Load { requests, loads } => {
-            engine.coordinate(|it, _| it.moves.loads.core_reported(from, requests, loads));
+        Message::Load { requests, busy_us, loads } => {
+            engine.coordinate(|it, _| it.moves.loads.core_reported(from, requests, busy_us, loads));
         }
     }
 }

@@ -11,6 +11,9 @@ use crate::engine::{
     turn::{Effect, Effects},
 };
 
+/// What release 0.4, which reports no busy time, assumes that a read takes.
+const UNMEASURED_READ_US: u64 = 36;
+
 /// The core that handles `message`, or `None` if no core of this engine does.
 fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
     match message {
@@ -24,6 +27,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
         PeerMessage::Members(_)
         | PeerMessage::Space { .. }
         | PeerMessage::Disk { .. }
+        | PeerMessage::Load { .. }
         | PeerMessage::Reads(_)
         | PeerMessage::Frontier(_) => Some(CoreId(0)),
         PeerMessage::Forward { .. } => Some(core.id),
@@ -51,8 +55,14 @@ impl Engine {
                 let report = SpaceReport { is_disk_full: is_full, ..SpaceReport::default() };
                 self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
             }
+            PeerMessage::Load { load, busy_us } => {
+                self.coordinate(|it, core| {
+                    it.moves.loads.follower_reported(core, from, load, busy_us)
+                });
+            }
             PeerMessage::Reads(load) => {
-                self.coordinate(|it, core| it.moves.loads.follower_reported(core, from, load));
+                let busy_us = load.operations.saturating_mul(UNMEASURED_READ_US);
+                self.peer_message(from, PeerMessage::Load { load, busy_us }, fx);
             }
             PeerMessage::Raft(..)
                 if self.log.rejects(core, &message)

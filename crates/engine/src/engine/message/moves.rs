@@ -14,8 +14,8 @@ pub enum Message {
     Chunk { to: LaneId, chunk: MoveChunk, last: bool },
     /// The new owner has received the whole range.
     Arrived,
-    /// The sender's client requests and its shards' loads since its last report, if there were any.
-    Load { requests: u64, loads: Vec<Load> },
+    /// The sender's client requests, busy time and shards' loads since its last report.
+    Load { requests: u64, busy_us: u64, loads: Vec<Load> },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

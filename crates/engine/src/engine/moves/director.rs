@@ -101,7 +101,7 @@ impl RangeMoves {
             && leader != core.members.id
             && let Some(load) = second.keys.summary()
         {
-            fx.peers.push((leader, PeerMessage::Reads(load)));
+            fx.peers.push((leader, PeerMessage::Load { load, busy_us: second.busy_us }));
         }
     }
 

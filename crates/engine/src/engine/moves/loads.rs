@@ -20,26 +20,41 @@ const FOLLOWER_REPORT_MS: u64 = 1250;
 pub struct LoadCollector {
     loads: Vec<Load>,
     requests: Vec<u64>,
-    /// Each follower's latest report, and when it expires.
-    followers: BTreeMap<u64, (Load, u64)>,
+    busy_us: u64,
+    /// Each follower's latest report.
+    followers: BTreeMap<u64, FollowerReport>,
     /// The number of the last second that was taken.
     taken: u64,
+}
+
+struct FollowerReport {
+    load: Load,
+    busy_us: u64,
+    until_ms: u64,
 }
 
 impl LoadCollector {
     pub fn new(core_count: u16) -> LoadCollector {
         let requests = vec![0; usize::from(core_count)];
-        LoadCollector { loads: Vec::new(), requests, followers: BTreeMap::new(), taken: 0 }
+        LoadCollector {
+            loads: Vec::new(),
+            requests,
+            busy_us: 0,
+            followers: BTreeMap::new(),
+            taken: 0,
+        }
     }
 
-    pub fn core_reported(&mut self, from: CoreId, requests: u64, loads: Vec<Load>) {
+    pub fn core_reported(&mut self, from: CoreId, requests: u64, busy_us: u64, loads: Vec<Load>) {
+        self.busy_us += busy_us;
         self.requests[usize::from(from.0)] += requests;
         self.loads.extend(loads);
     }
 
-    pub fn follower_reported(&mut self, core: &Core, member: u64, load: Load) {
+    pub fn follower_reported(&mut self, core: &Core, member: u64, load: Load, busy_us: u64) {
         if core.is_leading() && core.members.others().any(|other| other == member) {
-            self.followers.insert(member, (load, core.now_ms() + FOLLOWER_REPORT_MS));
+            let until_ms = core.now_ms() + FOLLOWER_REPORT_MS;
+            self.followers.insert(member, FollowerReport { load, busy_us, until_ms });
         }
     }
 
@@ -51,11 +66,13 @@ impl LoadCollector {
         if seconds == 0 {
             return None;
         }
-        self.followers.retain(|_, (_, until_ms)| core.is_leading() && core.now_ms() < *until_ms);
+        self.followers.retain(|_, report| core.is_leading() && core.now_ms() < report.until_ms);
         let average = |load: Load| Load { operations: load.operations / seconds, ..load };
-        let followers = self.followers.values().map(|(load, _)| load.clone());
+        let followers = self.followers.values().map(|report| report.load.clone());
         let keys = Distribution::new(self.loads.drain(..).map(average).chain(followers));
         let requests = self.requests.iter_mut().map(|it| std::mem::take(it) / seconds).collect();
-        Some(Second { keys, requests })
+        let own_us = std::mem::take(&mut self.busy_us) / seconds;
+        let busy_us = self.followers.values().map(|report| report.busy_us).fold(own_us, u64::max);
+        Some(Second { keys, requests, busy_us })
     }
 }

@@ -68,7 +68,8 @@ impl PeerMessage {
                 position(*at)?;
                 numbers(&**commits)
             }
-            PeerMessage::Reads(Load { operations, keys }) => {
+            PeerMessage::Load { load: Load { operations, keys }, .. }
+            | PeerMessage::Reads(Load { operations, keys }) => {
                 if keys.len() > SAMPLES_MAX || keys.iter().any(|key| key.len() > SAMPLE_BYTES_MAX) {
                     return Err(InvalidMessage::Samples);
                 }

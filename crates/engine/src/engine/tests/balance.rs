@@ -14,8 +14,13 @@ fn a_large_move_waits_for_one_checkpoint() {
     let mut other = RangeMoves::new(core);
     let mut run_one_second = |moves: &mut RangeMoves, sends_much| {
         let keys = (0..100).map(|n| format!("k{n:02}").into()).collect();
-        moves.loads.core_reported(CoreId(0), 25_000, vec![Load { operations: 50_000, keys }]);
-        moves.loads.core_reported(CoreId(1), 25_000, Vec::new());
+        moves.loads.core_reported(
+            CoreId(0),
+            25_000,
+            900_000,
+            vec![Load { operations: 50_000, keys }],
+        );
+        moves.loads.core_reported(CoreId(1), 25_000, 400_000, Vec::new());
         core.advance(core.now_ms() + 1000);
         moves.tick(core, &mut Effects::default());
         moves.balance(core, sends_much)

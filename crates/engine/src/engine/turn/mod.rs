@@ -109,6 +109,8 @@ pub enum Input {
     Tick {
         /// Bytes written to this core's log since the last tick, including padding.
         logged_bytes: u64,
+        /// For how long this core's thread was not idle since then.
+        busy_us: u64,
     },
     /// To the coordinator: move a range to another lane. Ignored if the range spans several lanes
     /// or another move is in progress.
