@@ -16,13 +16,14 @@ use cored_api::auth::tokens::Issuer;
 use cored_api::request_queue::{Inbox, RequestQueue};
 use cored_disk::disk_reserve::LogReserve;
 use cored_disk::logs::CoreLog;
+use cored_disk::pacing::DiskPacer;
 use cored_engine::request::{Error, Request, RequestId};
 use cored_engine::{CoreMessage, Effect, Effects, Engine, Input, PeerMessage};
 use cored_net::runtime::{self, EventFd, Timer};
 use cored_os::Clock;
 use cored_peer::Links;
 use cored_store::watch::{StreamId, WatchInput};
-use cored_wal::{Disk, Stats};
+use cored_wal::Disk;
 
 use super::barrier::{Barrier, Closed};
 use super::disk_watch::DiskWatch;
@@ -30,6 +31,7 @@ use super::event_log;
 use super::executor::Event;
 use super::governor::MemoryGauge;
 use super::load::LoadTracker;
+use super::log_writes::LogWrites;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
@@ -53,6 +55,8 @@ const SLOW_TURN: Duration = Duration::from_millis(1);
 pub(super) struct Parts<D> {
     pub engine: Engine,
     pub log: CoreLog<D>,
+    /// The log's disk.
+    pub disk: &'static DiskPacer,
     pub mesh: Mesh<CoreMessage>,
     pub links: Links,
     /// Receives the tokens that other members issue.
@@ -98,7 +102,7 @@ struct DriveLoop<D> {
     /// belong to watch streams.
     backlog: Backlog,
     readers: Readers,
-    writes: WriteTimes,
+    writes: LogWrites,
     load: LoadTracker,
     sampler: MetricsSampler,
     /// Signals completed log writes. Without it, the loop polls the log.
@@ -117,12 +121,7 @@ struct DriveLoop<D> {
 
 impl<D: Disk> DriveLoop<D> {
     fn new(parts: Parts<D>) -> DriveLoop<D> {
-        let stats = parts.log.stats();
-        let writes = WriteTimes {
-            groups_started: stats.groups_started,
-            groups_finished: stats.groups_finished,
-            ..WriteTimes::default()
-        };
+        let writes = LogWrites::new(&parts.log, parts.disk);
         let log_event = parts.log.wake_fd().map(EventFd::new);
         let (bell, core) = (parts.mesh.bell(), parts.core);
         DriveLoop {
@@ -265,9 +264,10 @@ impl<D: Disk> DriveLoop<D> {
 
     /// Tells the engine which records have become durable.
     fn take_durable(&mut self, now: Instant, now_ms: u64) -> Result<(), cored_wal::Error> {
+        self.writes.begin_turn(&mut self.parts.log, now);
         let durable = self.parts.log.take_durable(now_ms)?;
         // That may have started the next write.
-        self.writes.note(&self.parts.log.stats(), &self.parts.metrics, || now);
+        self.writes.note(&mut self.parts.log, &self.parts.metrics, || now);
         if let Some(input) = durable {
             self.parts.engine.step(input, now_ms, &mut self.effects);
         }
@@ -279,6 +279,7 @@ impl<D: Disk> DriveLoop<D> {
     fn carry_out(&mut self, now_ms: u64) -> Result<(), cored_wal::Error> {
         if self.effects.turn.is_some() {
             self.load.logged();
+            self.writes.before_append(&mut self.parts.log);
         }
         self.parts.log.write_turn(&mut self.effects, now_ms)?;
         self.effects.reads.drain(..).for_each(|(id, read)| self.readers.submit(id, read));
@@ -354,7 +355,7 @@ impl<D: Disk> DriveLoop<D> {
         log.tick(now_ms)?;
         // Must run after `submit` and `tick`, which can both start a write. A write whose start is
         // missed here would be recorded with zero latency.
-        self.writes.note(&log.stats(), metrics, Instant::now);
+        self.writes.note(log, metrics, Instant::now);
         Ok(())
     }
 
@@ -405,6 +406,7 @@ impl<D: Disk> DriveLoop<D> {
         if let Some(event) = self.log_event.as_mut().filter(|_| self.parts.log.is_busy()) {
             arrived |= event.poll_event(cx).is_ready();
         }
+        arrived |= self.writes.poll_due(&self.parts.log, cx).is_ready();
         arrived |= self.parts.mesh.poll_arrived(cx.waker()).is_ready();
         // Must follow the mesh poll: the mesh wakes this core when backpressure on peer reads is
         // lifted.
@@ -546,40 +548,6 @@ impl Backlog {
 
     fn is_empty(&self) -> bool {
         self.watch.is_empty() && self.requests.is_empty() && self.abandoned.is_empty()
-    }
-}
-
-/// Start times of the in-flight writes (at most two), and the log's counters as last seen.
-#[derive(Default)]
-struct WriteTimes {
-    started: VecDeque<Instant>,
-    groups_started: u64,
-    groups_finished: u64,
-}
-
-impl WriteTimes {
-    /// Detects started and completed writes from the log's counters, and records their latency.
-    fn note(
-        &mut self,
-        stats: &Stats,
-        metrics: &cored_metrics::CoreMetrics,
-        now: impl FnOnce() -> Instant,
-    ) {
-        let (started, finished) = (stats.groups_started, stats.groups_finished);
-        if (started, finished) == (self.groups_started, self.groups_finished) {
-            return;
-        }
-        let now = now();
-        for _ in self.groups_started..started {
-            self.started.push_back(now);
-        }
-        for _ in self.groups_finished..finished {
-            if let Some(began) = self.started.pop_front() {
-                metrics.durations.wal_fsync.observe(now - began);
-                metrics.durations.wal_fsync_fine.observe(now - began);
-            }
-        }
-        (self.groups_started, self.groups_finished) = (started, finished);
     }
 }
 

@@ -18,6 +18,7 @@ use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs::{self, CoreLog};
+use cored_disk::pacing::DiskPacer;
 use cored_engine::order::Order;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, EngineSettings, Setup};
@@ -195,6 +196,7 @@ async fn live(
     core::drive(Parts {
         engine,
         log,
+        disk: DiskPacer::of_logs(&shared.config.data_dir, &shared.config.wal_dir),
         mesh,
         links,
         issuer: Arc::clone(&shared.issuer),

@@ -42,6 +42,7 @@ mod join;
 pub mod limits;
 mod listen;
 mod load;
+mod log_writes;
 pub mod logging;
 mod mesh;
 mod metrics_sampler;

@@ -35,6 +35,8 @@ pub struct Log<D> {
     options: Options,
     queue: Queue,
     in_flight: VecDeque<GroupWrite>,
+    /// See [`Log::hold_back`].
+    is_held_back: bool,
     durable: u64,
     /// The highest `acked_through` in a durable frame.
     sealed_through: u64,
@@ -155,6 +157,7 @@ impl<D: Disk> Log<D> {
             queue: Queue::new(options.group_bytes_max, found.begun),
             options,
             in_flight: VecDeque::new(),
+            is_held_back: false,
             durable: whole,
             sealed_through: found.acked_through,
             seal_due: None,
@@ -230,6 +233,17 @@ impl<D: Disk> Log<D> {
         self.check()?;
         let result = self.start_groups();
         self.fail_on_error(result)
+    }
+
+    /// While this is set, only a full group is written, so that records form fewer and larger ones.
+    /// After clearing it, call [`Log::submit`] or [`Log::complete`]. [`Log::flush`] clears it.
+    pub fn hold_back(&mut self, is_held_back: bool) {
+        self.is_held_back = is_held_back;
+    }
+
+    /// Whether a group waits because of [`Log::hold_back`].
+    pub fn is_holding_back(&self) -> bool {
+        self.is_held_back && self.queue.groups() == 1
     }
 
     /// Processes completed writes and starts the next queued group. Returns the latest durable
@@ -350,6 +364,7 @@ impl<D: Disk> Log<D> {
     /// Blocks until all appended records are durable, and returns the latest durable sequence.
     /// Fails if the disk has no space for the next segment.
     pub fn flush(&mut self) -> Result<Sequence, Error> {
+        self.is_held_back = false;
         self.submit()?;
         while self.pending() {
             if self.is_stuck() && !self.disk.is_busy() {
@@ -495,6 +510,9 @@ impl<D: Disk> Log<D> {
 
     fn can_start_write(&self) -> bool {
         if self.queue.is_empty() || self.in_flight.len() >= self.options.in_flight_max {
+            return false;
+        }
+        if self.is_holding_back() {
             return false;
         }
         self.in_flight.is_empty()

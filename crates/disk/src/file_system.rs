@@ -14,6 +14,7 @@ use std::path::Path;
 use rustix::fs::{OFlags, fadvise, fcntl_setfl};
 
 use crate::files::{self, DIRECTORY_MODE, FILE_MODE, step};
+use crate::pacing::{FileOperation, wait_for_turn};
 
 pub trait FileSystem: Debug + Send + Sync {
     /// Opens a file, or a directory with [`Access::Read`].
@@ -100,7 +101,7 @@ pub enum Advice {
     WriteBack { offset: u64, len_bytes: usize },
 }
 
-/// The operating system's files.
+/// The operating system's files. Their reads, writes and syncs are [paced](crate::pacing).
 #[derive(Debug)]
 pub struct OsFileSystem;
 
@@ -168,16 +169,19 @@ impl File for fs::File {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        wait_for_turn(FileOperation::Read, buffer.len());
         self.read_exact_at(buffer, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         step()?;
+        wait_for_turn(FileOperation::Write, bytes.len());
         self.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
         step()?;
+        wait_for_turn(FileOperation::Write, 0);
         self.sync_all()
     }
 

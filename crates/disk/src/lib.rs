@@ -16,6 +16,7 @@
 //! restore          creates it from a backup        convert      converts etcd's in place
 //! verify, dump     check and print the directory of a stopped member
 //! error            errors and their exit codes     file_system  real or simulated files
+//! pacing           divides a disk that limits its operations
 //! ```
 
 pub mod backup;
@@ -29,6 +30,7 @@ pub mod file_system;
 pub mod files;
 pub mod initial_cluster;
 pub mod logs;
+pub mod pacing;
 pub mod restore;
 pub mod sizing;
 pub mod survivor;

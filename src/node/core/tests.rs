@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::ops::Range;
 use std::path::Path;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
@@ -164,6 +165,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 let stops = Arc::clone(&shutdown);
                 let serves = serves(usize::from(core), client, &queue, Arc::clone(&shutdown));
                 let driven = drive(Parts {
+                    disk: DiskPacer::of_logs(Path::new("."), Path::new(".")),
                     background: None,
                     memory: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),

@@ -1,0 +1,315 @@
+//! Keeps a member below the limit of a disk that allows only so many operations per second.
+//!
+//! A cgroup, like some cloud volumes, lets a period's operations through at full speed, and then
+//! stalls all I/O until the period ends. Unpaced, most writes wait for most of a period. So once a
+//! log has seen such stalls, the limit is divided:
+//!
+//! ```text
+//! logs                    55 %. They wait between writes, which makes their groups larger
+//! other writes and syncs  30 %, such as those of checkpoints
+//! reads                   what these two leave of 90 %
+//! ```
+//!
+//! Nothing waits on any other disk, however slow it is, and a single client never waits. Files wait
+//! only while a log is being written. After a while the pace rises until the stalls return, because
+//! the limit may have been lifted.
+
+use std::collections::VecDeque;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+const LOG_SHARE: f64 = 0.55;
+const WRITE_SHARE: f64 = 0.3;
+const TOTAL_SHARE: f64 = 0.9;
+
+/// A log's write is durable, so it also flushes the disk's cache.
+const OPERATIONS_PER_LOG_WRITE: u64 = 2;
+
+/// Volumes count a larger request as several operations.
+const OPERATION_BYTES: usize = 256 << 10;
+
+/// A lower limit is taken as this one.
+const OPERATIONS_PER_S_MIN: u64 = 200;
+
+/// A write that takes this long has stalled.
+const STALL: Duration = Duration::from_millis(10);
+
+/// This many stalls in a row show a limit, if their periods differ by at most the given fraction.
+/// Random ones hardly ever do. Two are enough to recognize the period of a known limit.
+const STALLS_MIN: u32 = 5;
+const PERIOD_TOLERANCE: f64 = 0.1;
+const PERIOD_MAX: Duration = Duration::from_millis(1100);
+
+/// The writes between two stalls that tell a limited disk from a slow one.
+const QUICK_WRITES_MIN: u32 = 2;
+
+/// For how long after its last stalls a limit is kept. The pace then doubles in each of the next
+/// intervals, and is unlimited after the last. That is slow enough for the first stalls to be short.
+const LIMIT_KEPT: Duration = Duration::from_secs(20);
+const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
+const DOUBLINGS: f64 = 3.0;
+
+/// Files do not wait if no log has been written for this long.
+const LOG_IDLE: Duration = Duration::from_secs(1);
+
+/// A log has a single client if no record has queued behind any of this many writes.
+const LONE_WRITES: u32 = 16;
+
+/// The disk of the data directory, and that of the logs if it is another one.
+static DATA_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
+static LOG_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileOperation {
+    Read,
+    Write,
+}
+
+/// Blocks until the data directory's disk has room for an operation on `bytes`.
+pub(crate) fn wait_for_turn(operation: FileOperation, bytes: usize) {
+    let now = Instant::now();
+    let wait = DATA_DISK.reserve_file(operation, bytes, now) - now;
+    if !wait.is_zero() {
+        std::thread::sleep(wait);
+    }
+}
+
+/// The limit of one disk, shared by all threads. Times are in nanoseconds since `epoch`.
+#[derive(Debug)]
+pub struct DiskPacer {
+    epoch: Instant,
+    operations: AtomicU64,
+    /// The time per operation at the limit, or 0 if none was ever found.
+    interval_ns: AtomicU64,
+    /// The period of its stalls, and when they were last seen.
+    period_ns: AtomicU64,
+    stalled_ns: AtomicU64,
+    /// Until when each share is used up.
+    log_ns: AtomicU64,
+    write_ns: AtomicU64,
+    total_ns: AtomicU64,
+}
+
+impl DiskPacer {
+    fn new(epoch: Instant) -> DiskPacer {
+        DiskPacer {
+            epoch,
+            operations: AtomicU64::new(0),
+            interval_ns: AtomicU64::new(0),
+            period_ns: AtomicU64::new(0),
+            stalled_ns: AtomicU64::new(0),
+            log_ns: AtomicU64::new(0),
+            write_ns: AtomicU64::new(0),
+            total_ns: AtomicU64::new(0),
+        }
+    }
+
+    /// The pacer of the disk that has `wal_dir`.
+    pub fn of_logs(data_dir: &Path, wal_dir: &Path) -> &'static DiskPacer {
+        let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+        if device(data_dir) == device(wal_dir) { &DATA_DISK } else { &LOG_DISK }
+    }
+
+    fn ns_at(&self, at: Instant) -> u64 {
+        (at - self.epoch).as_nanos() as u64
+    }
+
+    fn time_at(&self, ns: &AtomicU64) -> Instant {
+        self.epoch + Duration::from_nanos(ns.load(Relaxed))
+    }
+
+    /// The time per operation, or `None` if the disk is not being paced.
+    fn interval(&self, now: Instant) -> Option<Duration> {
+        let at_limit = Duration::from_nanos(self.interval_ns.load(Relaxed));
+        if at_limit.is_zero() {
+            return None;
+        }
+        let probing = (now - self.time_at(&self.stalled_ns)).saturating_sub(LIMIT_KEPT);
+        let doublings = probing.div_duration_f64(DOUBLING_INTERVAL);
+        (doublings < DOUBLINGS).then(|| at_limit.div_f64(doublings.exp2()))
+    }
+
+    /// Uses a share for `length`, from now or from when it is free. Returns the start.
+    fn take(&self, until_ns: &AtomicU64, length: Duration, now: Instant) -> Instant {
+        let now_ns = self.ns_at(now);
+        let extend = |ns: u64| Some(ns.max(now_ns) + length.as_nanos() as u64);
+        let before_ns = until_ns.fetch_update(Relaxed, Relaxed, extend).expect("it always updates");
+        self.epoch + Duration::from_nanos(before_ns.max(now_ns))
+    }
+
+    /// Returns when an operation on a file may start.
+    fn reserve_file(&self, operation: FileOperation, bytes: usize, now: Instant) -> Instant {
+        let operations = bytes.div_ceil(OPERATION_BYTES).max(1) as u32;
+        self.operations.fetch_add(operations.into(), Relaxed);
+        let has_active_log = now < self.time_at(&self.log_ns) + LOG_IDLE;
+        let Some(interval) = self.interval(now).filter(|_| has_active_log) else { return now };
+        let length = interval * operations;
+        let start = self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
+        match operation {
+            FileOperation::Read => start,
+            // A checkpoint has one write in flight, and would starve in a queue with all reads.
+            FileOperation::Write => self.take(&self.write_ns, length.div_f64(WRITE_SHARE), now),
+        }
+    }
+
+    /// Accounts for a log's write that has just started. Returns when its next one may.
+    fn reserve_log(&self, now: Instant) -> Option<Instant> {
+        let length = self.interval(now)? * OPERATIONS_PER_LOG_WRITE as u32;
+        self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
+        let of_share = length.div_f64(LOG_SHARE);
+        Some(self.take(&self.log_ns, of_share, now) + of_share)
+    }
+
+    /// Returns to the known limit, if this is its period.
+    fn recognize(&self, period: Duration, now: Instant) {
+        if is_same_period(Duration::from_nanos(self.period_ns.load(Relaxed)), period) {
+            self.stalled_ns.store(self.ns_at(now), Relaxed);
+        }
+    }
+
+    fn set_limit(&self, operations_per_s: u64, period: Duration, now: Instant) {
+        let interval_ns = 1_000_000_000 / operations_per_s.max(OPERATIONS_PER_S_MIN);
+        self.period_ns.store(period.as_nanos() as u64, Relaxed);
+        self.stalled_ns.store(self.ns_at(now), Relaxed);
+        let before_ns = self.interval_ns.swap(interval_ns, Relaxed);
+        if before_ns.abs_diff(interval_ns) > interval_ns / 2 {
+            tracing::info!(operations_per_s, "the disk limits its operations, so they are paced");
+        }
+    }
+}
+
+fn is_same_period(known: Duration, period: Duration) -> bool {
+    known.abs_diff(period) <= known.mul_f64(PERIOD_TOLERANCE)
+}
+
+/// Watches one log's writes for the stalls of a limit, and says when the next one may start.
+#[derive(Debug)]
+pub struct LogPacer<'a> {
+    disk: &'a DiskPacer,
+    /// When the writes in flight started.
+    in_flight: VecDeque<Instant>,
+    /// Set until the log's share has room for another write.
+    next_write: Option<Instant>,
+    /// The writes since a record has last queued behind one.
+    lone_writes: u32,
+    /// When the core, while it was running, first saw that the oldest write is late. Without that,
+    /// the process itself may have been stalled: a limit on its CPU time has the same period.
+    seen_late: Option<Instant>,
+    /// When the last stall ended, unless that is long ago, and the writes since then.
+    stalled: Option<Instant>,
+    quick_writes: u32,
+    run: Option<StallRun>,
+}
+
+/// Stalls that follow each other at equal periods.
+#[derive(Clone, Copy, Debug)]
+struct StallRun {
+    /// When the first one ended, and the disk's operations until then.
+    began: Instant,
+    operations: u64,
+    stalls: u32,
+}
+
+impl<'a> LogPacer<'a> {
+    pub fn new(disk: &'a DiskPacer) -> LogPacer<'a> {
+        LogPacer {
+            disk,
+            in_flight: VecDeque::new(),
+            next_write: None,
+            lone_writes: LONE_WRITES,
+            seen_late: None,
+            stalled: None,
+            quick_writes: 0,
+            run: None,
+        }
+    }
+
+    /// Call at the start of each turn of the core.
+    #[inline]
+    pub fn advance(&mut self, now: Instant) {
+        self.next_write.take_if(|next| now >= *next);
+        if self.check_due().is_some_and(|due| now >= due) {
+            self.seen_late = Some(now);
+        }
+    }
+
+    /// Whether the log should start no write, unless it has a full one.
+    #[inline]
+    pub fn holds_back(&self) -> bool {
+        self.next_write.is_some() && self.lone_writes < LONE_WRITES
+    }
+
+    /// When the core must take a turn. `has_records` says that some wait for a write.
+    #[inline]
+    pub fn turn_due(&self, has_records: bool) -> Option<Instant> {
+        let write_due = self.next_write.filter(|_| has_records && self.holds_back());
+        write_due.into_iter().chain(self.check_due()).min()
+    }
+
+    /// When to check whether the oldest write is late. That costs a timer, so it needs a reason.
+    #[inline]
+    fn check_due(&self) -> Option<Instant> {
+        if self.stalled.is_none() || self.seen_late.is_some() {
+            return None;
+        }
+        self.in_flight.front().map(|began| *began + STALL / 2)
+    }
+
+    /// Notes that a record was appended while earlier ones were not durable yet.
+    pub fn record_queued(&mut self) {
+        self.lone_writes = 0;
+    }
+
+    pub fn write_started(&mut self, now: Instant) {
+        self.in_flight.push_back(now);
+        self.lone_writes = self.lone_writes.saturating_add(1);
+        self.disk.operations.fetch_add(OPERATIONS_PER_LOG_WRITE, Relaxed);
+        // A write that was not held back must not delay later ones, or other work.
+        if self.next_write.is_none() {
+            self.next_write = self.disk.reserve_log(now);
+        }
+    }
+
+    /// Returns how long the oldest write has taken.
+    pub fn write_finished(&mut self, now: Instant) -> Option<Duration> {
+        let began = self.in_flight.pop_front()?;
+        let seen_late = self.seen_late.take();
+        let took = now - began;
+        if took < STALL {
+            self.quick_writes = self.quick_writes.saturating_add(1);
+            self.stalled.take_if(|stalled| now - *stalled > PERIOD_MAX);
+        } else if self.stalled.is_none_or(|stalled| began >= stalled) {
+            // Otherwise it was in flight together with the write that has ended the last stall.
+            self.stall_ended(seen_late.is_some_and(|seen| now - seen >= STALL / 2), now);
+        }
+        Some(took)
+    }
+
+    fn stall_ended(&mut self, was_seen: bool, now: Instant) {
+        let previous = self.stalled.replace(now);
+        let is_limited = std::mem::take(&mut self.quick_writes) >= QUICK_WRITES_MIN && was_seen;
+        let operations = self.disk.operations.load(Relaxed);
+        let run = self.run.replace(StallRun { began: now, operations, stalls: 1 });
+        let Some(previous) = previous.filter(|at| is_limited && now - *at <= PERIOD_MAX) else {
+            return;
+        };
+        let run = run.expect("the previous stall has begun or continued a run");
+        let period = now - previous;
+        self.disk.recognize(period, now);
+        if !is_same_period((now - run.began) / run.stalls, period) {
+            return;
+        }
+        if run.stalls + 1 < STALLS_MIN {
+            self.run = Some(StallRun { stalls: run.stalls + 1, ..run });
+            return;
+        }
+        let per_s = (operations - run.operations) as f64 / (now - run.began).as_secs_f64();
+        self.disk.set_limit(per_s as u64, period, now);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,83 @@
+//! Follows the writes of a core's log: records their latency, and holds them back for a disk that
+//! [limits its operations](cored_disk::pacing).
+
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use cored_disk::pacing::{DiskPacer, LogPacer};
+use cored_metrics::CoreMetrics;
+use cored_net::runtime::Timer;
+use cored_wal::{Disk, Log};
+
+pub(super) struct LogWrites {
+    pacer: LogPacer<'static>,
+    timer: Timer,
+    /// The log's counters as last seen.
+    groups_started: u64,
+    groups_finished: u64,
+}
+
+impl LogWrites {
+    pub(super) fn new<D: Disk>(log: &Log<D>, disk: &'static DiskPacer) -> LogWrites {
+        let stats = log.stats();
+        LogWrites {
+            pacer: LogPacer::new(disk),
+            timer: Timer::new(),
+            groups_started: stats.groups_started,
+            groups_finished: stats.groups_finished,
+        }
+    }
+
+    pub(super) fn begin_turn<D: Disk>(&mut self, log: &mut Log<D>, now: Instant) {
+        self.pacer.advance(now);
+        log.hold_back(self.pacer.holds_back());
+    }
+
+    /// Call before a turn appends its records.
+    pub(super) fn before_append<D: Disk>(&mut self, log: &mut Log<D>) {
+        if log.pending() {
+            self.pacer.record_queued();
+            log.hold_back(self.pacer.holds_back());
+        }
+    }
+
+    /// Detects started and completed writes from the log's counters. Call after anything that can
+    /// start one.
+    pub(super) fn note<D: Disk>(
+        &mut self,
+        log: &mut Log<D>,
+        metrics: &CoreMetrics,
+        now: impl FnOnce() -> Instant,
+    ) {
+        let stats = log.stats();
+        if stats.groups_started == self.groups_started
+            && stats.groups_finished == self.groups_finished
+        {
+            return;
+        }
+        let now = now();
+        for _ in self.groups_started..stats.groups_started {
+            self.pacer.write_started(now);
+        }
+        for _ in self.groups_finished..stats.groups_finished {
+            if let Some(took) = self.pacer.write_finished(now) {
+                metrics.durations.wal_fsync.observe(took);
+                metrics.durations.wal_fsync_fine.observe(took);
+            }
+        }
+        self.groups_started = stats.groups_started;
+        self.groups_finished = stats.groups_finished;
+        log.hold_back(self.pacer.holds_back());
+    }
+
+    /// Ready when the pacer needs a turn.
+    pub(super) fn poll_due<D: Disk>(&mut self, log: &Log<D>, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(due) = self.pacer.turn_due(log.is_holding_back()) else { return Poll::Pending };
+        let wait = due - Instant::now();
+        if wait.is_zero() {
+            return Poll::Ready(());
+        }
+        self.timer.set(wait, cx);
+        Poll::Pending
+    }
+}
