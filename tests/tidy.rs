@@ -38,9 +38,9 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crates/api/src/",
         "crate::",
         // The names before `status` are defined in `lib.rs`.
-        "ETCD_CLUSTER_VERSION ProfileFormat ProfileFuture BoxFuture Settings Caller Api encode decode \
-         decode_streamed single_request status stream wire validate upstream shares request_queue auth \
-         call ranges Response services http methods admission",
+        "ETCD_CLUSTER_VERSION ProfileFormat ProfileFuture BoxFuture Settings SignedToken Caller Api encode decode \
+         decode_streamed single_request status handover stream wire validate upstream shares \
+         request_queue auth call ranges Response services http methods admission",
     ),
     (
         "crates/engine/src/",

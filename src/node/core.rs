@@ -121,7 +121,7 @@ struct DriveLoop<D> {
 
 impl<D: Disk> DriveLoop<D> {
     fn new(parts: Parts<D>) -> DriveLoop<D> {
-        let writes = LogWrites::new(&parts.log, parts.disk);
+        let writes = LogWrites::new(&parts.log.stats(), parts.disk);
         let log_event = parts.log.wake_fd().map(EventFd::new);
         let (bell, core) = (parts.mesh.bell(), parts.core);
         DriveLoop {
@@ -307,6 +307,7 @@ impl<D: Disk> DriveLoop<D> {
             }
             Effect::Fail(upto, error) => queue.fail(upto, error),
             Effect::CorruptWatch(stream) => queue.fail_corrupt_watch(stream),
+            Effect::SuspendedWatch(stream, state) => queue.deliver_suspended_watch(stream, state),
             Effect::Recycle(cuts) => {
                 reserve.end_cycle(log)?;
                 log.recycle(&cuts)?;

@@ -7,22 +7,22 @@ use std::time::Instant;
 use cored_disk::pacing::{DiskPacer, LogPacer};
 use cored_metrics::CoreMetrics;
 use cored_net::runtime::Timer;
-use cored_wal::{Disk, Log};
+use cored_wal::{Disk, Log, Stats};
 
 pub(super) struct LogWrites {
     pacer: LogPacer<'static>,
-    timer: Timer,
+    /// Most disks never need it.
+    timer: Option<Timer>,
     /// The log's counters as last seen.
     groups_started: u64,
     groups_finished: u64,
 }
 
 impl LogWrites {
-    pub(super) fn new<D: Disk>(log: &Log<D>, disk: &'static DiskPacer) -> LogWrites {
-        let stats = log.stats();
+    pub(super) fn new(stats: &Stats, disk: &'static DiskPacer) -> LogWrites {
         LogWrites {
             pacer: LogPacer::new(disk),
-            timer: Timer::new(),
+            timer: None,
             groups_started: stats.groups_started,
             groups_finished: stats.groups_finished,
         }
@@ -55,7 +55,11 @@ impl LogWrites {
         {
             return;
         }
-        let now = now();
+        self.count(&stats, metrics, now());
+        log.hold_back(self.pacer.holds_back());
+    }
+
+    fn count(&mut self, stats: &Stats, metrics: &CoreMetrics, now: Instant) {
         for _ in self.groups_started..stats.groups_started {
             self.pacer.write_started(now);
         }
@@ -67,7 +71,6 @@ impl LogWrites {
         }
         self.groups_started = stats.groups_started;
         self.groups_finished = stats.groups_finished;
-        log.hold_back(self.pacer.holds_back());
     }
 
     /// Ready when the pacer needs a turn.
@@ -77,7 +80,27 @@ impl LogWrites {
         if wait.is_zero() {
             return Poll::Ready(());
         }
-        self.timer.set(wait, cx);
+        self.timer.get_or_insert_with(Timer::new).set(wait, cx);
         Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn each_write_is_timed_once() {
+        let disk = DiskPacer::of_logs(Path::new("."), Path::new("."));
+        let mut writes = LogWrites::new(&Stats::default(), disk);
+        let metrics = CoreMetrics::default();
+        for (groups_started, groups_finished) in [(1, 0), (2, 0), (2, 1), (2, 1), (4, 4)] {
+            let stats = Stats { groups_started, groups_finished, ..Stats::default() };
+            writes.count(&stats, &metrics, Instant::now());
+        }
+        assert_eq!(metrics.durations.wal_fsync.count(), 4);
+        assert_eq!(writes.pacer.write_finished(Instant::now()), None);
     }
 }

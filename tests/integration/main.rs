@@ -30,6 +30,7 @@ mod large_responses;
 mod log;
 mod maintenance;
 mod memory_soak;
+mod moving_streams;
 mod network;
 mod old_data;
 mod parked_calls;

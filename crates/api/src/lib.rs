@@ -21,6 +21,7 @@
 //! shares         divides a core's time and memory between clients
 //! validate       stateless request validation
 //! stream         the messages of a streaming call
+//! handover       moves a streaming call to another core
 //! status         errors returned to clients
 //! ```
 #![forbid(unsafe_code)]
@@ -28,6 +29,7 @@
 pub mod admission;
 pub mod auth;
 mod call;
+pub mod handover;
 pub mod http;
 pub mod methods;
 mod ranges;

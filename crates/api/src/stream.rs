@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 pub use cored_store::watch::MessageRun;
 
+use crate::handover::Handover;
 use crate::status::Status;
 
 /// Backpressure threshold for [`Responses::ready`].
@@ -67,7 +68,7 @@ pub(crate) fn register(slot: &mut Option<Waker>, cx: &Context<'_>) {
 /// Creates a queue and returns its `(writer, reader)`.
 pub fn pair() -> (Responses, Requests) {
     let shared = Rc::new(RefCell::new(Shared::default()));
-    (Responses(Rc::clone(&shared)), Requests(shared))
+    (Responses(Rc::clone(&shared), None), Requests(shared))
 }
 
 /// A queue's reader. Handlers read client messages from one, and the frontend reads responses from
@@ -105,6 +106,12 @@ impl Requests {
         self.0.borrow().waits_for_last
     }
 
+    /// Whether the stream has finished successfully, and all its messages have been taken.
+    pub(crate) fn is_finished(&self) -> bool {
+        let shared = self.0.borrow();
+        shared.queue.is_empty() && shared.end == Some(Ok(()))
+    }
+
     pub fn poll_next(&mut self) -> Poll<Option<Result<Bytes, Status>>> {
         self.peek().map_ok(|()| self.pop().expect("a message is queued"))
     }
@@ -134,9 +141,18 @@ impl Drop for Requests {
 
 /// A queue's writer.
 #[derive(Debug)]
-pub struct Responses(Rc<RefCell<Shared>>);
+pub struct Responses(Rc<RefCell<Shared>>, Option<Rc<Handover>>);
 
 impl Responses {
+    /// Tells the handler that its transport can move the call to another core.
+    pub fn set_handover(&mut self, handover: Rc<Handover>) {
+        self.1 = Some(handover);
+    }
+
+    pub(crate) fn handover(&self) -> Option<&Handover> {
+        self.1.as_deref()
+    }
+
     /// Queues a message without blocking. For backpressure, await [`Responses::ready`].
     pub fn push(&self, message: Bytes) {
         self.push_run(message.into());
@@ -200,7 +216,7 @@ impl Responses {
     }
 
     /// Finishes the stream with the given status. The first call wins. Dropping the writer finishes
-    /// it with success.
+    /// it with success, unless the call is suspended.
     pub fn end(&self, end: Result<(), Status>) {
         self.0.borrow_mut().end.get_or_insert(end);
     }
@@ -208,7 +224,9 @@ impl Responses {
 
 impl Drop for Responses {
     fn drop(&mut self) {
-        self.end(Ok(()));
+        if !self.handover().is_some_and(Handover::is_suspended) {
+            self.end(Ok(()));
+        }
     }
 }
 

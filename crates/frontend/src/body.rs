@@ -93,6 +93,12 @@ impl Chunk {
     }
 }
 
+impl From<Bytes> for Chunk {
+    fn from(bytes: Bytes) -> Chunk {
+        Chunk::plain(bytes)
+    }
+}
+
 /// The frame header of an uncompressed message.
 pub(super) fn frame_head(len_bytes: u32) -> [u8; FRAME_HEAD_BYTES] {
     let len = len_bytes.to_be_bytes();

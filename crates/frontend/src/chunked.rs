@@ -116,7 +116,8 @@ mod tests {
         let chunks = Box::pin(stream::iter(chunks));
         let meters = Rc::new(Meters { core: Arc::default(), measures_durations: false });
         let method = cored_proto::Method::Range;
-        let call = CallMeter { meters, method, code: Code::Canceled, began: None };
+        let call =
+            CallMeter { meters, method, code: Code::Canceled, began: None, is_suspended: false };
         let mut response = ChunkedBody::grpc(LargeResponse { len_bytes: 3, chunks }, call);
         let mut next = || match response.poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => Some(frame.expect("a frame").expect("it is all there")),

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use cored_api::shares::response_memory::Account;
-use cored_http2::{PREFACE, Suspended};
+use cored_http2::PREFACE;
 use futures_lite::future::or;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -21,12 +21,12 @@ use super::body::Body;
 use super::clock::Sleep;
 use super::connection_limit::Admission;
 use super::footprint::Footprint;
-use super::http2::Outcome;
+use super::http2::{MovedConnection, Outcome};
 use super::listen::Connection;
 use super::listener::Protocols;
 use super::pressure::Verdict;
 use super::shutdown::{Stage, Ticket};
-use super::socket::{Buffers, Owner, Socket};
+use super::socket::{Buffers, Owner, Socket, SocketParts};
 use super::{ConnectionInfo, Front, Service, http2, route, websocket};
 
 /// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
@@ -59,7 +59,8 @@ pub(super) async fn serve<C: Service>(
     connection: Connection,
     memory: Account,
 ) {
-    let Connection { stream, session, unread, http2: resumed, offer, admission } = connection;
+    let Connection { socket, http2: resumed, offer, admission } = connection;
+    let SocketParts { stream, session, .. } = &socket;
     let mut ticket = front.stop.join();
     let common_name = session.as_ref().and_then(|session| session.common_name().cloned());
     let origin = Rc::new(ConnectionInfo {
@@ -67,12 +68,12 @@ pub(super) async fn serve<C: Service>(
         is_secure: session.is_some(),
         common_name,
         has_certificate: session.as_ref().is_some_and(|session| session.has_peer_certificate()),
-        client: super::listen::remote_address(&stream),
+        client: super::listen::remote_address(stream),
         memory: memory.clone(),
         footprint: Rc::new(Footprint::new(&memory)),
         upgrade: Default::default(),
     });
-    let socket = match Socket::new(Rc::clone(&front), stream, session, unread) {
+    let socket = match Socket::new(Rc::clone(&front), socket) {
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
     };
@@ -107,7 +108,7 @@ pub(super) async fn serve<C: Service>(
 /// Where a connection continues, and its state if it has spoken HTTP/2.
 struct Destination {
     core: usize,
-    http2: Option<Box<Suspended>>,
+    http2: Option<Box<MovedConnection>>,
 }
 
 /// Serves a connection until it is closed, or must move to another core.
@@ -115,7 +116,7 @@ async fn serve_socket<C: Service>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
     socket: &Socket<Front<C>>,
-    resumed: Option<Box<Suspended>>,
+    resumed: Option<Box<MovedConnection>>,
     ticket: &mut Ticket,
 ) -> Option<Destination> {
     let head = front.clock.sleep(front.config.limits.head_timeout);
@@ -172,15 +173,14 @@ fn hand_over<C>(
     socket: Socket<Front<C>>,
     admission: Admission,
     offer: Protocols,
-    http2: Option<Box<Suspended>>,
+    http2: Option<Box<MovedConnection>>,
 ) {
+    if http2.is_some() {
+        tracing::debug!(core, "a connection moves to another core");
+    }
     let admission = front.incoming.reassign(admission, core);
     match socket.into_parts() {
-        Ok((stream, session, unread)) => {
-            front
-                .incoming
-                .pass(core, Connection { stream, session, unread, http2, offer, admission });
-        }
+        Ok(socket) => front.incoming.pass(core, Connection { socket, http2, offer, admission }),
         Err(error) => tracing::warn!(%error, "cannot move a connection"),
     }
 }

@@ -2,26 +2,30 @@
 //! messages and codes match grpc-go, which etcd uses.
 
 use std::borrow::Cow;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes};
 use cored_http2::{End, Head};
 use cored_proto::{Kind, Method};
+use futures_lite::future::or;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
 
 pub use super::body::Chunk;
+use cored_api::handover::Handover;
 use cored_api::methods::properties;
 use cored_api::shares::Charge;
 use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
-use cored_api::stream;
+use cored_api::stream::{self, MessageRun};
 use cored_api::{Call, Caller};
 
-use super::body::{Body, FRAME_HEAD_BYTES};
+use super::body::FRAME_HEAD_BYTES;
 use super::deadline;
-use super::http2::{Exchange, GrpcCall, fields};
+use super::http2::{CallOptions, Exchange, GrpcCall, RequestBody, SuspendedCall, fields};
 use super::receiving::RequestBuffer;
 use super::relay::{Frames, Relay};
 use super::{CallMeter, ConnectionInfo, Front, Service, gzip, receiving, spawn};
@@ -190,8 +194,8 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
         return client.advance(Err(status));
     }
     messages.is_gzip = client.headers.is_gzip;
-    let calls = Rc::clone(&front.calls);
     if method.kind() == Kind::Unary {
+        let calls = Rc::clone(&front.calls);
         let meters = Rc::clone(&front.config.meters);
         let receive = async move |len_max| {
             let mut messages = messages;
@@ -203,21 +207,69 @@ fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall
         return client.spawn(Box::pin(calls.unary(call, receive)));
     }
     let GrpcCall { meter, headers, due, exchange } = client;
-    let (responses, output) = stream::pair();
-    let mut messages = Some(messages);
-    let receive = async move |len_max| {
-        let Some(reader) = messages.as_mut().filter(|_| len_max > 0) else { return Ok(None) };
-        let message = reader.next(len_max).await;
-        if method.kind() == Kind::ServerStream {
-            // The call has only one request, so discard whatever follows.
-            messages = None;
-        }
-        message
+    exchange.reply(&headers.opening, None, End::Open);
+    let options = CallOptions { method, is_gzip: headers.is_gzip, due };
+    let stream = StreamingCall { call, options, meter, exchange, messages };
+    stream.spawn(front, Handover::default(), Vec::new());
+}
+
+/// Continues a streaming call that was suspended, on this core or another.
+pub(super) fn resume<C: Service>(
+    front: &Rc<Front<C>>,
+    origin: &ConnectionInfo,
+    suspended: SuspendedCall,
+    exchange: Exchange,
+) {
+    let SuspendedCall { options, began, state, unsent, .. } = suspended;
+    let caller =
+        Caller { memory: origin.memory.clone(), client: origin.client, ..Caller::default() };
+    let mut messages = Messages::new(exchange.body(), origin.memory.partial_request());
+    messages.is_gzip = options.is_gzip;
+    let meter = CallMeter::resume(&front.config, options.method, began);
+    let stream = StreamingCall {
+        call: Call::new(options.method, caller),
+        options,
+        meter,
+        exchange,
+        messages,
     };
-    let handler = Box::pin(calls.stream(call, receive, responses));
-    let timer = due.map(|due| front.clock.sleep_until(due));
-    let relay = Box::new(Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer));
-    spawn(&memory, async move { exchange.send(&headers.opening, Body::Stream(relay)).await });
+    stream.spawn(front, Handover::resuming(state), unsent);
+}
+
+/// A streaming call whose response headers have been sent.
+struct StreamingCall {
+    call: Call,
+    options: CallOptions,
+    meter: CallMeter,
+    exchange: Exchange,
+    messages: Messages<RequestBody>,
+}
+
+impl StreamingCall {
+    /// Starts its task, which first sends the responses in `unsent`.
+    fn spawn<C: Service>(self, front: &Rc<Front<C>>, handover: Handover, unsent: Vec<MessageRun>) {
+        let StreamingCall { call, options, meter, exchange, mut messages } = self;
+        let memory = call.memory.clone();
+        let handover = Rc::new(handover);
+        let (mut responses, output) = stream::pair();
+        unsent.into_iter().for_each(|run| responses.push_run(run));
+        responses.set_handover(Rc::clone(&handover));
+        messages.handover = Some(Rc::clone(&handover));
+        let mut messages = Some(messages);
+        let receive = async move |len_max| {
+            let Some(reader) = messages.as_mut().filter(|_| len_max > 0) else { return Ok(None) };
+            let message = reader.next(len_max).await;
+            if options.method.kind() == Kind::ServerStream {
+                // The call has only one request, so discard whatever follows.
+                messages = None;
+            }
+            message
+        };
+        let handler = Box::pin(Rc::clone(&front.calls).stream(call, receive, responses));
+        let timer = options.due.map(|due| front.clock.sleep_until(due));
+        let relay = Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer);
+        spawn(&memory, exchange.relay(relay, options, handover));
+    }
 }
 
 /// Discards what follows the first frame of `body`.
@@ -380,6 +432,8 @@ pub struct Messages<B> {
     chunk_held: Option<Charge>,
     /// The start of a message that spans chunks, including its frame header.
     partial: RequestBuffer,
+    /// Ends the messages early, so that the call can move to another core.
+    handover: Option<Rc<Handover>>,
 }
 
 impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
@@ -392,6 +446,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
             chunk_bytes: 0,
             chunk_held: None,
             partial: RequestBuffer::new(held),
+            handover: None,
         }
     }
 
@@ -411,7 +466,13 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
             self.fill(self.partial.bytes.len() + self.chunk.len())?;
             self.keep_chunk()?;
             let broken = Status::fixed(Code::Canceled, "context canceled");
-            match receiving::next_chunk(&mut self.body, &self.partial.held, broken).await? {
+            let handover = self.handover.as_ref().filter(|_| self.partial.bytes.is_empty());
+            let suspended = poll_fn(|_| match handover.is_some_and(|it| it.begin()) {
+                true => Poll::Ready(Ok(None)),
+                false => Poll::Pending,
+            });
+            let chunk = receiving::next_chunk(&mut self.body, &self.partial.held, broken);
+            match or(suspended, chunk).await? {
                 Some(chunk) => self.set_chunk(chunk),
                 None if self.partial.bytes.is_empty() => return Ok(None),
                 None => return Err(Status::fixed(Code::Unknown, "unexpected EOF")),

@@ -282,7 +282,7 @@ pub async fn serve<C: Service>(config: Config, incoming: Incoming, calls: Rc<C>)
     runtime::spawn(async move { shares.run(runtime::pause).await });
     runtime::spawn(async move { registry.run().await });
     while let Some(connection) = front.incoming.next().await {
-        let memory = front.responses.account(listen::remote_address(&connection.stream));
+        let memory = front.responses.account(listen::remote_address(&connection.socket.stream));
         spawn(&memory.clone(), connection::serve(Rc::clone(&front), connection, memory));
     }
     front.stop.advance(shutdown::Stage::Draining);
@@ -320,6 +320,8 @@ struct CallMeter {
     code: Code,
     /// `None` if durations are not measured.
     began: Option<Instant>,
+    /// The call continues with another meter, which reports its status.
+    is_suspended: bool,
 }
 
 impl CallMeter {
@@ -327,7 +329,18 @@ impl CallMeter {
         let meters = Rc::clone(&config.meters);
         meters.of(method).started.add(1);
         let began = meters.measures_durations.then(Instant::now);
-        CallMeter { meters, method, code: Code::Canceled, began }
+        CallMeter { meters, method, code: Code::Canceled, began, is_suspended: false }
+    }
+
+    /// Returns what [`CallMeter::resume`] needs.
+    fn suspend(mut self) -> Option<Instant> {
+        self.is_suspended = true;
+        self.began
+    }
+
+    fn resume(config: &Config, method: Method, began: Option<Instant>) -> CallMeter {
+        let meters = Rc::clone(&config.meters);
+        CallMeter { meters, method, code: Code::Canceled, began, is_suspended: false }
     }
 
     /// Sets the final status code. Assigning the field in a closure or `async move` block would
@@ -347,6 +360,9 @@ impl CallMeter {
 
 impl Drop for CallMeter {
     fn drop(&mut self) {
+        if self.is_suspended {
+            return;
+        }
         let calls = self.meters.of(self.method);
         calls.handled[self.code as usize].add(1);
         if let Some(began) = self.began {

@@ -15,16 +15,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use atomic_waker::AtomicWaker;
-use bytes::BytesMut;
-use cored_http2::Suspended;
 use cored_net::fair_queue::{ConnectionRate, Source};
-use cored_net::tls::{self, Handshakes, Priority, Session};
+use cored_net::tls::{self, Handshakes, Priority};
 
 use super::FrontLimits;
 use super::connection_limit::{Admission, ConnectionTracker};
+use super::http2::MovedConnection;
 use super::listener::{Listener, Protocols, Security};
 use super::placement::Placement;
 use super::pressure::ClientMemory;
+use super::socket::SocketParts;
 
 /// When the process runs out of descriptors or memory, `accept` is retried after this delay, or as
 /// soon as a connection closes.
@@ -60,13 +60,9 @@ struct Handoff {
 
 /// An accepted connection on its way to a core.
 pub struct Connection {
-    pub(super) stream: TcpStream,
-    /// `None` without TLS.
-    pub(super) session: Option<Box<Session>>,
-    /// What another core has received but not processed.
-    pub(super) unread: BytesMut,
+    pub(super) socket: SocketParts,
     /// Set if another core has served it.
-    pub(super) http2: Option<Box<Suspended>>,
+    pub(super) http2: Option<Box<MovedConnection>>,
     pub(super) offer: Protocols,
     pub(super) admission: Admission,
 }
@@ -189,9 +185,8 @@ impl Shared {
         let Some(admission) = self.open.admit(source, &self.placement.open[core]) else { return };
         let (shared, offer) = (Arc::clone(self), listener.offer);
         let hand_off = move |stream, session| {
-            let unread = BytesMut::new();
-            shared
-                .pass(core, Connection { stream, session, unread, http2: None, offer, admission });
+            let socket = SocketParts::new(stream, session);
+            shared.pass(core, Connection { socket, http2: None, offer, admission });
         };
         if listener.security == Security::Plain {
             return hand_off(stream, None);

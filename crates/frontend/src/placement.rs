@@ -4,9 +4,10 @@
 //! so the connections go there too. Once the keys have spread, or the connections alone keep a core
 //! busy, they are divided between all cores by the time that they take.
 //!
-//! An HTTP/2 connection moves between two calls, and its client does not notice. One with an open
-//! watch or another stream stays where it is. HTTP/1.1 connections cannot move once they have been
-//! served, so they are divided from the start.
+//! An HTTP/2 connection moves between two calls, with its watch and keep-alive streams, and its
+//! client does not notice. Placing connections apart from the start would need no moves, but doubles
+//! what a read or a keep-alive costs at low load. HTTP/1.1 connections cannot move once they have
+//! been served, so they are divided from the start.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,8 +16,8 @@ use std::time::{Duration, Instant};
 /// How often an active connection reports its load, and may move.
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
 
-/// The connections of three Kubernetes API servers fit. Each has a watch, so more would limit what
-/// other cores can take over later.
+/// The connections of three Kubernetes API servers fit. More are divided from the start, because
+/// each core has its own limits on watchers and memory.
 const HOME_CONNECTIONS_MAX: usize = 256;
 
 /// An HTTP/1.1 connection stays on its core if that has at most this many.

@@ -5,10 +5,11 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use bytes::{Buf, BytesMut};
 use cored_api::status::{Code, Status};
-use cored_api::stream::Requests;
+use cored_api::stream::{MessageRun, Requests};
 use cored_proto::Kind;
 use http::HeaderMap;
 use http_body::Frame;
@@ -142,6 +143,18 @@ impl Relay {
         }
     }
 
+    /// Runs the handler, even if it has responses queued.
+    pub(super) fn poll_handler(&mut self, cx: &mut Context<'_>) {
+        self.handler.take_if(|handler| handler.as_mut().poll(cx).is_ready());
+    }
+
+    /// For a call whose handler has suspended it: returns when it began, and its queued responses.
+    /// `None` if it has failed meanwhile.
+    pub(super) fn suspend(mut self) -> Option<(Option<Instant>, Vec<MessageRun>)> {
+        let unsent = std::iter::from_fn(|| self.output.pop_run()).collect();
+        (!self.ended).then(|| (self.call.suspend(), unsent))
+    }
+
     /// Ready when `output` has a message, or the stream has finished.
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
         if let Some(timer) = &mut self.timer
@@ -157,7 +170,7 @@ impl Relay {
             ready!(self.unsent.poll_none(cx));
             self.is_long_unsent = false;
         }
-        self.handler.take_if(|handler| handler.as_mut().poll(cx).is_ready());
+        self.poll_handler(cx);
         let polled = self.output.peek();
         if polled.is_pending()
             && let Some(stop) = &mut self.stop

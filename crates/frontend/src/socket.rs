@@ -111,6 +111,28 @@ struct State {
     closed: bool,
 }
 
+/// A socket that belongs to no core, with the buffers of the last one; see [`State`].
+pub(super) struct SocketParts {
+    pub(super) stream: TcpStream,
+    /// `None` without TLS.
+    pub(super) session: Option<Box<Session>>,
+    unread: BytesMut,
+    unsealed: Vec<u8>,
+    out: Vec<u8>,
+}
+
+impl SocketParts {
+    pub(super) fn new(stream: TcpStream, session: Option<Box<Session>>) -> SocketParts {
+        SocketParts {
+            stream,
+            session,
+            unread: BytesMut::new(),
+            unsealed: Vec::new(),
+            out: Vec::new(),
+        }
+    }
+}
+
 /// Owns the shared buffers and counts bytes for the metrics.
 pub(super) trait Owner {
     fn buffers(&self) -> &Buffers;
@@ -119,15 +141,9 @@ pub(super) trait Owner {
 }
 
 impl<O: Owner> Socket<O> {
-    /// `unread` has the bytes that another core has received, after decryption.
-    ///
     /// Fails if the socket cannot be registered, or the client has sent invalid TLS records.
-    pub(super) fn new(
-        owner: Rc<O>,
-        stream: TcpStream,
-        mut session: Option<Box<Session>>,
-        mut unread: BytesMut,
-    ) -> io::Result<Socket<O>> {
+    pub(super) fn new(owner: Rc<O>, parts: SocketParts) -> io::Result<Socket<O>> {
+        let SocketParts { stream, mut session, mut unread, unsealed, out } = parts;
         if let Some(session) = &mut session {
             // Data may have arrived along with the end of the handshake.
             session.open(&[], &mut unread)?;
@@ -139,8 +155,8 @@ impl<O: Owner> Socket<O> {
             session,
             unread_capacity: unread.capacity(),
             unread,
-            unsealed: Vec::new(),
-            out: Vec::new(),
+            unsealed,
+            out,
             sent: 0,
             read: 0,
             offered_bytes: 0,
@@ -150,10 +166,12 @@ impl<O: Owner> Socket<O> {
         Ok(Socket { owner, state: Rc::new(RefCell::new(state)) })
     }
 
-    /// Undoes [`Socket::new`]. All output must have been sent, and there must be no clone.
-    pub(super) fn into_parts(self) -> io::Result<(TcpStream, Option<Box<Session>>, BytesMut)> {
-        let state = Rc::into_inner(self.state).expect("there is no clone").into_inner();
-        Ok((state.stream.into_socket()?, state.session, state.unread))
+    /// Undoes [`Socket::new`]. There must be no clone.
+    pub(super) fn into_parts(self) -> io::Result<SocketParts> {
+        let mut state = Rc::into_inner(self.state).expect("there is no clone").into_inner();
+        state.out.drain(..state.sent);
+        let State { stream, session, unread, unsealed, out, .. } = state;
+        Ok(SocketParts { stream: stream.into_socket()?, session, unread, unsealed, out })
     }
 
     pub(super) fn fd(&self) -> RawFd {

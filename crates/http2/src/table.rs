@@ -32,6 +32,15 @@ impl<V> Deref for StreamTable<V> {
     }
 }
 
+impl<V> IntoIterator for StreamTable<V> {
+    type Item = (u32, V);
+    type IntoIter = std::collections::hash_map::IntoIter<u32, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.map.into_iter()
+    }
+}
+
 impl<V> StreamTable<V> {
     #[inline]
     pub fn get_mut(&mut self, id: &u32) -> Option<&mut V> {

@@ -101,6 +101,8 @@ pub struct World {
     failed_requests: BTreeSet<u64>,
     /// Watch streams, with the core that serves them.
     streams: BTreeMap<u64, CoreIndex>,
+    /// The streams that are about to move to another core, and accept no requests.
+    suspending: BTreeSet<u64>,
     /// Watch response bytes that slow clients have not yet received.
     unreceived: Vec<(CoreIndex, StreamId, usize)>,
     /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
@@ -170,6 +172,7 @@ impl World {
             pending: BTreeMap::new(),
             failed_requests: BTreeSet::new(),
             streams: BTreeMap::new(),
+            suspending: BTreeSet::new(),
             unreceived: Vec::new(),
             is_corrupt: false,
             has_failed_read: false,
@@ -305,14 +308,6 @@ impl World {
         self.record_addresses(configuration);
     }
 
-    fn receive_a_watch_response(&mut self) {
-        if !self.unreceived.is_empty() {
-            let at = self.random.index(self.unreceived.len());
-            let (place, stream, bytes) = self.unreceived.remove(at);
-            self.input(place, Input::Watch(stream, WatchInput::Sent { bytes }));
-        }
-    }
-
     fn input(&mut self, (member, core): CoreIndex, input: Input) {
         self.members[member].cores[core].inputs.push_back(input);
     }
@@ -425,6 +420,7 @@ impl World {
                 None => assert!(self.plan.malformed, "{who} responds to an unknown request"),
             }
         }
+        let mut suspended = Vec::new();
         // These two can crash members, so they wait until the turn is over.
         let (mut configuration, mut removed) = (None, false);
         for effect in rare {
@@ -437,6 +433,7 @@ impl World {
                     assert!(has_cause, "{who} cannot read intact history");
                     self.checker.watch_cancel_requested(stream.0);
                 }
+                Effect::SuspendedWatch(stream, state) => suspended.push((stream, state)),
                 Effect::Recycle(cuts) => {
                     let log = &mut self.members[member].cores[at].log;
                     // Any error resurfaces in the core's next step.
@@ -486,6 +483,7 @@ impl World {
                 self.input(place, Input::Watch(stream, WatchInput::Sent { bytes: bytes_sent }));
             }
         }
+        suspended.into_iter().for_each(|(stream, state)| self.resume_watch(member, stream, state));
         self.members[member].cores[at].phase = Phase::Resting;
         if let Some(configuration) = configuration {
             let ids: Vec<u64> = configuration.members.iter().map(|member| member.id).collect();

@@ -5,7 +5,6 @@ use std::cell::Cell;
 use std::future::Future;
 use std::ops::Range;
 use std::path::Path;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
@@ -381,18 +380,4 @@ fn requests_keep_their_order_and_precede_cancellations() {
     }
     assert_eq!(order, [(1, true), (2, true), (3, true), (1, false)]);
     assert!(backlog.is_empty());
-}
-
-#[test]
-fn each_write_is_timed_once() {
-    let (mut writes, metrics) = (WriteTimes::default(), cored_metrics::CoreMetrics::default());
-    for (groups_started, groups_finished) in [(1, 0), (2, 0), (2, 1), (2, 1), (4, 4)] {
-        writes.note(
-            &Stats { groups_started, groups_finished, ..Stats::default() },
-            &metrics,
-            Instant::now,
-        );
-    }
-    assert_eq!(metrics.durations.wal_fsync.count(), 4);
-    assert!(writes.started.is_empty());
 }

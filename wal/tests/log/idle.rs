@@ -47,6 +47,28 @@ fn small_records_wait_for_a_fuller_group() {
 }
 
 #[test]
+fn a_log_that_is_held_back_writes_only_full_groups() {
+    let disk = MemoryDisk::new(1);
+    let mut log = open(&disk, &options()).unwrap().log;
+    log.hold_back(true);
+    for _ in 0..10 {
+        log.append(0, DATA, &[b"small"]);
+        log.submit().unwrap();
+    }
+    assert!(log.is_holding_back() && log.stats().groups_started == 0);
+    log.hold_back(false);
+    log.submit().unwrap();
+    assert_eq!(log.complete().unwrap(), Some(Sequence(10)));
+    assert_eq!(log.stats().groups_started, 1);
+
+    log.hold_back(true);
+    let long = log.append(0, DATA, &[&vec![1; options().group_bytes_max * 3 / 2]]);
+    log.submit().unwrap();
+    assert!(log.is_holding_back() && log.stats().groups_started == 2);
+    assert_eq!(log.flush().unwrap(), long);
+}
+
+#[test]
 fn an_idle_log_seals_itself_once() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, &options()).unwrap().log;

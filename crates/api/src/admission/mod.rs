@@ -75,12 +75,13 @@ impl Api {
         responses: Responses,
     ) {
         let method = call.method;
-        let entered = self.enter(&mut call).await;
+        let is_resumed = self.resume(&mut call, &responses);
+        let entered = if is_resumed { Ok(()) } else { self.enter(&mut call).await };
         let audit = RefCell::new(self.audit(&call));
         let (input, requests) = stream::pair();
         let end = async {
             entered?;
-            if let Err(rejected) = self.admit(&mut call).await {
+            if !is_resumed && let Err(rejected) = self.admit(&mut call).await {
                 // As in etcd, the first message is rejected, not the stream: a Go client that
                 // sends on a closed stream reports "EOF" instead of the status.
                 if method.kind() == Kind::BidiStream
@@ -99,13 +100,33 @@ impl Api {
                 std::future::pending().await
             };
             // The queue wakes nobody, so its reader must be polled after its writer.
-            future::or(pump, self.serve_stream(&call, requests, &responses)).await
+            future::or(pump, self.serve_stream(&call, requests, &responses, is_resumed)).await
         };
         let end = end.await.map_err(|status| self.or_fenced(status));
         if let Some(mut audit) = audit.into_inner() {
             audit.finish_stream(&end);
         }
-        responses.end(end);
+        match responses.handover() {
+            Some(handover) if handover.has_begun() && end.is_ok() => handover.suspend(&call),
+            _ => responses.end(end),
+        }
+    }
+
+    /// Restores the caller of a call that has [moved](crate::handover) to this core, and charges its
+    /// connection to the same owner. Returns false for a new call.
+    fn resume(&self, call: &mut Call, responses: &Responses) -> bool {
+        let Some(caller) = responses.handover().and_then(|it| it.resume(call)) else {
+            return false;
+        };
+        call.caller = Rc::new(caller);
+        call.who = self.identify(call);
+        match (call.memory.share(), call.who.user()) {
+            (Some(share), Some(user)) => share.identify(user),
+            // It has been admitted already, so it continues even without room.
+            (Some(share), None) if !self.queue.is_auth_disabled() => _ = share.admit_stranger(true),
+            _ => {}
+        }
+        true
     }
 
     /// Identifies the caller, and charges its connection to that user.
@@ -267,8 +288,9 @@ impl Api {
         call: &Call,
         mut requests: stream::Requests,
         responses: &Responses,
+        is_resumed: bool,
     ) -> Result<(), Status> {
-        if let Some(source) = self.source_for(call, &Bytes::new()) {
+        if !is_resumed && let Some(source) = self.source_for(call, &Bytes::new()) {
             return self.proxy_stream(source, call, requests, responses).await;
         }
         let Handler::Stream(serve) = properties(call.method).handler else {
@@ -276,7 +298,7 @@ impl Api {
         };
         // A standby has left the call to its source, but serves it itself after all.
         let mut readmitted = None;
-        if call.permit.is_none() {
+        if call.permit.is_none() && !is_resumed {
             self.require_leader(call)?;
             let permit = self.authorize(call, &self.identify(call)).await?;
             readmitted = Some(Box::new(Call { permit, ..call.clone() }));

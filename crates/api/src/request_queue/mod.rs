@@ -21,7 +21,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
-use cored_store::watch::{MessageRun, StreamId, WatchInput};
+use cored_store::watch::{MessageRun, StreamId, SuspendedStream, WatchInput};
 use prost::Message;
 
 use crate::shares::Ticket;
@@ -111,6 +111,8 @@ struct ResponseQueue {
     unread: UnreadEvents,
     /// If set, the stream fails after `responses`.
     is_corrupt: bool,
+    /// Set once the hub has suspended the stream.
+    suspended: Option<Box<SuspendedStream>>,
     waker: Option<Waker>,
 }
 
@@ -442,6 +444,14 @@ impl RequestQueue {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|it| !it.is_corrupt) {
             queue.unread.add(responses.len_bytes());
             queue.responses.push_back(responses);
+            queue.waker.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// For the drive loop: passes on the state of a stream that the hub has suspended.
+    pub fn deliver_suspended_watch(&self, id: StreamId, state: Box<SuspendedStream>) {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
+            queue.suspended = Some(state);
             queue.waker.take().into_iter().for_each(Waker::wake);
         }
     }

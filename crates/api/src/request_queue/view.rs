@@ -28,6 +28,8 @@ pub struct EngineView {
     pub has_peers: bool,
     /// See [`Engine::has_outlived_quorum`].
     pub has_outlived_quorum: bool,
+    /// See [`Engine::may_move_watchers`].
+    pub may_move_watchers: bool,
     /// Monotonic time in milliseconds. May be up to 100 ms stale.
     pub now_ms: u64,
     /// When the turn finished, and its replies became ready.
@@ -54,6 +56,7 @@ impl EngineView {
         self.version = engine.version();
         self.term = engine.term();
         self.follows = engine.follows();
+        self.may_move_watchers = engine.may_move_watchers();
         self.is_fenced = engine.control().alarms.is_fenced();
     }
 }

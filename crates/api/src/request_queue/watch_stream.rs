@@ -1,13 +1,14 @@
 //! A watch stream's end of the request queue.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Principal;
-use cored_store::watch::{MessageRun, StreamId, WatchInput};
+use cored_store::watch::{MessageRun, StreamId, SuspendedStream, WatchInput};
 
 use super::{RequestQueue, UNREPORTED_BYTES_MAX, WATCH_BATCH_MAX};
 use crate::shares::response_memory::Account;
@@ -55,6 +56,44 @@ impl WatchStream {
     pub fn send(&self, request: pb::WatchRequest) {
         self.sent_in.set(Some(self.queue.watch_batch.get()));
         let input = (self.id, WatchInput::Request(request));
+        self.queue.push(|inbox| inbox.watch.push(input));
+    }
+
+    /// Asks the hub for the stream's state. No request may follow.
+    pub(crate) fn suspend(&self) {
+        self.queue.push(|inbox| inbox.watch.push((self.id, WatchInput::Suspend)));
+    }
+
+    /// Waits for that state, and takes it with the remaining responses. Never ready for a stream that
+    /// must fail instead.
+    pub(crate) fn poll_suspended(
+        &self,
+        cx: &Context<'_>,
+    ) -> Poll<(Box<SuspendedStream>, VecDeque<MessageRun>)> {
+        let mut streams = self.queue.streams.borrow_mut();
+        let queue = streams.get_mut(&self.id).expect("open until it is dropped");
+        let Some(state) = queue.suspended.take().filter(|_| !queue.is_corrupt) else {
+            register(&mut queue.waker, cx);
+            return Poll::Pending;
+        };
+        Poll::Ready((state, std::mem::take(&mut queue.responses)))
+    }
+
+    /// Continues a suspended stream in this new one. The transport has `sending_bytes` of earlier
+    /// responses, which must be reported as [received](WatchStream::received).
+    pub(crate) fn resume(
+        &self,
+        state: Box<SuspendedStream>,
+        responses: VecDeque<MessageRun>,
+        sending_bytes: usize,
+    ) {
+        let unread_bytes =
+            sending_bytes + responses.iter().map(MessageRun::len_bytes).sum::<usize>();
+        let mut streams = self.queue.streams.borrow_mut();
+        let queue = streams.get_mut(&self.id).expect("open until it is dropped");
+        queue.unread.add(unread_bytes);
+        queue.responses = responses;
+        let input = (self.id, WatchInput::Resume { state, unread_bytes });
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 

@@ -1,6 +1,7 @@
 //! The Lease service. It generates an ID if the client supplies none; the engine does the rest.
 
 use std::iter;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use cored_engine::request::{self, Reply, Request};
@@ -98,6 +99,11 @@ impl Api {
         requests: &mut Requests,
         responses: &Responses,
     ) -> Result<(), Status> {
+        if let Some(handover) = responses.handover() {
+            // Between two requests, the stream has no state.
+            let queue = Rc::clone(&self.queue);
+            handover.allow(move || !queue.view().follows);
+        }
         loop {
             let Some(first) = requests.next().await else { return Ok(()) };
             let messages = iter::once(first?).chain(iter::from_fn(|| requests.pop()));

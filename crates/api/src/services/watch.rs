@@ -2,13 +2,16 @@
 //! engine that manages watchers. The only check here is read permission for the watched keys, which
 //! the engine repeats whenever users or roles lose permissions.
 
+use std::cell::Cell;
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Principal};
 use pb::watch_request::RequestUnion;
 
+use crate::handover::{Handover, MovedWatch};
 use crate::request_queue::WatchStream;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
@@ -23,7 +26,6 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let stream = self.queue.watch(&caller.memory);
-        let (unread, unread_bytes) = (Reservation::default(), 0);
         let mut relay = Relay {
             api: self,
             caller,
@@ -31,10 +33,19 @@ impl Api {
             requests,
             responses,
             accepts_requests: true,
-            unread_bytes,
-            unread,
+            unread_bytes: 0,
+            unread: Reservation::default(),
+            watchers: Rc::default(),
+            is_suspending: false,
         };
-        poll_fn(|cx| relay.poll(cx)).await
+        if let Some(handover) = responses.handover() {
+            relay.allow_moves(handover);
+        }
+        poll_fn(|cx| match relay.poll(cx) {
+            Poll::Pending => relay.poll_handover(cx).map(Ok),
+            ended => ended,
+        })
+        .await
     }
 
     /// Checks that the caller may watch the requested keys, and returns the user.
@@ -67,12 +78,51 @@ struct Relay<'a> {
     unread_bytes: usize,
     /// The stall timer for `unread_bytes`. A client that stalls for minutes is disconnected.
     unread: Reservation,
+    /// The requests to create a watcher, less those to cancel one.
+    watchers: Rc<Cell<usize>>,
+    /// Whether the hub has been asked for the stream's state.
+    is_suspending: bool,
 }
+
+/// A stream with more watchers does not move, because one turn would have to suspend them all.
+const MOVED_WATCHERS_MAX: usize = 4096;
 
 /// Maximum requests forwarded per poll, before yielding so that responses can be sent.
 const REQUESTS_MAX: usize = 64;
 
 impl Relay<'_> {
+    /// Lets the stream move to another core, and continues it if it has just moved here.
+    fn allow_moves(&mut self, handover: &Handover) {
+        let queue = Rc::clone(&self.api.queue);
+        let watchers = Rc::clone(&self.watchers);
+        handover.allow(move || {
+            let view = queue.view();
+            watchers.get() <= MOVED_WATCHERS_MAX && view.may_move_watchers && !view.follows
+        });
+        let Some(MovedWatch { state, responses, watchers }) = handover.watch.take() else { return };
+        self.watchers.set(watchers);
+        self.unread_bytes = self.responses.queued_bytes();
+        if self.unread_bytes > 0 {
+            self.unread = self.caller.memory.start_sending_events();
+        }
+        self.stream.resume(state, responses, self.unread_bytes);
+    }
+
+    /// Ready once the stream is suspended for a handover. That begins after its last request.
+    fn poll_handover(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let Some(handover) = self.responses.handover() else { return Poll::Pending };
+        if !self.is_suspending {
+            if !(self.requests.is_finished() && handover.begin()) {
+                return Poll::Pending;
+            }
+            self.is_suspending = true;
+            self.stream.suspend();
+        }
+        let (state, responses) = ready!(self.stream.poll_suspended(cx));
+        handover.watch.set(Some(MovedWatch { state, responses, watchers: self.watchers.get() }));
+        Poll::Ready(())
+    }
+
     /// Relays messages in both directions until none are left. Stops reading requests while the
     /// client is not receiving responses, because each request produces more responses.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
@@ -114,6 +164,13 @@ impl Relay<'_> {
                 Ok(None) => {}
                 Err(status) => return self.stream.reject(status.to_go_string()),
             }
+        }
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(_)) => self.watchers.update(|count| count + 1),
+            Some(RequestUnion::CancelRequest(_)) => {
+                self.watchers.update(|count| count.saturating_sub(1))
+            }
+            _ => {}
         }
         self.stream.send(request);
     }

@@ -349,6 +349,7 @@ impl Model {
                 self.responses.push((stream, response));
             }
             WatchInput::Sent { bytes } => self.sent_bytes += bytes,
+            WatchInput::Suspend | WatchInput::Resume { .. } => unreachable!("no connection moves"),
             WatchInput::Close => {
                 self.watches.retain(|watch| watch.stream != stream);
                 self.closed += 1;

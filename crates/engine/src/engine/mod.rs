@@ -203,6 +203,12 @@ impl Engine {
         self.core.outgoing.begin_turn();
     }
 
+    /// Whether watch streams may move between cores. Each core limits its own watchers, but accepts
+    /// those that move there. That is safe while all of them together would fit on one.
+    pub fn may_move_watchers(&self) -> bool {
+        self.core.order.activity().watchers() <= self.watches.hub.config().watchers_max
+    }
+
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         self.catch_up(fx);

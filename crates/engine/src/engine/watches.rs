@@ -31,6 +31,8 @@ pub(super) struct Watches {
     /// For each watcher, the version of the range map when it was registered, and the cores that
     /// owned its keys.
     registered: BTreeMap<WatcherId, (u64, Vec<CoreId>)>,
+    /// This core's part in the member's total of watchers.
+    published_weight: usize,
 }
 
 fn hub_now(core: &Core, watermark: Revision) -> Now {
@@ -39,7 +41,7 @@ fn hub_now(core: &Core, watermark: Revision) -> Now {
 
 impl Watches {
     pub(super) fn new(hub: Hub) -> Watches {
-        Watches { hub, early: Vec::new(), registered: BTreeMap::new() }
+        Watches { hub, early: Vec::new(), registered: BTreeMap::new(), published_weight: 0 }
     }
 
     pub(super) fn matched(&mut self, core: &Core, mut events: Vec<MatchedEvent>) {
@@ -73,7 +75,12 @@ impl Watches {
             }
             return self.early.push((stream, input));
         }
-        if let WatchInput::Identified(Principal { user, .. }) = &input {
+        let principal = match &input {
+            WatchInput::Identified(principal) => Some(principal),
+            WatchInput::Resume { state, .. } => state.principal.as_ref(),
+            _ => None,
+        };
+        if let Some(Principal { user, .. }) = principal {
             let max = core.tenants.get(user.as_bytes()).and_then(|it| it.max(Kind::Watchers));
             let meters = core.order.usage().meters.of(user.as_bytes());
             self.hub.set_quota(stream, WatcherQuota { user: user.clone(), max, meters });
@@ -119,7 +126,25 @@ impl Watches {
         let mut actions = Vec::new();
         self.hub.advance(now, &mut actions);
         self.run_actions(core, reads, actions, fx);
+        if self.hub.has_streams_to_suspend() {
+            self.suspend(core, reads, fx);
+        }
+        let weight = self.hub.watchers_weight();
+        if weight != self.published_weight {
+            core.order.activity().change_watchers(self.published_weight, weight);
+            self.published_weight = weight;
+        }
         core.want_turn_if(self.hub.is_out_of_budget());
+    }
+
+    fn suspend(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
+        // Another core may have collected garbage up to a later watermark. The next turn has that.
+        let Some(pin) = core.order.pins().pin(core.turn_watermark()) else {
+            return core.want_turn();
+        };
+        let mut actions = Vec::new();
+        self.hub.suspend(&pin, &mut actions);
+        self.run_actions(core, reads, actions, fx);
     }
 
     pub(super) fn read_done(
@@ -176,6 +201,10 @@ impl Watches {
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Send { stream, responses } => fx.watch.push((stream, responses)),
+                Action::Suspended { stream, state } => {
+                    probe("a watch stream is suspended");
+                    fx.rare.push(Effect::SuspendedWatch(stream, state));
+                }
             }
         }
     }

@@ -12,12 +12,24 @@ pub struct Activity {
     has_ticked: Box<[AtomicBool]>,
     /// The core that has all keys, or `usize::MAX` while high load has spread them over several.
     pub core_with_keys: Arc<AtomicUsize>,
+    /// The watchers of all cores, weighted as for their limit.
+    watchers: AtomicUsize,
 }
 
 impl Activity {
     pub fn new(cores: u16) -> Activity {
         let has_ticked = (0..cores).map(|_| AtomicBool::new(false)).collect();
-        Activity { has_ticked, core_with_keys: Arc::default() }
+        Activity { has_ticked, core_with_keys: Arc::default(), watchers: AtomicUsize::new(0) }
+    }
+
+    pub fn watchers(&self) -> usize {
+        self.watchers.load(Relaxed)
+    }
+
+    /// Replaces one core's watchers in the total.
+    pub fn change_watchers(&self, before: usize, now: usize) {
+        // Wraps around for a decrease.
+        self.watchers.fetch_add(now.wrapping_sub(before), Relaxed);
     }
 
     pub fn note_tick(&self, core: CoreId) {

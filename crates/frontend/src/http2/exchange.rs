@@ -86,24 +86,25 @@ impl Exchange {
             return self.reply(head, None, End::Last);
         }
         self.reply(head, None, End::Open);
+        poll_fn(|cx| self.poll_send(&mut body, cx)).await;
+    }
+
+    /// Sends what `body` has and the client accepts. Ready once the stream has ended.
+    pub(super) fn poll_send(&self, body: &mut Body, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            let frame = poll_fn(|cx| {
-                if let Err(StreamReset(_)) = ready!(self.wire.with(|it| it.poll_sent(self.id, cx)))
-                {
-                    return Poll::Ready(Err(StreamReset(Reason::CANCEL)));
+            if ready!(self.wire.with(|it| it.poll_sent(self.id, cx))).is_err() {
+                return Poll::Ready(());
+            }
+            let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
+                return self.wire.with(|it| it.poll_gone(self.id, cx)).map(drop);
+            };
+            let (chunk, end) = match frame {
+                Some(Err(_)) => {
+                    self.wire.with(|it| it.reset(self.id, Reason::INTERNAL_ERROR));
+                    return Poll::Ready(());
                 }
-                match Pin::new(&mut body).poll_frame(cx) {
-                    Poll::Ready(frame) => Poll::Ready(Ok(frame)),
-                    Poll::Pending => self.wire.with(|it| it.poll_gone(self.id, cx)).map(Err),
-                }
-            });
-            let (chunk, end) = match frame.await {
-                Err(StreamReset(_)) => return,
-                Ok(Some(Err(_))) => {
-                    return self.wire.with(|it| it.reset(self.id, Reason::INTERNAL_ERROR));
-                }
-                Ok(None) => (None, End::Last),
-                Ok(Some(Ok(frame))) => match frame.into_data() {
+                None => (None, End::Last),
+                Some(Ok(frame)) => match frame.into_data() {
                     Ok(chunk) if body.is_end_stream() => (Some(chunk), End::Last),
                     Ok(chunk) => (Some(chunk), End::Open),
                     Err(frame) => {
@@ -115,7 +116,7 @@ impl Exchange {
             let is_last = !matches!(end, End::Open);
             self.wire.write(|connection| connection.send(self.id, chunk, end));
             if is_last {
-                return;
+                return Poll::Ready(());
             }
         }
     }
@@ -173,7 +174,10 @@ fn request(opened: &NewRequest, body: RequestBody) -> Option<Request<RequestBody
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        self.exchange.wire.with(|connection| connection.ignore(self.exchange.id));
+        let Exchange { wire, id, .. } = &self.exchange;
+        if !wire.streaming.is_suspending(*id) {
+            wire.with(|connection| connection.ignore(*id));
+        }
     }
 }
 

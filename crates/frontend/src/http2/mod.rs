@@ -2,6 +2,7 @@
 //! requests. Responses that are ready together are sent in one write.
 
 mod exchange;
+mod moving;
 mod streams;
 mod unary;
 
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
-use cored_http2::{Connection, End, Head, NewRequest, PeerLimits, Suspended};
+use cored_http2::{Connection, End, Head, NewRequest, PeerLimits};
 
 use super::body::Chunk;
 use super::clock::{Alarm, Clock, TICK};
@@ -23,10 +24,12 @@ use super::grpc::{self, CallHeaders};
 use super::placement::PERIOD;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Socket};
-use super::{ConnectionInfo, Front, FrontLimits, Service, route, share};
+use super::{CallMeter, ConnectionInfo, Front, FrontLimits, Service, route, share};
+use moving::StreamingCalls;
 use unary::ParkedCalls;
 
-pub(super) use exchange::{Exchange, fields};
+pub(super) use exchange::{Exchange, RequestBody, fields};
+pub(super) use moving::{CallOptions, MovedConnection, SuspendedCall};
 pub(super) use streams::Streams;
 pub(super) use unary::GrpcCall;
 
@@ -48,9 +51,10 @@ const KNOWN_HEADERS_MAX: usize = 4;
 const KNOWN_HEADERS_BYTES_MAX: usize = 2 << 10;
 
 /// A connection that is about to move is not read while its calls finish, for this long plus a
-/// [`TICK`] at most. If they take longer, the next attempt waits.
+/// [`TICK`] at most. If they take longer, the next attempt waits, twice as long each time.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(20);
-const MOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
+const MOVE_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const MOVE_RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
 
 const STREAM_BYTES_MAX: u32 = 256 << 10;
 
@@ -71,11 +75,12 @@ pub(super) struct Wire {
     /// Wakes the connection's task, which sends the output.
     sender: Cell<Option<Waker>>,
     parked: ParkedCalls,
+    streaming: StreamingCalls,
     clock: Clock,
 }
 
 impl Wire {
-    fn new<C>(front: &Front<C>, resumed: Option<Box<Suspended>>) -> Rc<Wire> {
+    fn new<C>(front: &Front<C>, resumed: Option<Box<MovedConnection>>) -> Rc<Wire> {
         let limits = PeerLimits {
             streams_max: front.config.limits.streams_max,
             head_bytes_max: HEAD_BYTES_MAX,
@@ -83,8 +88,12 @@ impl Wire {
             connection_bytes_max: CONNECTION_BYTES_MAX,
             ping_interval_min: front.config.limits.ping_interval_min,
         };
+        let streaming = StreamingCalls::default();
         let connection = match resumed {
-            Some(state) => Connection::resume(*state),
+            Some(moved) => {
+                streaming.suspended.replace(moved.calls);
+                Connection::resume(moved.state)
+            }
             None => Connection::server(limits),
         };
         Rc::new(Wire {
@@ -92,6 +101,7 @@ impl Wire {
             buffers: Rc::clone(&front.buffers),
             sender: Cell::new(None),
             parked: ParkedCalls::default(),
+            streaming,
             clock: front.clock.clone(),
         })
     }
@@ -100,12 +110,17 @@ impl Wire {
     fn with<T>(&self, work: impl FnOnce(&mut Connection<Chunk>) -> T) -> T {
         let mut connection = self.connection.borrow_mut();
         let done = work(&mut connection);
-        if !connection.output().is_empty()
-            && let Some(sender) = self.sender.take()
-        {
-            sender.wake();
+        if !connection.output().is_empty() {
+            self.wake();
         }
         done
+    }
+
+    /// Wakes the connection's task.
+    fn wake(&self) {
+        if let Some(sender) = self.sender.take() {
+            sender.wake();
+        }
     }
 
     /// Like [`Wire::with`], but first acquires an output buffer. Idle connections hold none.
@@ -123,14 +138,14 @@ impl Wire {
 pub(super) enum Outcome {
     Closed,
     /// The connection must continue on the core with this number.
-    Moves(usize, Box<Suspended>),
+    Moves(usize, Box<MovedConnection>),
 }
 
 pub(super) async fn serve<C: Service>(
     front: &Rc<Front<C>>,
     origin: &Rc<ConnectionInfo>,
     socket: &Socket<Front<C>>,
-    resumed: Option<Box<Suspended>>,
+    resumed: Option<Box<MovedConnection>>,
     ticket: &mut Ticket,
 ) -> Result<Outcome, CloseReason> {
     let (wire, now) = (Wire::new(front, resumed), Instant::now());
@@ -149,6 +164,7 @@ pub(super) async fn serve<C: Service>(
         report_due: now + PERIOD,
         moving: None,
         stays_until: now,
+        retry_delay: MOVE_RETRY_DELAY_MIN,
         unread: None,
         is_charge_due: false,
         streams: 0,
@@ -181,6 +197,7 @@ struct Driver<'a, C> {
     moving: Option<(usize, Instant)>,
     /// No move is attempted before this time, because the last one has timed out.
     stays_until: Instant,
+    retry_delay: Duration,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
     /// The buffers exceed their charge. The next poll charges what the calls have not read by then.
@@ -197,6 +214,9 @@ struct Driver<'a, C> {
 impl<C> Drop for Driver<'_, C> {
     fn drop(&mut self) {
         self.wire.parked.clear();
+        for call in self.wire.streaming.suspended.take() {
+            drop(CallMeter::resume(&self.front.config, call.options.method, call.began));
+        }
         let mut connection = self.wire.connection.borrow_mut();
         self.socket.add_output(connection.output());
         connection.lose();
@@ -240,7 +260,7 @@ impl<C: Service> Driver<'_, C> {
             if is_sent && self.wire.connection.borrow().is_shut_down() {
                 return Poll::Ready(Ok(Outcome::Closed));
             }
-            if let Some(moves) = self.try_move(is_sent) {
+            if let Some(moves) = self.try_move() {
                 return Poll::Ready(Ok(moves));
             }
             // The calls have had no chance to read what has just been received.
@@ -297,40 +317,86 @@ impl<C: Service> Driver<'_, C> {
             keepalive.check(&self.front.config.limits, self.wire, has_received, now)?;
         }
         // Checking the deadlines visits all calls, so it happens at most once per tick.
-        let (parked, expired) = (&self.wire.parked, &mut self.expired);
+        let parked = &self.wire.parked;
         let calls_due = |expired: Instant| Some(parked.first_due.get()?.max(expired + TICK));
-        if calls_due(*expired).is_some_and(|due| due <= now) {
+        if calls_due(self.expired).is_some_and(|due| due <= now) {
             parked.expire(now);
-            *expired = now;
+            self.expired = now;
         }
-        if now >= self.report_due {
-            self.report_due = now + PERIOD;
-            let open = self.wire.connection.borrow().open_streams();
-            let can_move = open == parked.len() + self.unstarted.len() && now >= self.stays_until;
-            let load = share(&self.origin.memory).take_spent();
-            let target = self.front.incoming.report(load, can_move, now);
-            self.moving = target.map(|core| (core, now + MOVE_TIMEOUT));
-            // This starts the move, or resumes reading after one that is overdue.
+        if self.moving.is_some_and(|(_, due)| now >= due) {
+            self.give_up_move(now);
+            // This resumes reading.
             cx.waker().wake_by_ref();
-        } else if self.moving.take_if(|(_, due)| now >= *due).is_some() {
-            self.stays_until = now + MOVE_RETRY_DELAY;
+        } else if now >= self.report_due && self.moving.is_none() {
+            self.report_load(now);
+            // This starts the move.
             cx.waker().wake_by_ref();
         }
         let move_due = self.moving.map(|(_, due)| due);
         let ping_due = self.keepalive.as_ref().map(|keepalive| keepalive.due);
-        if let Some(due) = [calls_due(*expired), move_due, ping_due].into_iter().flatten().min() {
+        if let Some(due) = [calls_due(self.expired), move_due, ping_due].into_iter().flatten().min()
+        {
             self.alarm.set(&self.front.clock, due, now, cx);
         }
         Ok(())
     }
 
-    /// Ends a move once the calls have finished. It is given up if anything else is in progress,
-    /// because that may need the client's input.
-    fn try_move(&mut self, is_sent: bool) -> Option<Outcome> {
-        let is_drained = || self.wire.parked.len() == 0 && self.unstarted.is_empty();
-        let may_move = |_: &_| is_sent && !self.front.incoming.is_stopping();
-        let (core, _) = self.moving.take_if(|_| is_drained()).filter(may_move)?;
-        Some(Outcome::Moves(core, Box::new(self.wire.connection.borrow_mut().suspend()?)))
+    /// Reports the connection's load, and begins a move if it belongs on another core. It stays if
+    /// anything is in progress that may need the client's input.
+    fn report_load(&mut self, now: Instant) {
+        self.report_due = now + PERIOD;
+        let open = self.wire.connection.borrow().open_streams();
+        let unary = self.wire.parked.len() + self.unstarted.len();
+        let can_move = now >= self.stays_until
+            && self.unread.is_none()
+            && self.wire.streaming.movable().is_some_and(|streaming| open == unary + streaming);
+        let load = share(&self.origin.memory).take_spent();
+        if let Some(core) = self.front.incoming.report(load, can_move, now) {
+            self.moving = Some((core, now + MOVE_TIMEOUT));
+            self.wire.streaming.request_handovers();
+        }
+    }
+
+    /// Ends a move once the unary calls have finished, and the others are suspended. Without a move,
+    /// resumes the suspended calls.
+    #[inline]
+    fn try_move(&mut self) -> Option<Outcome> {
+        let suspended = self.wire.streaming.suspended.borrow().len();
+        if let Some((core, _)) = self.moving {
+            let mut connection = self.wire.connection.borrow_mut();
+            let has_calls = self.wire.parked.len() > 0 || !self.unstarted.is_empty();
+            if has_calls || connection.open_streams() > suspended {
+                return None;
+            }
+            if !self.front.incoming.is_stopping()
+                && let Some(state) = connection.suspend()
+            {
+                let calls = self.wire.streaming.suspended.take();
+                return Some(Outcome::Moves(core, Box::new(MovedConnection { state, calls })));
+            }
+            self.give_up_move(Instant::now());
+        }
+        if suspended > 0 {
+            self.resume_calls();
+        }
+        None
+    }
+
+    fn give_up_move(&mut self, now: Instant) {
+        self.moving = None;
+        self.stays_until = now + self.retry_delay;
+        self.retry_delay = MOVE_RETRY_DELAY_MAX.min(2 * self.retry_delay);
+        self.wire.streaming.withdraw_handovers();
+    }
+
+    #[cold]
+    fn resume_calls(&self) {
+        for call in self.wire.streaming.suspended.take() {
+            // Like its headers, which are gone. Another core has admitted them, so a failure is ignored.
+            let held = self.origin.memory.hold_request(call.state.metadata_bytes());
+            let exchange = Exchange::new(self.wire, call.stream, held.ok().flatten());
+            grpc::resume(self.front, self.origin, call, exchange);
+        }
     }
 
     /// Tracks backed-up output. As with a large response, a client that stalls for minutes is

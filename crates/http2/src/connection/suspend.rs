@@ -2,14 +2,17 @@
 
 use std::mem::{replace, take};
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 
 use super::{BdpPing, Block, Connection, Expecting, PeerLimits, Side};
 use crate::flood_limit::FloodLimit;
 use crate::hpack::{Decoder, Encoder};
-use crate::stream::Credit;
+use crate::stream::{Credit, End, Stream};
 
-/// A connection without streams or output: what its client has to agree with.
+/// A connection is not suspended while its streams have more data to send, which would be copied.
+const COPIED_BYTES_MAX: usize = 4 << 20;
+
+/// A connection without its output: what its client has to agree with.
 pub struct Suspended {
     limits: PeerLimits,
     partial: Vec<u8>,
@@ -23,15 +26,41 @@ pub struct Suspended {
     credit: Credit,
     window: i64,
     stream_window: i64,
+    window_offset_max: i64,
+    streams: Vec<SuspendedStream>,
+}
+
+/// A [`Stream`] whose response has begun and goes on.
+struct SuspendedStream {
+    id: u32,
+    body: Vec<u8>,
+    missing: Option<u64>,
+    credit: Credit,
+    is_received: bool,
+    window_offset: i64,
+    chunk: Option<Bytes>,
+}
+
+impl SuspendedStream {
+    fn new(id: u32, stream: Stream<impl Buf>) -> SuspendedStream {
+        let Stream { body, missing, credit, is_received, window_offset, chunk, .. } = stream;
+        let chunk = chunk.map(|mut chunk| chunk.copy_to_bytes(chunk.remaining()));
+        SuspendedStream { id, body, missing, credit, is_received, window_offset, chunk }
+    }
 }
 
 impl<D: Buf> Connection<D> {
-    /// Takes the state of an established connection that has no streams and no output, and is not
-    /// shutting down. This one must not be used afterwards.
+    /// Takes the state of an established connection that is not shutting down, and whose streams are
+    /// all in the middle of a response. Afterwards, only its output may be used. That must be sent
+    /// before the output of the resumed connection.
     pub fn suspend(&mut self) -> Option<Suspended> {
-        let is_idle = self.streams.is_empty() && self.out.is_empty();
+        let goes_on =
+            |it: &Stream<D>| it.is_responded && !it.is_ignored && matches!(it.end, End::Open);
+        let chunks = self.streams.values().filter_map(|stream| stream.chunk.as_ref());
+        let can_move = self.streams.values().all(goes_on)
+            && chunks.map(Buf::remaining).sum::<usize>() <= COPIED_BYTES_MAX;
         let is_serving = self.expecting == Expecting::Anything && self.goaway_acked.is_none();
-        (is_idle && is_serving).then(|| Suspended {
+        (can_move && is_serving).then(|| Suspended {
             limits: self.limits.clone(),
             partial: take(&mut self.partial),
             block: self.block.take(),
@@ -44,12 +73,20 @@ impl<D: Buf> Connection<D> {
             credit: replace(&mut self.credit, Credit::new(0)),
             window: self.window,
             stream_window: self.stream_window,
+            window_offset_max: self.window_offset_max,
+            streams: take(&mut self.streams)
+                .into_iter()
+                .map(|(id, it)| SuspendedStream::new(id, it))
+                .collect(),
         })
     }
 
     /// Continues a suspended connection.
-    pub fn resume(state: Suspended) -> Connection<D> {
-        Connection {
+    pub fn resume(state: Suspended) -> Connection<D>
+    where
+        D: From<Bytes>,
+    {
+        let mut connection = Connection {
             expecting: Expecting::Anything,
             partial: state.partial,
             block: state.block,
@@ -64,7 +101,29 @@ impl<D: Buf> Connection<D> {
             out: Vec::new(),
             window: state.window,
             stream_window: state.stream_window,
+            window_offset_max: state.window_offset_max,
             ..Connection::new(Side::Server, state.limits)
+        };
+        for suspended in state.streams {
+            let SuspendedStream { id, body, missing, credit, is_received, window_offset, chunk } =
+                suspended;
+            let has_chunk = chunk.is_some();
+            connection.body_bytes += body.capacity();
+            let chunk = chunk.map(D::from);
+            let stream = Stream {
+                body,
+                credit,
+                is_received,
+                window_offset,
+                chunk,
+                is_responded: true,
+                ..Stream::new(0, missing)
+            };
+            connection.streams.insert(id, stream);
+            if has_chunk {
+                connection.schedule(id);
+            }
         }
+        connection
     }
 }

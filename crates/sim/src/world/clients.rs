@@ -6,7 +6,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::txn::{Allowance, TxnError};
 use cored_store::types::KeyRange;
-use cored_store::watch::{StreamId, WatchInput};
+use cored_store::watch::{StreamId, SuspendedStream, WatchInput};
 use pb::watch_request::RequestUnion;
 
 use super::{CoreIndex, World};
@@ -130,7 +130,10 @@ impl World {
         if self.streams.len() >= STREAMS_MAX || self.streams.len() > 3 && self.random.one_in(2) {
             let at = self.random.index(self.streams.len());
             let (&stream, &place) = self.streams.iter().nth(at).expect("an index below the length");
-            let (what, input) = match self.random.below(4) {
+            if self.suspending.contains(&stream) {
+                return;
+            }
+            let (what, input) = match self.random.below(6) {
                 0 => {
                     self.checker.watch_cancel_requested(stream);
                     // The ID of the stream's only watcher.
@@ -141,6 +144,10 @@ impl World {
                 1 => {
                     let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
                     ("requests progress", WatchInput::Request(watch_request(progress)))
+                }
+                2 | 3 => {
+                    self.suspending.insert(stream);
+                    ("begins to move", WatchInput::Suspend)
                 }
                 _ => {
                     self.streams.remove(&stream);
@@ -170,6 +177,37 @@ impl World {
         let user = if is_forbidden { Users::former() } else { Users::root() };
         self.input(place, Input::Watch(StreamId(stream), WatchInput::Identified(user)));
         self.input(place, Input::Watch(StreamId(stream), WatchInput::Request(request)));
+    }
+
+    pub(super) fn receive_a_watch_response(&mut self) {
+        if !self.unreceived.is_empty() {
+            let at = self.random.index(self.unreceived.len());
+            let (place, stream, bytes) = self.unreceived.remove(at);
+            self.input(place, Input::Watch(stream, WatchInput::Sent { bytes }));
+        }
+    }
+
+    /// Continues a stream on any core of its member, after the last responses from its old core.
+    pub(super) fn resume_watch(
+        &mut self,
+        member: usize,
+        id: StreamId,
+        state: Box<SuspendedStream>,
+    ) {
+        let stream = id.0;
+        self.suspending.remove(&stream);
+        let place = (member, self.random.index(self.members[member].cores.len()));
+        let core = self.members[member].cores[place.1].who;
+        self.log(Actor::Watch(stream), format_args!("continues at {core}"));
+        self.streams.insert(stream, place);
+        let mut unread_bytes = 0;
+        for (at, _, bytes) in self.unreceived.iter_mut().filter(|(_, of, _)| *of == id) {
+            *at = place;
+            unread_bytes += *bytes;
+        }
+        let open = WatchInput::Open { client: stream / 2, owner: stream / 4 };
+        self.input(place, Input::Watch(id, open));
+        self.input(place, Input::Watch(id, WatchInput::Resume { state, unread_bytes }));
     }
 
     pub(super) fn move_a_range(&mut self) {

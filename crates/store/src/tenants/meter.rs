@@ -141,6 +141,19 @@ impl WatcherQuota {
     }
 }
 
+impl Clone for WatcherSlot {
+    fn clone(&self) -> WatcherSlot {
+        self.0[Kind::Watchers].add(1);
+        WatcherSlot(Arc::clone(&self.0))
+    }
+}
+
+impl PartialEq for WatcherSlot {
+    fn eq(&self, other: &WatcherSlot) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 impl Drop for WatcherSlot {
     fn drop(&mut self) {
         self.0[Kind::Watchers].add(-1);

@@ -14,6 +14,7 @@ mod assembly;
 mod catch_up;
 mod pins;
 mod release;
+mod suspension;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +35,7 @@ use crate::types::{CoreId, KeyRange, Revision};
 use assembly::Assembly;
 use catch_up::ReadBudget;
 use pins::{HistoryPins, Pin};
+pub use suspension::SuspendedStream;
 
 /// The watch ID of responses that address no watcher, or all of a stream's watchers.
 const NO_WATCH_ID: i64 = -1;
@@ -125,6 +127,8 @@ pub enum Action {
     /// Send encoded `WatchResponse`s. [`WatchInput::Sent`] must report their length once they are
     /// sent.
     Send { stream: StreamId, responses: MessageRun },
+    /// The stream has ended here. It continues with [`WatchInput::Resume`], after all its responses.
+    Suspended { stream: StreamId, state: Box<SuspendedStream> },
 }
 
 /// Hub statistics, for metrics and tests.
@@ -179,6 +183,8 @@ pub struct Hub {
     progress_at: Option<Revision>,
     /// When each stream's next progress notifications are due.
     progress_due: BTreeSet<(u64, StreamId)>,
+    /// The streams that have got [`WatchInput::Suspend`].
+    suspending: Vec<StreamId>,
     sent_events: u64,
 }
 
@@ -215,8 +221,10 @@ impl Hub {
         now: Now,
         out: &mut Vec<Action>,
     ) {
-        let is_request =
-            !matches!(input, WatchInput::Open { .. } | WatchInput::Sent { .. } | WatchInput::Close);
+        let is_request = matches!(
+            input,
+            WatchInput::Identified(_) | WatchInput::Request(_) | WatchInput::Rejected(_)
+        );
         if is_request
             && let Some(stream) = self.streams.get_mut(&id)
             // Apply backpressure: further responses would use unbounded memory.
@@ -237,6 +245,10 @@ impl Hub {
             WatchInput::Request(request) => self.request(id, request, auth, now, out),
             WatchInput::Rejected(reason) => self.reject(id, reason, now.watermark, out),
             WatchInput::Sent { bytes } => self.sent(id, bytes, auth, now, out),
+            WatchInput::Suspend => self.suspending.push(id),
+            WatchInput::Resume { state, unread_bytes } => {
+                self.resume(id, (*state, unread_bytes), auth, now, out);
+            }
             WatchInput::Close => self.close(id, out),
         }
     }
@@ -254,6 +266,15 @@ impl Hub {
             slow: self.watchers.iter().filter(|watcher| watcher.is_slow()).count(),
             pending: self.pending.len(),
         }
+    }
+
+    /// What this core's watchers count toward [`HubConfig::watchers_max`].
+    pub fn watchers_weight(&self) -> usize {
+        self.shares.watchers_weight()
+    }
+
+    pub fn config(&self) -> &HubConfig {
+        &self.config
     }
 
     /// Total events sent, counted once per recipient watcher.
@@ -364,7 +385,7 @@ impl Hub {
             phase: Phase::Queued,
             quiet: true,
             batch: Vec::new(),
-            _slot: slot,
+            slot,
         });
         stream.watchers.insert(watch_id, index);
         let created = pb::WatchResponse { watch_id, created: true, ..pb::WatchResponse::default() };

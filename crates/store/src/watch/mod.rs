@@ -18,7 +18,7 @@ mod slots;
 mod watcher;
 
 pub use event::Event;
-pub use hub::{Action, Counts, Hub, HubConfig, Now};
+pub use hub::{Action, Counts, Hub, HubConfig, Now, SuspendedStream};
 pub use registry::{Registry, WatcherRange};
 pub use run::MessageRun;
 
@@ -67,6 +67,14 @@ pub enum WatchInput {
     /// The client has received this many bytes of responses.
     Sent {
         bytes: usize,
+    },
+    /// The stream's connection moves to another core. No request follows; see [`Hub::suspend`].
+    Suspend,
+    /// Follows `Open`, if the stream continues one that was suspended.
+    Resume {
+        state: Box<SuspendedStream>,
+        /// The size of the earlier responses that the client has not received yet.
+        unread_bytes: usize,
     },
     /// The stream was closed. Nothing more may be sent on it.
     Close,

@@ -51,6 +51,11 @@ impl ClientAccount {
         self.watchers.try_add(weight(keys))
     }
 
+    /// Accounts for a watcher that another core has admitted.
+    pub(super) fn adopt_watcher(&self, keys: &KeyRange) {
+        self.watchers.change(0, weight(keys));
+    }
+
     pub(super) fn remove_watcher(&self, keys: &KeyRange) {
         self.watchers.change(weight(keys), 0);
     }
@@ -71,6 +76,10 @@ impl Shares {
     pub(super) fn new(bytes_max: usize, watchers_max: usize, memory: ResponseMemory) -> Shares {
         let unread_bytes = Pool::new(bytes_max);
         Shares { memory, unread_bytes, watchers: Pool::new(watchers_max), ..Shares::default() }
+    }
+
+    pub(super) fn watchers_weight(&self) -> usize {
+        self.watchers.held()
     }
 
     /// Returns the client's account for a new stream.

@@ -71,7 +71,7 @@ pub(super) struct Watcher {
     /// Scratch space for `release`: the indexes of this watcher's events.
     pub(super) batch: Vec<u32>,
     /// Counts the watcher toward its user's limit.
-    pub(super) _slot: Option<WatcherSlot>,
+    pub(super) slot: Option<WatcherSlot>,
 }
 
 impl Watcher {

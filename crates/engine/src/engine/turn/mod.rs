@@ -13,7 +13,7 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{HeldValues, ReplacedLayers, ValueRead};
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, KeyRange, LaneId, Retention};
-use cored_store::watch::{HubConfig, MessageRun, StreamId, WatchInput};
+use cored_store::watch::{HubConfig, MessageRun, StreamId, SuspendedStream, WatchInput};
 
 use crate::engine::message::CoreMessage;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
@@ -173,6 +173,8 @@ pub enum Effect {
     /// [`Effects::watch`] cancels a watcher of this stream because it needs a corrupt block. The
     /// drive loop may fail the stream instead, so that its client resumes at another member.
     CorruptWatch(StreamId),
+    /// This stream has ended on this core. [`Effects::watch`] has its last responses.
+    SuspendedWatch(StreamId, Box<SuspendedStream>),
     /// For each lane, the latest entry that this core's log no longer needs.
     Recycle(Arc<[Cut]>),
     /// This member has lost entries that it acknowledged, or its log conflicts with the leader's.

@@ -13,6 +13,9 @@ use crate::types::Revision;
 /// While a clone exists, garbage collection keeps the history from this revision on.
 pub(super) type Pin = Arc<Revision>;
 
+/// A watcher's pin and its expiry time.
+pub(super) type WatcherPin = (Pin, u64);
+
 /// Pin timeout. A watcher that is not live again by then counts as slow, and a compaction can
 /// cancel it.
 const PINNED_MS: u64 = 60_000;
@@ -23,8 +26,8 @@ const CHECK_INTERVAL_MS: u64 = 1000;
 pub(super) struct HistoryPins {
     /// For each large revision still waiting for the watermark, a pin on the revision before it.
     pending: Vec<Pin>,
-    /// Each watcher's pin and its expiry time, by watcher index.
-    watchers: BTreeMap<usize, (Pin, u64)>,
+    /// By watcher index.
+    watchers: BTreeMap<usize, WatcherPin>,
     checked_ms: u64,
 }
 
@@ -43,6 +46,16 @@ impl HistoryPins {
         if let Some(pin) = self.pending.iter().min() {
             self.watchers.entry(index).or_insert((Arc::clone(pin), self.checked_ms + PINNED_MS));
         }
+    }
+
+    /// The pin that a watcher takes to another core: its own, or else `fresh`.
+    pub(super) fn export(&mut self, index: usize, fresh: Option<&Pin>) -> Option<WatcherPin> {
+        let fresh = fresh.map(|pin| (Arc::clone(pin), self.checked_ms + PINNED_MS));
+        self.watchers.remove(&index).or(fresh)
+    }
+
+    pub(super) fn import(&mut self, index: usize, pin: WatcherPin) {
+        self.watchers.insert(index, pin);
     }
 
     pub(super) fn of(&self, index: usize) -> Option<Pin> {

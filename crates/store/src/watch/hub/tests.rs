@@ -14,6 +14,7 @@ mod assembly;
 mod model;
 mod runs;
 mod shares;
+mod suspension;
 
 const S: StreamId = StreamId(7);
 
