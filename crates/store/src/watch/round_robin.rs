@@ -50,6 +50,16 @@ impl RoundRobin {
         None
     }
 
+    /// Dequeues the client's next watcher out of turn, if it `is_wanted` and is not its last.
+    pub(super) fn next_of(
+        &mut self,
+        client: (u64, u64),
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        let watchers = self.watchers.get_mut(&client).filter(|watchers| watchers.len() > 1)?;
+        watchers.pop_front_if(|watcher| is_wanted(*watcher))
+    }
+
     /// Dequeues a watcher of the last client of the last owner.
     fn take(&mut self, owner: u64, client: u64) -> Option<u64> {
         let watchers = self.watchers.get_mut(&(owner, client))?;

@@ -119,6 +119,19 @@ impl Shares {
         self.waiting.push(account.id(), watcher);
     }
 
+    /// See [`RoundRobin::next_of`]. The client must have room for `more` bytes.
+    pub(super) fn next_of(
+        &mut self,
+        account: &ClientAccount,
+        more: usize,
+        is_wanted: impl Fn(u64) -> bool,
+    ) -> Option<u64> {
+        if !self.has_room(account, more) {
+            return None;
+        }
+        self.waiting.next_of(account.id(), is_wanted)
+    }
+
     /// Dequeues the next watcher whose client has room for `more` bytes, or is gone. Each of the
     /// `reads` in flight may return as much.
     pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {

@@ -12,6 +12,9 @@ use crate::types::Revision;
 /// it bounds the memory used for history.
 const READS_MAX: usize = 16;
 
+/// How many watchers can get the events of one read. Each takes about as long to encode them.
+const SHARING_MAX: usize = 4;
+
 /// A registering watcher that buffers more than this falls back to reading history.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
@@ -95,15 +98,64 @@ impl Hub {
             if let Some(Err(reason)) = assembly.map(|it| self.complete(index, &events, it, out)) {
                 return self.unreadable(watcher, reason, out);
             }
-            self.send_events(index, &events, through.max(self.w), out);
-            let entry = self.watchers.at(index);
-            entry.next = entry.next.max(through.next());
-            match entry.phase {
-                Phase::Reading { until } if through >= until => self.register(index, true, out),
-                _ => self.queue(index, out),
-            }
+            self.send_history(index, &events, through, out);
         }
         self.start_reads(out);
+    }
+
+    /// Sends the events that were read for a watcher, which are complete up to `through`. Its stream's
+    /// next watchers get them too, if they would read the same: those often fall behind together, and
+    /// their reads all burden the core that has the keys.
+    fn send_history(
+        &mut self,
+        first: usize,
+        events: &[Event],
+        through: Revision,
+        out: &mut Vec<Action>,
+    ) {
+        let reader = self.watchers.get(first);
+        let from = reader.next;
+        let is_caught_up = matches!(reader.phase, Phase::Reading { until } if through >= until);
+        let mut served = Vec::new();
+        let mut next = Some(first);
+        while let Some(index) = next {
+            self.send_events(index, events, through.max(self.w), out);
+            let entry = self.watchers.at(index);
+            entry.next = entry.next.max(through.next());
+            served.push(index);
+            let may_share = served.len() < SHARING_MAX && from >= self.compacted;
+            next = if may_share { self.dequeue_companion(first, from) } else { None };
+            if next.is_some() {
+                self.read_budget.spend(events);
+            }
+        }
+        for index in served {
+            if is_caught_up && self.reads.len() < READS_MAX {
+                self.register(index, true, out);
+            } else {
+                self.queue(index, out);
+            }
+        }
+    }
+
+    /// Dequeues the next watcher of the same stream, if it wants what `reader` has read at `from`.
+    fn dequeue_companion(&mut self, reader: usize, from: Revision) -> Option<usize> {
+        let reader = self.watchers.get(reader);
+        let stream = &self.streams[&reader.stream];
+        if stream.waiting_bytes > self.config.waiting_bytes_max {
+            return None;
+        }
+        let is_companion = |number| {
+            self.watchers.find(number).map(|index| self.watchers.get(index)).is_some_and(|it| {
+                it.stream == reader.stream
+                    && it.next == from
+                    && it.wants.previous == reader.wants.previous
+                    && it.range == reader.range
+            })
+        };
+        let number =
+            self.shares.next_of(&stream.unread, self.config.history_bytes, is_companion)?;
+        self.watchers.find(number)
     }
 
     /// Handles a successful [`Action::Register`]: every shard has added the watcher. `events` are

@@ -155,3 +155,24 @@ fn an_owner_leaves_watchers_to_others_however_many_connections_it_has() {
     assert_eq!((1..20).map(|client| fill(client, 1)).sum::<usize>(), 3001);
     assert_eq!(fill(20, 2), 500);
 }
+
+#[test]
+fn watchers_of_a_stream_that_need_the_same_history_share_a_read() {
+    let mut harness = Harness::at(9);
+    let from = |start_revision| pb::WatchCreateRequest { start_revision, ..on("a") };
+    // The first ones take all reads, so the others queue.
+    let starts = [5; 18].into_iter().chain([6, 5]);
+    starts.for_each(|start| harness.create(from(start)));
+    let is_read = |action: &Action| matches!(action, Action::History { .. });
+    harness.actions.retain(is_read);
+    let (watcher, _) = harness.expect_history();
+    harness.actions.clear();
+    let events = vec![put("a", 5, "x")];
+    harness.call(|hub, _, out| hub.history(watcher, events, (Revision(6), 0), out));
+    for watch_id in [0, 16, 17] {
+        let response = harness.response();
+        assert_eq!((response.watch_id, revisions(&response)), (watch_id, vec![5]));
+    }
+    assert_eq!(harness.expect_history().1, Revision(6), "this one starts elsewhere");
+    harness.assert_idle();
+}
