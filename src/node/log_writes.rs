@@ -16,6 +16,7 @@ pub(super) struct LogWrites {
     /// The log's counters as last seen.
     groups_started: u64,
     groups_finished: u64,
+    job_steps: u64,
 }
 
 impl LogWrites {
@@ -25,12 +26,20 @@ impl LogWrites {
             timer: None,
             groups_started: stats.groups_started,
             groups_finished: stats.groups_finished,
+            job_steps: stats.job_steps,
         }
     }
 
     pub(super) fn begin_turn<D: Disk>(&mut self, log: &mut Log<D>, now: Instant) {
-        self.pacer.advance(now);
+        if !self.pacer.is_idle() {
+            self.pacer.advance(now);
+            self.apply(log);
+        }
+    }
+
+    fn apply<D: Disk>(&self, log: &mut Log<D>) {
         log.hold_back(self.pacer.holds_back());
+        log.hold_back_jobs(self.pacer.holds_back_jobs());
     }
 
     /// Call before a turn appends its records.
@@ -50,13 +59,13 @@ impl LogWrites {
         now: impl FnOnce() -> Instant,
     ) {
         let stats = log.stats();
-        if stats.groups_started == self.groups_started
-            && stats.groups_finished == self.groups_finished
-        {
-            return;
+        let has_changed = stats.groups_started != self.groups_started
+            || stats.groups_finished != self.groups_finished
+            || stats.job_steps != self.job_steps;
+        if has_changed {
+            self.count(&stats, metrics, now());
+            self.apply(log);
         }
-        self.count(&stats, metrics, now());
-        log.hold_back(self.pacer.holds_back());
     }
 
     fn count(&mut self, stats: &Stats, metrics: &CoreMetrics, now: Instant) {
@@ -69,12 +78,19 @@ impl LogWrites {
                 metrics.durations.wal_fsync_fine.observe(took);
             }
         }
+        for _ in self.job_steps..stats.job_steps {
+            self.pacer.job_step_started(now);
+        }
+        self.job_steps = stats.job_steps;
         self.groups_started = stats.groups_started;
         self.groups_finished = stats.groups_finished;
     }
 
     /// Ready when the pacer needs a turn.
     pub(super) fn poll_due<D: Disk>(&mut self, log: &Log<D>, cx: &mut Context<'_>) -> Poll<()> {
+        if self.pacer.is_idle() {
+            return Poll::Pending;
+        }
         let Some(due) = self.pacer.turn_due(log.is_holding_back()) else { return Poll::Pending };
         let wait = due - Instant::now();
         if wait.is_zero() {

@@ -121,6 +121,15 @@ pub trait Disk {
     /// Stops deferring background work.
     fn hurry(&mut self) {}
 
+    /// While this is set, `prepare` and `retire` start no further operation. The first `reap` after
+    /// it is cleared does. A disk may ignore it.
+    fn hold_back_jobs(&mut self, _holds_back: bool) {}
+
+    /// How many operations `prepare` and `retire` have started.
+    fn job_steps(&self) -> u64 {
+        0
+    }
+
     /// Starts a durable write of whole blocks, whose completion carries `token`. If this returns an
     /// error, the write counts as failed.
     fn write(

@@ -241,6 +241,14 @@ impl<D: Disk> Log<D> {
         self.is_held_back = is_held_back;
     }
 
+    /// Like [`Log::hold_back`], for the steps that create and remove segments. It has no effect if
+    /// the next segment will be needed soon, so it must be repeated as the log grows.
+    pub fn hold_back_jobs(&mut self, holds_back: bool) {
+        let CurrentSegment { header, offset_bytes, .. } = self.current;
+        let is_urgent = self.ready.is_empty() && offset_bytes > header.segment_bytes / 4 * 3;
+        self.disk.hold_back_jobs(holds_back && !is_urgent);
+    }
+
     /// Whether a group waits because of [`Log::hold_back`].
     pub fn is_holding_back(&self) -> bool {
         self.is_held_back && self.queue.groups() == 1
@@ -358,13 +366,14 @@ impl<D: Disk> Log<D> {
 
     /// Counters since the log was opened.
     pub fn stats(&self) -> Stats {
-        self.stats
+        Stats { job_steps: self.disk.job_steps(), ..self.stats }
     }
 
     /// Blocks until all appended records are durable, and returns the latest durable sequence.
     /// Fails if the disk has no space for the next segment.
     pub fn flush(&mut self) -> Result<Sequence, Error> {
         self.is_held_back = false;
+        self.disk.hold_back_jobs(false);
         self.submit()?;
         while self.pending() {
             if self.is_stuck() && !self.disk.is_busy() {

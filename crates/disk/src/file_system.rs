@@ -181,7 +181,7 @@ impl File for fs::File {
 
     fn sync(&self) -> io::Result<()> {
         step()?;
-        wait_for_turn(FileOperation::Write, 0);
+        wait_for_turn(FileOperation::Sync, 0);
         self.sync_all()
     }
 

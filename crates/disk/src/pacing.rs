@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! logs                    55 %. They wait between writes, which makes their groups larger
-//! other writes and syncs  30 %, such as those of checkpoints
+//! other writes and syncs  30 %, of checkpoints, and to create and remove segments
 //! reads                   what these two leave of 90 %
 //! ```
 //!
@@ -24,9 +24,6 @@ use std::time::{Duration, Instant};
 const LOG_SHARE: f64 = 0.55;
 const WRITE_SHARE: f64 = 0.3;
 const TOTAL_SHARE: f64 = 0.9;
-
-/// A log's write is durable, so it also flushes the disk's cache.
-const OPERATIONS_PER_LOG_WRITE: u64 = 2;
 
 /// Volumes count a larger request as several operations.
 const OPERATION_BYTES: usize = 256 << 10;
@@ -66,6 +63,7 @@ static LOG_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::
 pub(crate) enum FileOperation {
     Read,
     Write,
+    Sync,
 }
 
 /// Blocks until the data directory's disk has room for an operation on `bytes`.
@@ -142,7 +140,13 @@ impl DiskPacer {
 
     /// Returns when an operation on a file may start.
     fn reserve_file(&self, operation: FileOperation, bytes: usize, now: Instant) -> Instant {
-        let operations = bytes.div_ceil(OPERATION_BYTES).max(1) as u32;
+        let operations = match operation {
+            FileOperation::Read | FileOperation::Write => {
+                bytes.div_ceil(OPERATION_BYTES).max(1) as u32
+            }
+            // It writes the journal, and flushes the disk's cache.
+            FileOperation::Sync => 2,
+        };
         self.operations.fetch_add(operations.into(), Relaxed);
         let has_active_log = now < self.time_at(&self.log_ns) + LOG_IDLE;
         let Some(interval) = self.interval(now).filter(|_| has_active_log) else { return now };
@@ -151,13 +155,15 @@ impl DiskPacer {
         match operation {
             FileOperation::Read => start,
             // A checkpoint has one write in flight, and would starve in a queue with all reads.
-            FileOperation::Write => self.take(&self.write_ns, length.div_f64(WRITE_SHARE), now),
+            FileOperation::Write | FileOperation::Sync => {
+                self.take(&self.write_ns, length.div_f64(WRITE_SHARE), now)
+            }
         }
     }
 
     /// Accounts for a log's write that has just started. Returns when its next one may.
     fn reserve_log(&self, now: Instant) -> Option<Instant> {
-        let length = self.interval(now)? * OPERATIONS_PER_LOG_WRITE as u32;
+        let length = self.interval(now)?;
         self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
         let of_share = length.div_f64(LOG_SHARE);
         Some(self.take(&self.log_ns, of_share, now) + of_share)
@@ -193,6 +199,8 @@ pub struct LogPacer<'a> {
     in_flight: VecDeque<Instant>,
     /// Set until the log's share has room for another write.
     next_write: Option<Instant>,
+    /// Likewise for the next step that creates or removes a segment.
+    next_job_step: Option<Instant>,
     /// The writes since a record has last queued behind one.
     lone_writes: u32,
     /// When the core, while it was running, first saw that the oldest write is late. Without that,
@@ -219,6 +227,7 @@ impl<'a> LogPacer<'a> {
             disk,
             in_flight: VecDeque::new(),
             next_write: None,
+            next_job_step: None,
             lone_writes: LONE_WRITES,
             seen_late: None,
             stalled: None,
@@ -227,10 +236,17 @@ impl<'a> LogPacer<'a> {
         }
     }
 
-    /// Call at the start of each turn of the core.
+    /// Whether nothing is held back, and no write has stalled lately. [`LogPacer::advance`] and
+    /// [`LogPacer::turn_due`] then need not be called.
     #[inline]
+    pub fn is_idle(&self) -> bool {
+        self.next_write.is_none() && self.next_job_step.is_none() && self.stalled.is_none()
+    }
+
+    /// Call at the start of each turn of the core.
     pub fn advance(&mut self, now: Instant) {
         self.next_write.take_if(|next| now >= *next);
+        self.next_job_step.take_if(|next| now >= *next);
         if self.check_due().is_some_and(|due| now >= due) {
             self.seen_late = Some(now);
         }
@@ -242,15 +258,17 @@ impl<'a> LogPacer<'a> {
         self.next_write.is_some() && self.lone_writes < LONE_WRITES
     }
 
+    pub fn holds_back_jobs(&self) -> bool {
+        self.next_job_step.is_some()
+    }
+
     /// When the core must take a turn. `has_records` says that some wait for a write.
-    #[inline]
     pub fn turn_due(&self, has_records: bool) -> Option<Instant> {
         let write_due = self.next_write.filter(|_| has_records && self.holds_back());
-        write_due.into_iter().chain(self.check_due()).min()
+        [write_due, self.next_job_step, self.check_due()].into_iter().flatten().min()
     }
 
     /// When to check whether the oldest write is late. That costs a timer, so it needs a reason.
-    #[inline]
     fn check_due(&self) -> Option<Instant> {
         if self.stalled.is_none() || self.seen_late.is_some() {
             return None;
@@ -266,11 +284,21 @@ impl<'a> LogPacer<'a> {
     pub fn write_started(&mut self, now: Instant) {
         self.in_flight.push_back(now);
         self.lone_writes = self.lone_writes.saturating_add(1);
-        self.disk.operations.fetch_add(OPERATIONS_PER_LOG_WRITE, Relaxed);
+        self.disk.operations.fetch_add(1, Relaxed);
         // A write that was not held back must not delay later ones, or other work.
         if self.next_write.is_none() {
             self.next_write = self.disk.reserve_log(now);
         }
+    }
+
+    pub fn job_step_started(&mut self, now: Instant) {
+        if self.next_job_step.is_some() {
+            self.disk.operations.fetch_add(1, Relaxed);
+            return;
+        }
+        let next = self.disk.reserve_file(FileOperation::Write, 0, now);
+        // Even if that is now, one step must not start the next before it has been accounted for.
+        self.next_job_step = self.disk.interval(now).map(|_| next);
     }
 
     /// Returns how long the oldest write has taken.

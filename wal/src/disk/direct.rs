@@ -85,6 +85,10 @@ pub struct DirectDisk {
     writes_started: u64,
     jobs: VecDeque<Job>,
     running: Option<RunningJob>,
+    /// Whether the next step of `running` has not been started; see [`Disk::hold_back_jobs`].
+    is_step_due: bool,
+    holds_back_jobs: bool,
+    job_steps: u64,
     /// Removed files whose blocks are freed when no other job is queued.
     deferred: VecDeque<RunningJob>,
     /// Free blocks immediately, because the disk is full or the log is closing.
@@ -135,6 +139,9 @@ impl DirectDisk {
             writes_started: 0,
             jobs: VecDeque::new(),
             running: None,
+            is_step_due: false,
+            holds_back_jobs: false,
+            job_steps: 0,
             deferred: VecDeque::new(),
             releases_now: false,
             out_of_space: false,
@@ -249,6 +256,11 @@ impl DirectDisk {
     }
 
     fn start_step(&mut self) -> io::Result<()> {
+        self.is_step_due = self.holds_back_jobs && !self.releases_now;
+        if self.is_step_due {
+            return Ok(());
+        }
+        self.job_steps += 1;
         let running = self.running.as_ref().expect("a job is running");
         let operation = running.operation(self.directory.fd());
         // SAFETY: the operation points into `running`, which is kept until the completion is
@@ -502,6 +514,14 @@ impl Disk for DirectDisk {
         self.releases_now = true;
     }
 
+    fn hold_back_jobs(&mut self, holds_back: bool) {
+        self.holds_back_jobs = holds_back;
+    }
+
+    fn job_steps(&self) -> u64 {
+        self.job_steps
+    }
+
     fn write(
         &mut self,
         token: u64,
@@ -523,6 +543,9 @@ impl Disk for DirectDisk {
 
     /// Processes backend completions until one has to be reported to the log.
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>> {
+        if self.is_step_due {
+            self.start_step()?;
+        }
         while let Some((id, result)) = self.backend.next(wait)? {
             let cancelled = result.as_ref().is_err_and(is_cancelled);
             if id == JOB {
@@ -547,7 +570,7 @@ impl Disk for DirectDisk {
     }
 
     fn is_busy(&self) -> bool {
-        self.backend.in_flight() > 0
+        self.backend.in_flight() > 0 || self.is_step_due
     }
 
     /// A blocking eventfd. The caller that waits for it must also read it; the disk never does.

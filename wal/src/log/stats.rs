@@ -20,6 +20,8 @@ pub struct Stats {
     /// Bytes written in finished groups, padding included.
     pub bytes: u64,
     pub seals: u64,
+    /// Operations that were started to create and remove segments.
+    pub job_steps: u64,
     /// Segments that the log has moved on to.
     pub segments: u64,
     /// How often a group needed the next segment before its creation had even started. Waiting for

@@ -59,19 +59,19 @@ struct Device {
 }
 
 impl Device {
-    /// Returns when operations that start now complete.
-    fn submit(&mut self, operations: u64, now_us: u64) -> u64 {
+    /// Returns when an operation that starts now completes.
+    fn submit(&mut self, now_us: u64) -> u64 {
         match self.disk {
             Disk::Limited(per_s, until_us) if now_us < until_us => {
                 if now_us / PERIOD_US > self.period {
                     self.period = now_us / PERIOD_US;
                     self.used = 0;
                 }
-                if self.used + operations > per_s * PERIOD_US / SECOND {
+                if self.used >= per_s * PERIOD_US / SECOND {
                     self.period += 1;
                     self.used = 0;
                 }
-                self.used += operations;
+                self.used += 1;
                 now_us.max(self.period * PERIOD_US) + OPERATION_US
             }
             Disk::Slow(each_us) => now_us + each_us,
@@ -117,7 +117,7 @@ impl Log<'_> {
         }
         self.writing = std::mem::take(&mut self.waiting);
         self.pacer.write_started(now);
-        self.done_us = device.submit(OPERATIONS_PER_LOG_WRITE, now_us);
+        self.done_us = device.submit(now_us);
     }
 }
 
@@ -138,7 +138,7 @@ fn run(disk: Disk, load: Load, seconds: u64) -> Outcome {
         logs.iter_mut().for_each(|log| log.turn(load, &mut device, now_us, &mut outcome));
         for (operation, until_us, has_turn) in threads.iter_mut().filter(|it| it.1 <= now_us) {
             if *has_turn {
-                *until_us = device.submit(1, now_us);
+                *until_us = device.submit(now_us);
                 outcome.reads += u64::from(*operation == FileOperation::Read);
                 outcome.file_writes += u64::from(*operation == FileOperation::Write);
             } else {
@@ -153,7 +153,7 @@ fn run(disk: Disk, load: Load, seconds: u64) -> Outcome {
 
 #[test]
 fn logs_stay_below_a_limit_instead_of_waiting_for_its_period() {
-    for (per_s, logs, p99_ms) in [(500, 1, 10), (500, 2, 20), (3000, 1, 3), (3000, 8, 12)] {
+    for (per_s, logs, p99_ms) in [(500, 1, 5), (500, 2, 10), (3000, 1, 2), (3000, 8, 7)] {
         let outcome = run(Disk::Limited(per_s, u64::MAX), Load { logs, ..CLIENTS }, 60);
         let measured = outcome.p99_ms(1..60);
         assert!(measured <= p99_ms, "{per_s} per second, {logs} logs: {measured} ms");
