@@ -14,20 +14,12 @@ pub(super) struct LogWrites {
     /// Most disks never need it.
     timer: Option<Timer>,
     /// The log's counters as last seen.
-    groups_started: u64,
-    groups_finished: u64,
-    job_steps: u64,
+    seen: Stats,
 }
 
 impl LogWrites {
     pub(super) fn new(stats: &Stats, disk: &'static DiskPacer) -> LogWrites {
-        LogWrites {
-            pacer: LogPacer::new(disk),
-            timer: None,
-            groups_started: stats.groups_started,
-            groups_finished: stats.groups_finished,
-            job_steps: stats.job_steps,
-        }
+        LogWrites { pacer: LogPacer::new(disk), timer: None, seen: *stats }
     }
 
     pub(super) fn begin_turn<D: Disk>(&mut self, log: &mut Log<D>, now: Instant) {
@@ -59,9 +51,9 @@ impl LogWrites {
         now: impl FnOnce() -> Instant,
     ) {
         let stats = log.stats();
-        let has_changed = stats.groups_started != self.groups_started
-            || stats.groups_finished != self.groups_finished
-            || stats.job_steps != self.job_steps;
+        let has_changed = stats.groups_started != self.seen.groups_started
+            || stats.groups_finished != self.seen.groups_finished
+            || stats.job_steps != self.seen.job_steps;
         if has_changed {
             self.count(&stats, metrics, now());
             self.apply(log);
@@ -69,21 +61,20 @@ impl LogWrites {
     }
 
     fn count(&mut self, stats: &Stats, metrics: &CoreMetrics, now: Instant) {
-        for _ in self.groups_started..stats.groups_started {
+        for _ in self.seen.groups_started..stats.groups_started {
             self.pacer.write_started(now);
         }
-        for _ in self.groups_finished..stats.groups_finished {
+        self.pacer.add_written(stats.bytes - self.seen.bytes);
+        for _ in self.seen.groups_finished..stats.groups_finished {
             if let Some(took) = self.pacer.write_finished(now) {
                 metrics.durations.wal_fsync.observe(took);
                 metrics.durations.wal_fsync_fine.observe(took);
             }
         }
-        for _ in self.job_steps..stats.job_steps {
+        for _ in self.seen.job_steps..stats.job_steps {
             self.pacer.job_step_started(now);
         }
-        self.job_steps = stats.job_steps;
-        self.groups_started = stats.groups_started;
-        self.groups_finished = stats.groups_finished;
+        self.seen = *stats;
     }
 
     /// Ready when the pacer needs a turn.

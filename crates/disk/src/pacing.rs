@@ -10,6 +10,9 @@
 //! reads                   what these two leave of 90 %
 //! ```
 //!
+//! If the stalls return while operations are well below their limit, the disk limits its bandwidth
+//! too. Other writes then get at most 60 % of that.
+//!
 //! Nothing waits on any other disk, however slow it is, and a single client never waits. Files wait
 //! only while a log is being written. After a while the pace rises until the stalls return, because
 //! the limit may have been lifted.
@@ -24,12 +27,16 @@ use std::time::{Duration, Instant};
 const LOG_SHARE: f64 = 0.55;
 const WRITE_SHARE: f64 = 0.3;
 const TOTAL_SHARE: f64 = 0.9;
+const BANDWIDTH_SHARE: f64 = 0.6;
 
 /// Volumes count a larger request as several operations.
 const OPERATION_BYTES: usize = 256 << 10;
 
 /// A lower limit is taken as this one.
 const OPERATIONS_PER_S_MIN: u64 = 200;
+
+/// Stalls at a lower bandwidth have another cause.
+const BYTES_PER_S_MIN: u64 = 32 << 20;
 
 /// A write that takes this long has stalled.
 const STALL: Duration = Duration::from_millis(10);
@@ -80,6 +87,9 @@ pub(crate) fn wait_for_turn(operation: FileOperation, bytes: usize) {
 pub struct DiskPacer {
     epoch: Instant,
     operations: AtomicU64,
+    written_bytes: AtomicU64,
+    /// The limit on those per second, or 0 if none was found.
+    bandwidth: AtomicU64,
     /// The time per operation at the limit, or 0 if none was ever found.
     interval_ns: AtomicU64,
     /// The period of its stalls, and when they were last seen.
@@ -96,6 +106,8 @@ impl DiskPacer {
         DiskPacer {
             epoch,
             operations: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            bandwidth: AtomicU64::new(0),
             interval_ns: AtomicU64::new(0),
             period_ns: AtomicU64::new(0),
             stalled_ns: AtomicU64::new(0),
@@ -144,21 +156,24 @@ impl DiskPacer {
             FileOperation::Read | FileOperation::Write => {
                 bytes.div_ceil(OPERATION_BYTES).max(1) as u32
             }
-            // It writes the journal, and flushes the disk's cache.
-            FileOperation::Sync => 2,
+            // It writes the journal, commits that, and flushes the disk's cache.
+            FileOperation::Sync => 3,
         };
         self.operations.fetch_add(operations.into(), Relaxed);
+        if operation == FileOperation::Write {
+            self.written_bytes.fetch_add(bytes as u64, Relaxed);
+        }
         let has_active_log = now < self.time_at(&self.log_ns) + LOG_IDLE;
         let Some(interval) = self.interval(now).filter(|_| has_active_log) else { return now };
         let length = interval * operations;
         let start = self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
-        match operation {
-            FileOperation::Read => start,
-            // A checkpoint has one write in flight, and would starve in a queue with all reads.
-            FileOperation::Write | FileOperation::Sync => {
-                self.take(&self.write_ns, length.div_f64(WRITE_SHARE), now)
-            }
+        if operation == FileOperation::Read {
+            return start;
         }
+        let transfer_ns = (bytes as u64 * 1_000_000_000).checked_div(self.bandwidth.load(Relaxed));
+        let transfer = Duration::from_nanos(transfer_ns.unwrap_or(0)).div_f64(BANDWIDTH_SHARE);
+        // A checkpoint has one write in flight, and would starve in a queue with all reads.
+        self.take(&self.write_ns, length.div_f64(WRITE_SHARE).max(transfer), now)
     }
 
     /// Accounts for a log's write that has just started. Returns when its next one may.
@@ -169,10 +184,27 @@ impl DiskPacer {
         Some(self.take(&self.log_ns, of_share, now) + of_share)
     }
 
-    /// Returns to the known limit, if this is its period.
-    fn recognize(&self, period: Duration, now: Instant) {
-        if is_same_period(Duration::from_nanos(self.period_ns.load(Relaxed)), period) {
-            self.stalled_ns.store(self.ns_at(now), Relaxed);
+    fn totals(&self, at: Instant) -> Totals {
+        Totals {
+            at,
+            operations: self.operations.load(Relaxed),
+            written_bytes: self.written_bytes.load(Relaxed),
+        }
+    }
+
+    /// Returns to the known limit, if the time between the ends of two stalls is its period.
+    fn recognize(&self, first: Totals, second: Totals) {
+        let period = second.at - first.at;
+        if !is_same_period(Duration::from_nanos(self.period_ns.load(Relaxed)), period) {
+            return;
+        }
+        self.stalled_ns.store(self.ns_at(second.at), Relaxed);
+        let used_ns = (second.operations - first.operations) * self.interval_ns.load(Relaxed);
+        let has_spare_operations = Duration::from_nanos(used_ns) < period.mul_f64(TOTAL_SHARE);
+        let bytes_per_s =
+            ((second.written_bytes - first.written_bytes) as f64 / period.as_secs_f64()) as u64;
+        if has_spare_operations && bytes_per_s >= BYTES_PER_S_MIN {
+            self.bandwidth.store(bytes_per_s, Relaxed);
         }
     }
 
@@ -206,18 +238,25 @@ pub struct LogPacer<'a> {
     /// When the core, while it was running, first saw that the oldest write is late. Without that,
     /// the process itself may have been stalled: a limit on its CPU time has the same period.
     seen_late: Option<Instant>,
-    /// When the last stall ended, unless that is long ago, and the writes since then.
-    stalled: Option<Instant>,
+    /// The end of the last stall, unless that is long ago, and the writes since then.
+    stalled: Option<Totals>,
     quick_writes: u32,
     run: Option<StallRun>,
+}
+
+/// What the member has done on a disk until some time.
+#[derive(Clone, Copy, Debug)]
+struct Totals {
+    at: Instant,
+    operations: u64,
+    written_bytes: u64,
 }
 
 /// Stalls that follow each other at equal periods.
 #[derive(Clone, Copy, Debug)]
 struct StallRun {
-    /// When the first one ended, and the disk's operations until then.
-    began: Instant,
-    operations: u64,
+    /// The end of the first one.
+    first: Totals,
     stalls: u32,
 }
 
@@ -291,6 +330,11 @@ impl<'a> LogPacer<'a> {
         }
     }
 
+    /// Counts the bytes of writes that have finished.
+    pub fn add_written(&self, bytes: u64) {
+        self.disk.written_bytes.fetch_add(bytes, Relaxed);
+    }
+
     pub fn job_step_started(&mut self, now: Instant) {
         if self.next_job_step.is_some() {
             self.disk.operations.fetch_add(1, Relaxed);
@@ -308,8 +352,8 @@ impl<'a> LogPacer<'a> {
         let took = now - began;
         if took < STALL {
             self.quick_writes = self.quick_writes.saturating_add(1);
-            self.stalled.take_if(|stalled| now - *stalled > PERIOD_MAX);
-        } else if self.stalled.is_none_or(|stalled| began >= stalled) {
+            self.stalled.take_if(|stalled| now - stalled.at > PERIOD_MAX);
+        } else if self.stalled.is_none_or(|stalled| began >= stalled.at) {
             // Otherwise it was in flight together with the write that has ended the last stall.
             self.stall_ended(seen_late.is_some_and(|seen| now - seen >= STALL / 2), now);
         }
@@ -317,24 +361,25 @@ impl<'a> LogPacer<'a> {
     }
 
     fn stall_ended(&mut self, was_seen: bool, now: Instant) {
-        let previous = self.stalled.replace(now);
+        let totals = self.disk.totals(now);
+        let previous = self.stalled.replace(totals);
         let is_limited = std::mem::take(&mut self.quick_writes) >= QUICK_WRITES_MIN && was_seen;
-        let operations = self.disk.operations.load(Relaxed);
-        let run = self.run.replace(StallRun { began: now, operations, stalls: 1 });
-        let Some(previous) = previous.filter(|at| is_limited && now - *at <= PERIOD_MAX) else {
+        let run = self.run.replace(StallRun { first: totals, stalls: 1 });
+        let Some(previous) = previous.filter(|it| is_limited && now - it.at <= PERIOD_MAX) else {
             return;
         };
-        let run = run.expect("the previous stall has begun or continued a run");
-        let period = now - previous;
-        self.disk.recognize(period, now);
-        if !is_same_period((now - run.began) / run.stalls, period) {
+        let StallRun { first, stalls } =
+            run.expect("the previous stall has begun or continued a run");
+        self.disk.recognize(previous, totals);
+        let period = now - previous.at;
+        if !is_same_period((now - first.at) / stalls, period) {
             return;
         }
-        if run.stalls + 1 < STALLS_MIN {
-            self.run = Some(StallRun { stalls: run.stalls + 1, ..run });
+        if stalls + 1 < STALLS_MIN {
+            self.run = Some(StallRun { first, stalls: stalls + 1 });
             return;
         }
-        let per_s = (operations - run.operations) as f64 / (now - run.began).as_secs_f64();
+        let per_s = (totals.operations - first.operations) as f64 / (now - first.at).as_secs_f64();
         self.disk.set_limit(per_s as u64, period, now);
     }
 }

@@ -187,3 +187,24 @@ fn pacing_ends_soon_after_the_limit() {
     let outcome = run(Disk::Limited(500, 5 * SECOND), CLIENTS, 40);
     assert!(outcome.held_us.is_some_and(|held_us| held_us < 30 * SECOND));
 }
+
+#[test]
+fn stalls_below_the_limit_on_operations_show_one_on_the_bandwidth() {
+    const PERIOD: Duration = Duration::from_micros(PERIOD_US);
+    let disk = DiskPacer::new(Instant::now());
+    let now = disk.epoch + PERIOD;
+    disk.set_limit(3000, PERIOD, disk.epoch);
+    let spacing = || {
+        disk.reserve_log(now);
+        let first = disk.reserve_file(FileOperation::Write, OPERATION_BYTES, now);
+        (disk.reserve_file(FileOperation::Write, OPERATION_BYTES, now) - first).as_micros()
+    };
+    let stall = |operations| {
+        let first = Totals { at: disk.epoch, operations: 0, written_bytes: 0 };
+        disk.recognize(first, Totals { at: now, operations, written_bytes: 12_500_000 });
+    };
+    stall(300);
+    assert_eq!(spacing(), 1111, "30 % of the operations");
+    stall(200);
+    assert_eq!(spacing(), 3495, "60 % of 125 MB/s");
+}
