@@ -50,6 +50,9 @@ const INPUTS_PER_TIME_CHECK: usize = 8;
 /// tasks can run and the executor can poll for I/O.
 const PAUSE_AFTER: Duration = Duration::from_micros(300);
 
+/// The time of the turns is reported whenever this much has accumulated.
+const REPORTED_TIME: Duration = Duration::from_millis(5);
+
 const SLOW_TURN: Duration = Duration::from_millis(1);
 
 pub(super) struct Parts<D> {
@@ -75,6 +78,8 @@ pub(super) struct Parts<D> {
     pub barrier: Arc<Barrier>,
     pub core: usize,
     pub metrics: Arc<cored_metrics::CoreMetrics>,
+    /// Gets the time that turns take, for the placement of connections.
+    pub report_time: Box<dyn Fn(Duration)>,
     /// Whether this core accepts client connections before the engine serves.
     pub accepts_early: bool,
     /// Called once, when the engine starts serving.
@@ -116,6 +121,8 @@ struct DriveLoop<D> {
     busy: BusyTime,
     /// Time spent in turns since the loop last yielded to the executor.
     worked: Duration,
+    /// Likewise since it was last reported.
+    unreported: Duration,
     stopping: bool,
 }
 
@@ -138,6 +145,7 @@ impl<D: Disk> DriveLoop<D> {
             logged_bytes: 0,
             busy: BusyTime { since: Instant::now(), idle_time: runtime::idle_time() },
             worked: Duration::ZERO,
+            unreported: Duration::ZERO,
             stopping: false,
             parts,
         }
@@ -472,6 +480,10 @@ impl<D: Disk> DriveLoop<D> {
         let ended = Instant::now();
         let took = ended - began;
         self.worked += took;
+        self.unreported += took;
+        if self.unreported >= REPORTED_TIME {
+            (self.parts.report_time)(std::mem::take(&mut self.unreported));
+        }
         let Parts { engine, log, queue, metrics, links, .. } = &self.parts;
         queue.publish(|view| {
             view.copy_from(engine);

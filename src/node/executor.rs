@@ -168,6 +168,7 @@ async fn live(
     let front_config = front_config(shared, &queue, &metrics);
     let shutdown = Arc::clone(&shared.shutdown);
     let yield_descriptors = incoming.yield_descriptors();
+    let report_time = incoming.report_engine_time();
     let open = move || {
         // Connections that were accepted earlier wait in `incoming`.
         runtime::spawn(async move {
@@ -211,6 +212,7 @@ async fn live(
         barrier: Arc::clone(&shared.barrier),
         core: usize::from(core.0),
         metrics,
+        report_time,
         accepts_early: !is_alone,
         serves: Some(Box::new(serves)),
         // The receiver is only dropped when the process exits.

@@ -279,6 +279,14 @@ impl Incoming {
         Box::new(move || open.yield_descriptors())
     }
 
+    /// Returns a callback for the time that this core's engine has taken since the last call. A busy
+    /// engine's core gets fewer connections.
+    pub fn report_engine_time(&self) -> Box<dyn Fn(Duration)> {
+        let shared = Arc::clone(&self.shared);
+        let core = self.core;
+        Box::new(move |load| shared.placement.report_engine(core, load, Instant::now()))
+    }
+
     /// Returns the handle that pauses or closes this core's connections when memory is short.
     pub fn client_memory(&self) -> ClientMemory {
         self.memory.clone()

@@ -37,13 +37,15 @@ pub(super) struct Placement {
     loads: Mutex<CoreLoads>,
 }
 
-/// The time that each core's connections have reported.
+/// The time that each core's connections and its engine have reported.
 #[derive(Debug)]
 struct CoreLoads {
     period_began: Instant,
     current: Vec<Duration>,
     /// The last whole period, as if the connections that have moved since had done so before.
     previous: Vec<Duration>,
+    /// The part of `current` that is the connections', on all cores.
+    of_connections: Duration,
     is_busy: bool,
 }
 
@@ -53,6 +55,7 @@ impl Placement {
             period_began: Instant::now(),
             current: vec![Duration::ZERO; cores],
             previous: vec![Duration::ZERO; cores],
+            of_connections: Duration::ZERO,
             is_busy: false,
         };
         Placement { open: (0..cores).map(|_| Arc::default()).collect(), keys, loads: loads.into() }
@@ -87,7 +90,13 @@ impl Placement {
             None => loads.relieve(core, load),
         };
         loads.current[target] += load;
+        loads.of_connections += load;
         (target != core).then_some(target)
+    }
+
+    /// Records work that stays on `core`, which then gets fewer connections.
+    pub(super) fn report_engine(&self, core: usize, load: Duration, now: Instant) {
+        self.loads(now).current[core] += load;
     }
 
     /// The core on which all connections should be, if there is one.
@@ -116,7 +125,7 @@ impl Placement {
             std::mem::swap(&mut loads.current, &mut loads.previous);
             loads.current.fill(Duration::ZERO);
             loads.period_began = now;
-            let share = loads.previous.iter().sum::<Duration>().div_duration_f64(elapsed);
+            let share = std::mem::take(&mut loads.of_connections).div_duration_f64(elapsed);
             loads.is_busy = share >= if loads.is_busy { QUIET_SHARE } else { BUSY_SHARE };
         }
         guard
@@ -179,6 +188,19 @@ mod tests {
         assert_eq!(settle(&placement, &mut connections), ([100; 3], 2));
         connections.iter_mut().for_each(|(_, load_ms)| *load_ms /= 100);
         assert_eq!(settle(&placement, &mut connections), ([3, 0, 0], 2));
+    }
+
+    #[test]
+    fn connections_leave_a_core_whose_engine_is_busy() {
+        let placement = Placement::new(2, Arc::new(SPREAD.into()));
+        let began = placement.loads.lock().expect("intact").period_began;
+        let load = Duration::from_millis(20);
+        for core in [0, 1] {
+            assert_eq!(placement.report(core, load, false, began), None);
+        }
+        placement.report_engine(0, 10 * load, began);
+        let targets = [0, 1].map(|core| placement.report(core, load, true, began + PERIOD));
+        assert_eq!(targets, [Some(1), None]);
     }
 
     #[test]

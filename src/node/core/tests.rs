@@ -180,6 +180,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     barrier,
                     core: usize::from(core),
                     metrics: Arc::default(),
+                    report_time: Box::new(drop),
                     accepts_early: false,
                     serves: Some(serves),
                     on_exit: None,
