@@ -51,10 +51,12 @@ const KNOWN_HEADERS_MAX: usize = 4;
 const KNOWN_HEADERS_BYTES_MAX: usize = 2 << 10;
 
 /// A connection that is about to move is not read while its calls finish, for this long plus a
-/// [`TICK`] at most. If they take longer, the next attempt waits, twice as long each time.
+/// [`TICK`] at most. If they take longer, the next attempt waits. Each failure doubles both
+/// times, up to a limit, because calls are slowest on the core that most needs relief.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(20);
-const MOVE_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-const MOVE_RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
+const MOVE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MOVE_TIMEOUT_DOUBLINGS: u32 = 3;
+const MOVE_RETRY_DOUBLINGS: u32 = 4;
 
 const STREAM_BYTES_MAX: u32 = 256 << 10;
 
@@ -76,6 +78,9 @@ pub(super) struct Wire {
     sender: Cell<Option<Waker>>,
     parked: ParkedCalls,
     streaming: StreamingCalls,
+    /// The task of a unary call holds a clone. Each report of the load replaces it, so it counts only
+    /// calls that have not waited long.
+    recent_tasks: RefCell<Rc<()>>,
     clock: Clock,
 }
 
@@ -102,6 +107,7 @@ impl Wire {
             sender: Cell::new(None),
             parked: ParkedCalls::default(),
             streaming,
+            recent_tasks: RefCell::default(),
             clock: front.clock.clone(),
         })
     }
@@ -164,7 +170,7 @@ pub(super) async fn serve<C: Service>(
         report_due: now + PERIOD,
         moving: None,
         stays_until: now,
-        retry_delay: MOVE_RETRY_DELAY_MIN,
+        failed_moves: 0,
         unread: None,
         is_charge_due: false,
         streams: 0,
@@ -197,7 +203,7 @@ struct Driver<'a, C> {
     moving: Option<(usize, Instant)>,
     /// No move is attempted before this time, because the last one has timed out.
     stays_until: Instant,
-    retry_delay: Duration,
+    failed_moves: u32,
     /// While output is backed up: its size at the client's last progress, and the stall timer.
     unread: Option<(usize, Reservation)>,
     /// The buffers exceed their charge. The next poll charges what the calls have not read by then.
@@ -342,17 +348,19 @@ impl<C: Service> Driver<'_, C> {
     }
 
     /// Reports the connection's load, and begins a move if it belongs on another core. It stays if
-    /// anything is in progress that may need the client's input.
+    /// a call is in progress that will not end soon, such as one that waits for a lock.
     fn report_load(&mut self, now: Instant) {
         self.report_due = now + PERIOD;
         let open = self.wire.connection.borrow().open_streams();
-        let unary = self.wire.parked.len() + self.unstarted.len();
+        let tasks = Rc::strong_count(&self.wire.recent_tasks.take()) - 1;
+        let unary = self.wire.parked.len() + self.unstarted.len() + tasks;
         let can_move = now >= self.stays_until
             && self.unread.is_none()
             && self.wire.streaming.movable().is_some_and(|streaming| open == unary + streaming);
         let load = share(&self.origin.memory).take_spent();
         if let Some(core) = self.front.incoming.report(load, can_move, now) {
-            self.moving = Some((core, now + MOVE_TIMEOUT));
+            let timeout = MOVE_TIMEOUT * (1 << self.failed_moves.min(MOVE_TIMEOUT_DOUBLINGS));
+            self.moving = Some((core, now + timeout));
             self.wire.streaming.request_handovers();
         }
     }
@@ -384,8 +392,8 @@ impl<C: Service> Driver<'_, C> {
 
     fn give_up_move(&mut self, now: Instant) {
         self.moving = None;
-        self.stays_until = now + self.retry_delay;
-        self.retry_delay = MOVE_RETRY_DELAY_MAX.min(2 * self.retry_delay);
+        self.stays_until = now + MOVE_RETRY_DELAY * (1 << self.failed_moves);
+        self.failed_moves = MOVE_RETRY_DOUBLINGS.min(self.failed_moves + 1);
         self.wire.streaming.withdraw_handovers();
     }
 

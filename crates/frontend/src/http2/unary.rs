@@ -58,7 +58,9 @@ impl GrpcCall {
 
     /// Runs `work` in a task, until the call's deadline or its cancellation.
     pub(crate) fn spawn(self, mut work: Pin<Box<dyn Future<Output = Result<Progress, Status>>>>) {
+        let counted = Rc::clone(&self.exchange.wire.recent_tasks.borrow());
         spawn(&self.headers.caller.memory.clone(), async move {
+            let _counted = counted;
             let mut timer = self.due.map(|due| self.exchange.wire.clock.sleep_until(due));
             if let Some(progress) = self.exchange.wait(&mut timer, work.as_mut()).await {
                 self.advance(progress);
