@@ -168,8 +168,13 @@ impl Shard {
         &self,
         version: VersionRef<'_>,
         previous: bool,
+        pinned: Revision,
     ) -> (Option<Event>, usize) {
-        let before = if previous { self.store.before(version.key, version.id()) } else { None };
+        let before = if previous {
+            self.store.before_pinned(version.key, version.id(), pinned)
+        } else {
+            None
+        };
         let bytes = version.kv_len() + before.map_or(0, |before| before.kv_len());
         let before = before.map(|before| self.store.load(before));
         let built = self.store.read_loaded(version, |version| match before {

@@ -302,13 +302,15 @@ impl Shard {
     }
 
     /// Returns the events in `range` from version `from` through revision `through`, up to about
-    /// `limits`. Splits a revision only if it is large.
+    /// `limits`. Splits a revision only if it is large. Previous values are available from `pinned`
+    /// on, even if that is compacted.
     pub fn history(
         &self,
         range: &KeyRange,
         from: VersionId,
         through: Revision,
         previous: bool,
+        pinned: Revision,
         limits: ReadLimits,
     ) -> HistoryReply {
         let mut events: Vec<Event> = Vec::new();
@@ -323,7 +325,7 @@ impl Shard {
             if is_large || is_full && of_revision == 0 {
                 return false;
             }
-            let (event, event_bytes) = self.past_event(version, previous);
+            let (event, event_bytes) = self.past_event(version, previous, pinned);
             (count, of_revision) = (count + 1, of_revision + 1);
             bytes += event.as_ref().map_or(event_bytes + size_of::<Event>(), Event::bytes);
             events.extend(event);

@@ -227,8 +227,18 @@ impl Store {
     /// The `prev_kv` for the event at `id`: the version of `key` at the preceding revision.
     /// Returns `None` if the key did not exist then, or if that revision is compacted.
     pub fn before(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
+        self.before_pinned(key, id, Revision::MAX)
+    }
+
+    /// Like [`Store::before`], for a caller whose pin keeps the revisions from `pinned` on readable.
+    pub fn before_pinned(
+        &self,
+        key: &[u8],
+        id: VersionId,
+        pinned: Revision,
+    ) -> Option<VersionRef<'_>> {
         let at = id.0.prev();
-        if at < self.compacted { None } else { self.get_at(key, at) }
+        if at < self.compacted.min(pinned) { None } else { self.get_at(key, at) }
     }
 
     /// Whether any key is live at `at`.

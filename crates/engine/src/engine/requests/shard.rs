@@ -141,6 +141,9 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
     let is_gone = |from: Revision, pin: &Option<Pin>| {
         from < compacted && pin.as_ref().is_none_or(|pin| from < **pin || pins.is_revoked(**pin))
     };
+    let pinned = |pin: &Option<Pin>| {
+        pin.as_deref().copied().filter(|at| !pins.is_revoked(*at)).unwrap_or(Revision::MAX)
+    };
     let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
     match *read {
         ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
@@ -152,9 +155,9 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
         ShardRead::History { from, ref pin, .. } if is_gone(from.0, pin) => {
             ShardReadReply::Compacted(compacted)
         }
-        ShardRead::History { from, through, previous, max_bytes, .. } => {
+        ShardRead::History { from, through, previous, max_bytes, ref pin } => {
             let limits = ReadLimits { keys: events_max, bytes: max_bytes };
-            let history = shard.history(range, from, through, previous, limits);
+            let history = shard.history(range, from, through, previous, pinned(pin), limits);
             // A read that stops early has used the turn's whole budget, even if it only skipped
             // versions.
             let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
@@ -164,11 +167,11 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
         ShardRead::Register { from, ref pin, .. } if is_gone(from, pin) => {
             ShardReadReply::Compacted(compacted)
         }
-        ShardRead::Register { watcher, from, previous, .. } => {
+        ShardRead::Register { watcher, from, previous, ref pin } => {
             let (from, through) = ((from, 0), shard.highest());
             // It must cover all writes in flight, or the watcher would never become live.
             let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
-            let history = shard.history(range, from, through, previous, limits);
+            let history = shard.history(range, from, through, previous, pinned(pin), limits);
             core.meter.spend(history.events.len(), 0);
             // Waiting for values would not help, because newer writes may need more by then.
             if history.next.0 <= through || shard.store().has_missed() {

@@ -342,3 +342,12 @@ fn a_version_id_below_the_keys_latest_panics() {
     put(&mut store, 5, "a", "1");
     put(&mut store, 4, "a", "2");
 }
+
+#[test]
+fn a_pin_keeps_previous_values_readable_below_a_compaction() {
+    let mut store = Store::default();
+    (2..6).for_each(|revision| _ = put(&mut store, revision, "a", "v"));
+    store.compact(Revision(5));
+    let before = |at| store.before_pinned(b"a", (Revision(at), 0), Revision(3));
+    assert_eq!([3, 4, 5].map(|at| before(at).map(|it| it.modified.0)), [None, Some(3), Some(4)]);
+}

@@ -123,7 +123,7 @@ impl Hub {
             let entry = self.watchers.at(index);
             entry.next = entry.next.max(through.next());
             served.push(index);
-            let may_share = served.len() < SHARING_MAX && from >= self.compacted;
+            let may_share = served.len() < SHARING_MAX && from > self.compacted;
             next = if may_share { self.dequeue_companion(first, from) } else { None };
             if next.is_some() {
                 self.read_budget.spend(events);
