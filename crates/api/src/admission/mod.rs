@@ -112,20 +112,14 @@ impl Api {
         }
     }
 
-    /// Restores the caller of a call that has [moved](crate::handover) to this core, and charges its
-    /// connection to the same owner. Returns false for a new call.
+    /// Restores the caller of a call that has [moved](crate::handover) to this core. Returns false
+    /// for a new call.
     fn resume(&self, call: &mut Call, responses: &Responses) -> bool {
         let Some(caller) = responses.handover().and_then(|it| it.resume(call)) else {
             return false;
         };
         call.caller = Rc::new(caller);
         call.who = self.identify(call);
-        match (call.memory.share(), call.who.user()) {
-            (Some(share), Some(user)) => share.identify(user),
-            // It has been admitted already, so it continues even without room.
-            (Some(share), None) if !self.queue.is_auth_disabled() => _ = share.admit_stranger(true),
-            _ => {}
-        }
         true
     }
 

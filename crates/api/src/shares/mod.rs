@@ -81,6 +81,10 @@ enum OwnerKey {
     Strangers,
 }
 
+/// A connection's owner, in a form that can go to another core.
+#[derive(Debug)]
+pub struct MovedOwner(OwnerKey);
+
 /// What all cores of a member know about the owners.
 #[derive(Debug, Default)]
 pub struct MemberShares {
@@ -103,6 +107,7 @@ pub struct Shares {
 pub(crate) struct Owner {
     /// The same on all cores.
     id: u64,
+    key: OwnerKey,
     is_strangers: bool,
     /// Response bytes set aside for its connections that have waited long.
     pub(crate) kept: Cell<usize>,
@@ -185,6 +190,7 @@ impl Shares {
             insert(&mut all, key.clone(), Arc::downgrade(&streams), |it| it.strong_count() > 0);
             let owner = Rc::new(Owner {
                 id: all.hasher().hash_one(&key),
+                key: key.clone(),
                 is_strangers: key == OwnerKey::Strangers,
                 kept: Cell::new(0),
                 streams,
@@ -231,6 +237,19 @@ impl Share {
 
     pub(crate) fn owner(&self) -> Rc<Owner> {
         Rc::clone(&self.owner.borrow())
+    }
+
+    pub fn moved_owner(&self) -> MovedOwner {
+        MovedOwner(self.owner.borrow().key.clone())
+    }
+
+    /// Gives a connection that has moved to this core the owner that it had. Its streams cannot show
+    /// that again, because they outlive their tokens.
+    pub fn restore_owner(&self, MovedOwner(key): MovedOwner) {
+        self.has_user.set(matches!(key, OwnerKey::User(_)));
+        if self.owner.borrow().key != key {
+            self.give_to(key);
+        }
     }
 
     /// Gives the connection, with all it holds, to the first user who makes a call on it. It never

@@ -85,7 +85,11 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    fn new<C>(front: &Front<C>, resumed: Option<Box<MovedConnection>>) -> Rc<Wire> {
+    fn new<C>(
+        front: &Front<C>,
+        origin: &ConnectionInfo,
+        resumed: Option<Box<MovedConnection>>,
+    ) -> Rc<Wire> {
         let limits = PeerLimits {
             streams_max: front.config.limits.streams_max,
             head_bytes_max: HEAD_BYTES_MAX,
@@ -96,6 +100,7 @@ impl Wire {
         let streaming = StreamingCalls::default();
         let connection = match resumed {
             Some(moved) => {
+                share(&origin.memory).restore_owner(moved.owner);
                 streaming.suspended.replace(moved.calls);
                 Connection::resume(moved.state)
             }
@@ -154,7 +159,7 @@ pub(super) async fn serve<C: Service>(
     resumed: Option<Box<MovedConnection>>,
     ticket: &mut Ticket,
 ) -> Result<Outcome, CloseReason> {
-    let (wire, now) = (Wire::new(front, resumed), Instant::now());
+    let (wire, now) = (Wire::new(front, origin, resumed), Instant::now());
     let mut driver = Driver {
         front,
         origin,
@@ -380,7 +385,11 @@ impl<C: Service> Driver<'_, C> {
                 && let Some(state) = connection.suspend()
             {
                 let calls = self.wire.streaming.suspended.take();
-                return Some(Outcome::Moves(core, Box::new(MovedConnection { state, calls })));
+                let owner = share(&self.origin.memory).moved_owner();
+                return Some(Outcome::Moves(
+                    core,
+                    Box::new(MovedConnection { state, owner, calls }),
+                ));
             }
             self.give_up_move(Instant::now());
         }

@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Instant;
 
 use cored_api::handover::{Handover, MovedCall};
+use cored_api::shares::MovedOwner;
 use cored_api::stream::MessageRun;
 use cored_http2::Suspended;
 use cored_proto::Method;
@@ -23,6 +24,7 @@ const STREAMS_MAX: usize = 1024;
 /// An HTTP/2 connection on its way to another core.
 pub(crate) struct MovedConnection {
     pub(super) state: Suspended,
+    pub(super) owner: MovedOwner,
     pub(super) calls: Vec<SuspendedCall>,
 }
 
