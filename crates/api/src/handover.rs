@@ -57,7 +57,6 @@ pub(crate) struct MovedWatch {
     pub(crate) state: Box<SuspendedStream>,
     /// The responses that the transport has not got yet.
     pub(crate) responses: VecDeque<MessageRun>,
-    pub(crate) watchers: usize,
 }
 
 impl MovedCall {

@@ -78,7 +78,7 @@ struct Relay<'a> {
     unread_bytes: usize,
     /// The stall timer for `unread_bytes`. A client that stalls for minutes is disconnected.
     unread: Reservation,
-    /// The requests to create a watcher, less those to cancel one.
+    /// An estimate: the requests to create a watcher, less those to cancel one. A move corrects it.
     watchers: Rc<Cell<usize>>,
     /// Whether the hub has been asked for the stream's state.
     is_suspending: bool,
@@ -99,8 +99,8 @@ impl Relay<'_> {
             let view = queue.view();
             watchers.get() <= MOVED_WATCHERS_MAX && view.may_move_watchers && !view.follows
         });
-        let Some(MovedWatch { state, responses, watchers }) = handover.watch.take() else { return };
-        self.watchers.set(watchers);
+        let Some(MovedWatch { state, responses }) = handover.watch.take() else { return };
+        self.watchers.set(state.watchers());
         self.unread_bytes = self.responses.queued_bytes();
         if self.unread_bytes > 0 {
             self.unread = self.caller.memory.start_sending_events();
@@ -119,7 +119,7 @@ impl Relay<'_> {
             self.stream.suspend();
         }
         let (state, responses) = ready!(self.stream.poll_suspended(cx));
-        handover.watch.set(Some(MovedWatch { state, responses, watchers: self.watchers.get() }));
+        handover.watch.set(Some(MovedWatch { state, responses }));
         Poll::Ready(())
     }
 

@@ -144,6 +144,7 @@ impl Watches {
         };
         let mut actions = Vec::new();
         self.hub.suspend(&pin, &mut actions);
+        core.want_turn_if(self.hub.has_streams_to_suspend());
         self.run_actions(core, reads, actions, fx);
     }
 

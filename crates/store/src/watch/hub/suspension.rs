@@ -14,6 +14,9 @@ use crate::auth::{self, Principal};
 use crate::tenants::WatcherSlot;
 use crate::types::{KeyRange, Revision};
 
+/// One call suspends no further stream after this many watchers.
+const TURN_WATCHERS_MAX: usize = 2048;
+
 /// All that a hub knows about a stream, except for the responses that it has sent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SuspendedStream {
@@ -39,17 +42,27 @@ struct SuspendedWatcher {
     pin: Option<WatcherPin>,
 }
 
+impl SuspendedStream {
+    pub fn watchers(&self) -> usize {
+        self.watchers.len()
+    }
+}
+
 impl Hub {
     /// Whether a stream has got [`WatchInput::Suspend`], and waits for [`Hub::suspend`].
     pub fn has_streams_to_suspend(&self) -> bool {
         !self.suspending.is_empty()
     }
 
-    /// Closes these streams, each with an [`Action::Suspended`]. Call this after [`Hub::advance`],
+    /// Closes some of these streams, each with an [`Action::Suspended`]. Call this after [`Hub::advance`],
     /// with a pin on its watermark.
     pub fn suspend(&mut self, pin: &Pin, out: &mut Vec<Action>) {
-        for id in std::mem::take(&mut self.suspending) {
+        let mut suspended = 0;
+        while suspended < TURN_WATCHERS_MAX
+            && let Some(id) = self.suspending.pop()
+        {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
+            suspended += stream.watchers.len();
             let mut watchers = Vec::with_capacity(stream.watchers.len());
             for &index in stream.watchers.values() {
                 let watcher = self.watchers.at(index);
