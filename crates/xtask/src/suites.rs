@@ -282,6 +282,20 @@ pub const SUITES: &[Suite] = &[
         steps: &["tests/kubernetes/storage/run target/release/cored"],
     },
     Suite {
+        name: "cores",
+        about: "no core does more than twice its share, under each load of the load generator",
+        mode: Mode::Alone,
+        needs: &[RELEASE, LOADGEN],
+        steps: &["tests/cores target/release"],
+    },
+    Suite {
+        name: "capacity",
+        about: "Kubernetes' load stays below the limit of a throttled disk",
+        mode: Mode::Alone,
+        needs: &[ROOT, RELEASE, LOADGEN],
+        steps: &["tests/capacity target/release"],
+    },
+    Suite {
         name: "network",
         about: "hosts in network namespaces, with faults between them",
         mode: Mode::Alone,
