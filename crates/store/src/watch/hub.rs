@@ -166,6 +166,8 @@ pub struct Hub {
     shares: Shares,
     /// Watcher numbers of the in-flight reads that may return a lot of data.
     reads: BTreeSet<u64>,
+    /// By the number of such a read, the `Queued` watchers of its stream that wait for it to end.
+    awaiting_read: BTreeMap<u64, Vec<u64>>,
     /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
     /// See [`Hub::set_spare_memory_bytes`].

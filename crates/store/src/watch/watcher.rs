@@ -109,6 +109,8 @@ pub(super) struct Stream {
     /// The account shared by all of the client's streams.
     pub(super) unread: Rc<ClientAccount>,
     pub(super) stalled: BTreeSet<usize>,
+    /// Whether the last read of the history for one of its watchers has returned a lot.
+    pub(super) has_large_reads: bool,
     /// Requests and authentication results deferred by backpressure.
     pub(super) deferred: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,

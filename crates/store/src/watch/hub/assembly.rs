@@ -91,6 +91,11 @@ impl Hub {
     /// Finishes a read for `watcher`, and returns its partially encoded revision, if any.
     pub(super) fn end_read(&mut self, watcher: WatcherId) -> Option<Assembly> {
         self.reads.remove(&watcher.number);
+        for number in self.awaiting_read.remove(&watcher.number).unwrap_or_default() {
+            if let Some(index) = self.watchers.find(number) {
+                self.shares.wait(&self.streams[&self.watchers.get(index).stream].unread, number);
+            }
+        }
         self.assembly.take_if(|assembly| assembly.number == watcher.number)
     }
 

@@ -116,6 +116,9 @@ impl Hub {
         let reader = self.watchers.get(first);
         let from = reader.next;
         let is_caught_up = matches!(reader.phase, Phase::Reading { until } if through >= until);
+        let bytes: usize = events.iter().map(Event::bytes).sum();
+        let stream = self.streams.get_mut(&reader.stream).expect("a watcher's stream is open");
+        stream.has_large_reads = bytes >= self.config.history_bytes / SHARING_MAX;
         let mut served = Vec::new();
         let mut next = Some(first);
         while let Some(index) = next {
@@ -338,15 +341,33 @@ impl Hub {
         if entry.next < self.compacted && self.pins.of(index).is_none_or(|pin| entry.next < *pin) {
             return self.cancel_compacted(index, out);
         }
-        if stream.waiting_bytes > self.config.waiting_bytes_max {
+        // Large reads run one at a time, and only while the stream has room for all who share them.
+        // Otherwise its watchers would drift apart, and could share none.
+        let has_large_reads = stream.has_large_reads;
+        if stream.waiting_bytes
+            > self.config.waiting_bytes_max / if has_large_reads { 2 } else { 1 }
+        {
             stream.stalled.insert(index);
             entry.phase = Phase::Stalled;
             return;
         }
-        entry.phase = Phase::Reading { until: self.w };
+        let stream = entry.stream;
+        if has_large_reads && let Some(read) = self.read_of(stream) {
+            return self.awaiting_read.entry(read).or_default().push(self.watchers.number(index));
+        }
+        self.watchers.at(index).phase = Phase::Reading { until: self.w };
         let number = self.watchers.renumber(index);
         self.reads.insert(number);
         out.push(self.read_from(index, 0));
+    }
+
+    /// The number of a read of the history that is in flight for this stream.
+    fn read_of(&self, stream: StreamId) -> Option<u64> {
+        self.reads.iter().copied().find(|number| {
+            let watcher = self.watchers.find(*number).map(|index| self.watchers.get(index));
+            watcher
+                .is_some_and(|it| it.stream == stream && matches!(it.phase, Phase::Reading { .. }))
+        })
     }
 
     /// Builds a history read that starts at sub-revision `sub` of the watcher's next revision.

@@ -176,3 +176,31 @@ fn watchers_of_a_stream_that_need_the_same_history_share_a_read() {
     assert_eq!(harness.expect_history().1, Revision(6), "this one starts elsewhere");
     harness.assert_idle();
 }
+
+#[test]
+fn a_stream_has_one_large_read_in_flight() {
+    let mut harness = Harness::at(9);
+    let large = "x".repeat(harness.hub.config().history_bytes / 2);
+    let reply = |harness: &mut Harness, (watcher, from): (WatcherId, Revision)| {
+        let events = vec![put("a", from.0, &large)];
+        harness.call(|hub, _, out| hub.history(watcher, events, (from.next(), 0), out));
+        let responses =
+            harness.actions.iter().filter(|it| matches!(it, Action::Send { .. })).count();
+        harness.actions.retain(|action| matches!(action, Action::History { .. }));
+        responses
+    };
+    let create = |harness: &mut Harness| {
+        harness.create(pb::WatchCreateRequest { start_revision: 6, ..on("a") });
+        assert!(harness.response().created);
+    };
+    harness.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") });
+    harness.response();
+    let first = harness.expect_history();
+    assert_eq!(reply(&mut harness, first), 1);
+    let second = harness.expect_history();
+    (0..4).for_each(|_| create(&mut harness));
+    harness.assert_idle();
+    assert_eq!(reply(&mut harness, second), 4, "three others share it");
+    harness.expect_history();
+    harness.assert_idle();
+}
