@@ -477,7 +477,10 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.received(bytes);
         if stream.waiting_bytes <= self.config.waiting_bytes_max / 2 {
-            for index in std::mem::take(&mut stream.stalled) {
+            let mut stalled = Vec::from_iter(std::mem::take(&mut stream.stalled));
+            // The stream may stall again before all have read, so those furthest behind go first.
+            stalled.sort_by_key(|index| self.watchers.get(*index).next);
+            for index in stalled {
                 self.queue(index, out);
             }
             let later =

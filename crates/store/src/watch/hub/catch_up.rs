@@ -2,6 +2,8 @@
 //! live. If its client is too slow, it is unregistered and starts over. Each step gives the watcher
 //! a new number (`renumber`), so that replies to an earlier step are ignored.
 
+use std::ops::RangeInclusive;
+
 use super::super::watcher::{Phase, Watcher};
 use super::super::{Event, StreamId, WatcherId};
 use super::{Action, Hub, pb, send};
@@ -104,7 +106,7 @@ impl Hub {
     }
 
     /// Sends the events that were read for a watcher, which are complete up to `through`. Its stream's
-    /// next watchers get them too, if they would read the same: those often fall behind together, and
+    /// next watchers get them too, if they need them next: those often fall behind together, and
     /// their reads all burden the core that has the keys.
     fn send_history(
         &mut self,
@@ -127,7 +129,7 @@ impl Hub {
             entry.next = entry.next.max(through.next());
             served.push(index);
             let may_share = served.len() < SHARING_MAX && from > self.compacted;
-            next = if may_share { self.dequeue_companion(first, from) } else { None };
+            next = if may_share { self.dequeue_companion(first, from..=through) } else { None };
             if next.is_some() {
                 self.read_budget.spend(events);
             }
@@ -141,8 +143,12 @@ impl Hub {
         }
     }
 
-    /// Dequeues the next watcher of the same stream, if it wants what `reader` has read at `from`.
-    fn dequeue_companion(&mut self, reader: usize, from: Revision) -> Option<usize> {
+    /// Dequeues the next watcher of the same stream, if it continues within what `reader` has read.
+    fn dequeue_companion(
+        &mut self,
+        reader: usize,
+        read: RangeInclusive<Revision>,
+    ) -> Option<usize> {
         let reader = self.watchers.get(reader);
         let stream = &self.streams[&reader.stream];
         if stream.waiting_bytes > self.config.waiting_bytes_max {
@@ -151,7 +157,7 @@ impl Hub {
         let is_companion = |number| {
             self.watchers.find(number).map(|index| self.watchers.get(index)).is_some_and(|it| {
                 it.stream == reader.stream
-                    && it.next == from
+                    && read.contains(&it.next)
                     && it.wants.previous == reader.wants.previous
                     && it.range == reader.range
             })
