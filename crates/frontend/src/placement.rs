@@ -1,8 +1,8 @@
 //! Decides which core serves a connection.
 //!
 //! At low load one core has all keys, its *home*. A request that arrives there wakes no other core,
-//! so the connections go there too. Once the keys have spread, or the connections alone keep a core
-//! busy, they are divided between all cores by the time that they take.
+//! so the connections go there too. Once the keys have spread, or that core is busy without them spreading,
+//! the connections are divided between all cores by the time that they take.
 //!
 //! An HTTP/2 connection moves between two calls, with its watch and keep-alive streams, and its
 //! client does not notice. Placing connections apart from the start would need no moves, but doubles
@@ -23,10 +23,10 @@ const HOME_CONNECTIONS_MAX: usize = 256;
 /// An HTTP/1.1 connection stays on its core if that has at most this many.
 const HTTP1_CONNECTIONS_MAX: usize = 3;
 
-/// The connections use all cores when they take the first share of one core's time, until they take
-/// less than the second. The engine needs about as much again.
-const BUSY_SHARE: f64 = 0.3;
-const QUIET_SHARE: f64 = 0.1;
+/// The connections use all cores when they and the engine take the first share of one core's time,
+/// until they take less than the second.
+const BUSY_SHARE: f64 = 0.5;
+const QUIET_SHARE: f64 = 0.2;
 
 #[derive(Debug)]
 pub(super) struct Placement {
@@ -44,8 +44,6 @@ struct CoreLoads {
     current: Vec<Duration>,
     /// The last whole period, as if the connections that have moved since had done so before.
     previous: Vec<Duration>,
-    /// The part of `current` that is the connections', on all cores.
-    of_connections: Duration,
     is_busy: bool,
 }
 
@@ -55,7 +53,6 @@ impl Placement {
             period_began: Instant::now(),
             current: vec![Duration::ZERO; cores],
             previous: vec![Duration::ZERO; cores],
-            of_connections: Duration::ZERO,
             is_busy: false,
         };
         Placement { open: (0..cores).map(|_| Arc::default()).collect(), keys, loads: loads.into() }
@@ -90,7 +87,6 @@ impl Placement {
             None => loads.relieve(core, load),
         };
         loads.current[target] += load;
-        loads.of_connections += load;
         (target != core).then_some(target)
     }
 
@@ -125,7 +121,7 @@ impl Placement {
             std::mem::swap(&mut loads.current, &mut loads.previous);
             loads.current.fill(Duration::ZERO);
             loads.period_began = now;
-            let share = std::mem::take(&mut loads.of_connections).div_duration_f64(elapsed);
+            let share = loads.previous.iter().sum::<Duration>().div_duration_f64(elapsed);
             loads.is_busy = share >= if loads.is_busy { QUIET_SHARE } else { BUSY_SHARE };
         }
         guard
