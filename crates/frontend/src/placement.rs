@@ -1,8 +1,8 @@
 //! Decides which core serves a connection.
 //!
 //! At low load one core has all keys, its *home*. A request that arrives there wakes no other core,
-//! so the connections go there too. Once the keys have spread, or that core is busy without them spreading,
-//! the connections are divided between all cores by the time that they take.
+//! so the connections go there too. Once the keys have spread, or the member is busy, the
+//! connections are divided between all cores, so that with their engines all have as much to do.
 //!
 //! An HTTP/2 connection moves between two calls, with its watch and keep-alive streams, and its
 //! client does not notice. Placing connections apart from the start would need no moves, but doubles
