@@ -14,9 +14,10 @@
 //! too. Other writes then get at most 60 % of that.
 //!
 //! Nothing waits on any other disk, however slow it is, and a single client never waits. Files wait
-//! only while a log is being written. After a while the pace rises until the stalls return, because
-//! the limit may have been lifted.
+//! only while a log is being written, and not for a checkpoint that must hurry. After a while the
+//! pace rises until the stalls return, because the limit may have been lifted.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -65,6 +66,16 @@ const LONE_WRITES: u32 = 16;
 /// The disk of the data directory, and that of the logs if it is another one.
 static DATA_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
 static LOG_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
+
+thread_local! {
+    static IS_HURRIED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Sets whether this thread's operations on files skip their wait. Clients would otherwise wait for
+/// a checkpoint that has fallen behind, which takes longer than the disk's stalls.
+pub(crate) fn set_hurried(is_hurried: bool) {
+    IS_HURRIED.set(is_hurried);
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileOperation {
@@ -164,7 +175,8 @@ impl DiskPacer {
             self.written_bytes.fetch_add(bytes as u64, Relaxed);
         }
         let has_active_log = now < self.time_at(&self.log_ns) + LOG_IDLE;
-        let Some(interval) = self.interval(now).filter(|_| has_active_log) else { return now };
+        let is_paced = has_active_log && !IS_HURRIED.get();
+        let Some(interval) = self.interval(now).filter(|_| is_paced) else { return now };
         let length = interval * operations;
         let start = self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
         if operation == FileOperation::Read {

@@ -13,6 +13,7 @@ use cored_wal::Buffer;
 
 use super::{BuildError, failed_in};
 use crate::file_system::{Access, Advice, File, FileSystem};
+use crate::pacing;
 
 /// Size of one write. Kept small, because a WAL write may have to wait behind it.
 const WRITE_BYTES: usize = 256 << 10;
@@ -57,7 +58,9 @@ impl Throttle {
     /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
     /// disabled. `percent` is the build's progress, below 100.
     pub fn pause(&mut self, percent: u8) {
-        if !self.hurry.is_on(percent) {
+        let is_hurried = self.hurry.is_on(percent);
+        pacing::set_hurried(is_hurried);
+        if !is_hurried {
             thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
         }
         self.began = Instant::now();

@@ -208,3 +208,13 @@ fn stalls_below_the_limit_on_operations_show_one_on_the_bandwidth() {
     stall(200);
     assert_eq!(spacing(), 3495, "60 % of 125 MB/s");
 }
+
+#[test]
+fn a_checkpoint_that_must_hurry_takes_what_the_disk_allows() {
+    let load = Load { has_checkpoint: true, ..CLIENTS };
+    let paced = run(Disk::Limited(500, u64::MAX), load, 10).file_writes;
+    set_hurried(true);
+    let hurried = run(Disk::Limited(500, u64::MAX), load, 10).file_writes;
+    set_hurried(false);
+    assert!(hurried > 3 * paced / 2, "{hurried} writes, and {paced} otherwise");
+}
