@@ -149,13 +149,15 @@ def text(results, margins, options):
         body += f"\n## {setup}\n\n"
         for server, runs in servers.items():
             failed = min((run for run in runs if not run.is_carried()), key=lambda run: run.nodes, default=None)
-            body += f"- {server} carries {found[server] or 0:,} nodes"
+            body += f"- {server} carries " + (f"{found[server]:,} nodes" if found[server] else "none of these sizes")
             if failed:
                 cpus = failed.server_cpu + failed.loadgen_cpu
-                body += f", but not {failed.nodes:,}"
+                body += f", {'but not' if found[server] else 'not even'} {failed.nodes:,}"
                 body += f", which keep {cpus:.2f} of the {bench.CPUS} CPUs busy" * (cpus >= CPU_BOUND_SHARE * bench.CPUS)
             body += ".\n"
-        goals = [goal("Capacity / etcd's", ratio(found.get("cored"), found.get("etcd")), "≥", 10)]
+        # etcd's capacity is anywhere below its first failure, so this does not overstate the ratio.
+        too_many = min((run.nodes for run in servers.get("etcd", []) if not run.is_carried()), default=None)
+        goals = [goal("Capacity / the fewest nodes that etcd does not carry", ratio(found.get("cored"), too_many), "≥", 10)]
         if setup in margins:
             run, disk_p99_ms = margins[setup]
             label = f"p99 of writes with {run.nodes:,} nodes (ms); the disk's own is {number(disk_p99_ms)}"
