@@ -5,19 +5,19 @@
 //! log has seen such stalls, the limit is divided:
 //!
 //! ```text
-//! logs                    55 %. They wait between writes, which makes their groups larger
-//! other writes and syncs  30 %, of checkpoints, and to create and remove segments
+//!                         usually  while a checkpoint must hurry
+//! logs                    55 %     30 %   they wait between writes, so their groups are larger
+//! other writes and syncs  30 %     50 %   of checkpoints, and to create and remove segments
 //! reads                   what these two leave of 90 %
 //! ```
 //!
-//! If the stalls return while operations are well below their limit, the disk limits its bandwidth
-//! too. Other writes then get at most 60 % of that.
+//! Stalls during large writes show a limit on the bandwidth instead. Other writes then get 60 % of
+//! that, or 75 % in a hurry, and the logs do not wait for it.
 //!
 //! Nothing waits on any other disk, however slow it is, and a single client never waits. Files wait
-//! only while a log is being written, and not for a checkpoint that must hurry. After a while the
-//! pace rises until the stalls return, because the limit may have been lifted.
+//! only while a log is being written. After a while the pace rises until the stalls return, because
+//! the limit may have been lifted.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -25,10 +25,19 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const LOG_SHARE: f64 = 0.55;
-const WRITE_SHARE: f64 = 0.3;
+/// Fractions of a disk's limits.
+struct Shares {
+    log_operations: f64,
+    file_writes: f64,
+    file_bandwidth: f64,
+}
+
+const USUAL: Shares = Shares { log_operations: 0.55, file_writes: 0.3, file_bandwidth: 0.6 };
+const HURRIED: Shares = Shares { log_operations: 0.3, file_writes: 0.5, file_bandwidth: 0.75 };
 const TOTAL_SHARE: f64 = 0.9;
-const BANDWIDTH_SHARE: f64 = 0.6;
+
+/// A hurry lasts this long, unless it is renewed.
+const HURRY_KEPT: Duration = Duration::from_millis(250);
 
 /// Volumes count a larger request as several operations.
 const OPERATION_BYTES: usize = 256 << 10;
@@ -53,7 +62,7 @@ const QUICK_WRITES_MIN: u32 = 2;
 
 /// For how long after its last stalls a limit is kept. The pace then doubles in each of the next
 /// intervals, and is unlimited after the last. That is slow enough for the first stalls to be short.
-const LIMIT_KEPT: Duration = Duration::from_secs(20);
+const LIMIT_KEPT: Duration = Duration::from_secs(60);
 const DOUBLING_INTERVAL: Duration = Duration::from_secs(2);
 const DOUBLINGS: f64 = 3.0;
 
@@ -67,14 +76,10 @@ const LONE_WRITES: u32 = 16;
 static DATA_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
 static LOG_DISK: LazyLock<DiskPacer> = LazyLock::new(|| DiskPacer::new(Instant::now()));
 
-thread_local! {
-    static IS_HURRIED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Sets whether this thread's operations on files skip their wait. Clients would otherwise wait for
-/// a checkpoint that has fallen behind, which takes longer than the disk's stalls.
-pub(crate) fn set_hurried(is_hurried: bool) {
-    IS_HURRIED.set(is_hurried);
+/// Gives files the larger shares for a moment. Clients would otherwise be throttled for a checkpoint
+/// that has fallen behind.
+pub(crate) fn hurry_files() {
+    DATA_DISK.hurry(Instant::now());
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,9 +108,11 @@ pub struct DiskPacer {
     bandwidth: AtomicU64,
     /// The time per operation at the limit, or 0 if none was ever found.
     interval_ns: AtomicU64,
-    /// The period of its stalls, and when they were last seen.
+    /// The period of the stalls, or 0 if no limit was ever found, and when they were last seen.
     period_ns: AtomicU64,
     stalled_ns: AtomicU64,
+    /// Until when a checkpoint is in a hurry.
+    hurried_ns: AtomicU64,
     /// Until when each share is used up.
     log_ns: AtomicU64,
     write_ns: AtomicU64,
@@ -122,6 +129,7 @@ impl DiskPacer {
             interval_ns: AtomicU64::new(0),
             period_ns: AtomicU64::new(0),
             stalled_ns: AtomicU64::new(0),
+            hurried_ns: AtomicU64::new(0),
             log_ns: AtomicU64::new(0),
             write_ns: AtomicU64::new(0),
             total_ns: AtomicU64::new(0),
@@ -142,15 +150,27 @@ impl DiskPacer {
         self.epoch + Duration::from_nanos(ns.load(Relaxed))
     }
 
-    /// The time per operation, or `None` if the disk is not being paced.
-    fn interval(&self, now: Instant) -> Option<Duration> {
-        let at_limit = Duration::from_nanos(self.interval_ns.load(Relaxed));
-        if at_limit.is_zero() {
+    /// The factor by which the pace exceeds the limits, or `None` if the disk is not being paced.
+    fn speedup(&self, now: Instant) -> Option<f64> {
+        if self.period_ns.load(Relaxed) == 0 {
             return None;
         }
         let probing = (now - self.time_at(&self.stalled_ns)).saturating_sub(LIMIT_KEPT);
         let doublings = probing.div_duration_f64(DOUBLING_INTERVAL);
-        (doublings < DOUBLINGS).then(|| at_limit.div_f64(doublings.exp2()))
+        (doublings < DOUBLINGS).then(|| doublings.exp2())
+    }
+
+    /// The time per operation at the limit. Zero if operations are not limited.
+    fn interval(&self) -> Duration {
+        Duration::from_nanos(self.interval_ns.load(Relaxed))
+    }
+
+    fn hurry(&self, now: Instant) {
+        self.hurried_ns.store(self.ns_at(now + HURRY_KEPT), Relaxed);
+    }
+
+    fn shares(&self, now: Instant) -> Shares {
+        if now < self.time_at(&self.hurried_ns) { HURRIED } else { USUAL }
     }
 
     /// Uses a share for `length`, from now or from when it is free. Returns the start.
@@ -175,25 +195,30 @@ impl DiskPacer {
             self.written_bytes.fetch_add(bytes as u64, Relaxed);
         }
         let has_active_log = now < self.time_at(&self.log_ns) + LOG_IDLE;
-        let is_paced = has_active_log && !IS_HURRIED.get();
-        let Some(interval) = self.interval(now).filter(|_| is_paced) else { return now };
-        let length = interval * operations;
+        let Some(speedup) = self.speedup(now).filter(|_| has_active_log) else { return now };
+        let length = self.interval().div_f64(speedup) * operations;
         let start = self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
         if operation == FileOperation::Read {
             return start;
         }
+        let shares = self.shares(now);
         let transfer_ns = (bytes as u64 * 1_000_000_000).checked_div(self.bandwidth.load(Relaxed));
-        let transfer = Duration::from_nanos(transfer_ns.unwrap_or(0)).div_f64(BANDWIDTH_SHARE);
+        let transfer = Duration::from_nanos(transfer_ns.unwrap_or(0)).div_f64(speedup);
+        let of_shares =
+            length.div_f64(shares.file_writes).max(transfer.div_f64(shares.file_bandwidth));
         // A checkpoint has one write in flight, and would starve in a queue with all reads.
-        self.take(&self.write_ns, length.div_f64(WRITE_SHARE).max(transfer), now)
+        self.take(&self.write_ns, of_shares, now)
     }
 
-    /// Accounts for a log's write that has just started. Returns when its next one may.
+    /// Accounts for a log's write that has just started. Returns when its next one may, or `None`
+    /// if that need not wait.
     fn reserve_log(&self, now: Instant) -> Option<Instant> {
-        let length = self.interval(now)?;
+        let speedup = self.speedup(now)?;
+        let length = self.interval().div_f64(speedup);
         self.take(&self.total_ns, length.div_f64(TOTAL_SHARE), now);
-        let of_share = length.div_f64(LOG_SHARE);
-        Some(self.take(&self.log_ns, of_share, now) + of_share)
+        let of_share = length.div_f64(self.shares(now).log_operations);
+        let start = self.take(&self.log_ns, of_share, now);
+        (!length.is_zero()).then_some(start + of_share)
     }
 
     fn totals(&self, at: Instant) -> Totals {
@@ -204,28 +229,44 @@ impl DiskPacer {
         }
     }
 
-    /// Returns to the known limit, if the time between the ends of two stalls is its period.
+    /// Returns to the known limits, if the time between the ends of two stalls is their period.
     fn recognize(&self, first: Totals, second: Totals) {
         let period = second.at - first.at;
         if !is_same_period(Duration::from_nanos(self.period_ns.load(Relaxed)), period) {
             return;
         }
         self.stalled_ns.store(self.ns_at(second.at), Relaxed);
-        let used_ns = (second.operations - first.operations) * self.interval_ns.load(Relaxed);
-        let has_spare_operations = Duration::from_nanos(used_ns) < period.mul_f64(TOTAL_SHARE);
-        let bytes_per_s =
-            ((second.written_bytes - first.written_bytes) as f64 / period.as_secs_f64()) as u64;
-        if has_spare_operations && bytes_per_s >= BYTES_PER_S_MIN {
-            self.bandwidth.store(bytes_per_s, Relaxed);
+        let rates = Rates::between(first, second);
+        if self.is_bandwidth_bound(rates) {
+            self.bandwidth.fetch_max(rates.bytes_per_s, Relaxed);
         }
     }
 
-    fn set_limit(&self, operations_per_s: u64, period: Duration, now: Instant) {
-        let interval_ns = 1_000_000_000 / operations_per_s.max(OPERATIONS_PER_S_MIN);
+    /// Whether stalls at these rates come from a limit on the bandwidth. The rate of operations
+    /// then says nothing about their own limit, and pacing by it would starve the checkpoints.
+    fn is_bandwidth_bound(&self, rates: Rates) -> bool {
+        let used_operations = self.interval().as_secs_f64() * rates.operations_per_s as f64;
+        let usable_bytes_per_s = self.bandwidth.load(Relaxed) as f64 * TOTAL_SHARE;
+        used_operations < TOTAL_SHARE
+            && rates.bytes_per_s >= BYTES_PER_S_MIN.max(usable_bytes_per_s as u64)
+    }
+
+    /// Sets the limit that explains a run of stalls at these rates.
+    fn set_limit(&self, rates: Rates, period: Duration, now: Instant) {
+        let Rates { operations_per_s, bytes_per_s } = rates;
         self.period_ns.store(period.as_nanos() as u64, Relaxed);
         self.stalled_ns.store(self.ns_at(now), Relaxed);
+        if self.is_bandwidth_bound(rates) {
+            if self.bandwidth.swap(bytes_per_s, Relaxed) == 0 {
+                tracing::info!(bytes_per_s, "the disk limits its bandwidth, so files are paced");
+            }
+            return;
+        }
+        let interval_ns = 1_000_000_000 / operations_per_s.max(OPERATIONS_PER_S_MIN);
         let before_ns = self.interval_ns.swap(interval_ns, Relaxed);
-        if before_ns.abs_diff(interval_ns) > interval_ns / 2 {
+        if before_ns.abs_diff(interval_ns) > interval_ns / 4 {
+            // This limit may have caused the stalls from which the bandwidth was taken.
+            self.bandwidth.store(0, Relaxed);
             tracing::info!(operations_per_s, "the disk limits its operations, so they are paced");
         }
     }
@@ -262,6 +303,23 @@ struct Totals {
     at: Instant,
     operations: u64,
     written_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Rates {
+    operations_per_s: u64,
+    /// Of writes.
+    bytes_per_s: u64,
+}
+
+impl Rates {
+    fn between(first: Totals, second: Totals) -> Rates {
+        let seconds = (second.at - first.at).as_secs_f64();
+        Rates {
+            operations_per_s: ((second.operations - first.operations) as f64 / seconds) as u64,
+            bytes_per_s: ((second.written_bytes - first.written_bytes) as f64 / seconds) as u64,
+        }
+    }
 }
 
 /// Stalls that follow each other at equal periods.
@@ -347,14 +405,16 @@ impl<'a> LogPacer<'a> {
         self.disk.written_bytes.fetch_add(bytes, Relaxed);
     }
 
+    /// Each step counts as a full write, because most of them fill a new segment with zeros.
     pub fn job_step_started(&mut self, now: Instant) {
         if self.next_job_step.is_some() {
             self.disk.operations.fetch_add(1, Relaxed);
+            self.add_written(OPERATION_BYTES as u64);
             return;
         }
-        let next = self.disk.reserve_file(FileOperation::Write, 0, now);
+        let next = self.disk.reserve_file(FileOperation::Write, OPERATION_BYTES, now);
         // Even if that is now, one step must not start the next before it has been accounted for.
-        self.next_job_step = self.disk.interval(now).map(|_| next);
+        self.next_job_step = self.disk.speedup(now).map(|_| next);
     }
 
     /// Returns how long the oldest write has taken.
@@ -391,8 +451,7 @@ impl<'a> LogPacer<'a> {
             self.run = Some(StallRun { first, stalls: stalls + 1 });
             return;
         }
-        let per_s = (totals.operations - first.operations) as f64 / (now - first.at).as_secs_f64();
-        self.disk.set_limit(per_s as u64, period, now);
+        self.disk.set_limit(Rates::between(first, totals), period, now);
     }
 }
 

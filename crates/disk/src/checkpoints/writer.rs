@@ -58,9 +58,9 @@ impl Throttle {
     /// Call after each unit of work. Sleeps in proportion to its duration, unless throttling is
     /// disabled. `percent` is the build's progress, below 100.
     pub fn pause(&mut self, percent: u8) {
-        let is_hurried = self.hurry.is_on(percent);
-        pacing::set_hurried(is_hurried);
-        if !is_hurried {
+        if self.hurry.is_on(percent) {
+            pacing::hurry_files();
+        } else {
             thread::sleep(self.began.elapsed() * PAUSE_FACTOR);
         }
         self.began = Instant::now();
