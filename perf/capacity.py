@@ -28,6 +28,8 @@ from stalls import probe_disk, quantile
 BYTES_PER_S = 125_000_000
 WRITE_P99_MS, PAGE_P99_MS = 100, 1000
 OBJECTS_PER_NODE = 10
+# cored should carry this many times as many nodes as etcd, so etcd starts with that many times fewer.
+GOAL_FACTOR = 10
 # The load generator needs a hundred objects.
 NODES_MIN = 10
 # The machine limits a run in which the servers and the load generator use this share of its CPUs.
@@ -122,12 +124,14 @@ def capacity(runs):
     return max((run.nodes for run in runs if run.nodes < limit), default=None)
 
 
-def next_nodes(runs, options):
+def next_nodes(server, runs, options):
     """Returns the size of the search's next run, or None if it has ended."""
+    divisor = GOAL_FACTOR if server == "etcd" else 1
     if options.nodes:
-        return options.nodes[len(runs)] if len(runs) < len(options.nodes) and all(run.is_carried() for run in runs) else None
+        has_next = len(runs) < len(options.nodes) and all(run.is_carried() for run in runs)
+        return options.nodes[len(runs)] // divisor if has_next else None
     if not runs:
-        return options.start
+        return options.start // divisor
     low = capacity(runs)
     high = min((run.nodes for run in runs if not run.is_carried()), default=None)
     if high is None:
@@ -157,7 +161,7 @@ def text(results, margins, options):
             body += ".\n"
         # etcd's capacity is anywhere below its first failure, so this does not overstate the ratio.
         too_many = min((run.nodes for run in servers.get("etcd", []) if not run.is_carried()), default=None)
-        goals = [goal("Capacity / the fewest nodes that etcd does not carry", ratio(found.get("cored"), too_many), "≥", 10)]
+        goals = [goal("Capacity / the fewest nodes that etcd does not carry", ratio(found.get("cored"), too_many), "≥", GOAL_FACTOR)]
         if setup in margins:
             run, disk_p99_ms = margins[setup]
             label = f"p99 of writes with {run.nodes:,} nodes (ms); the disk's own is {number(disk_p99_ms)}"
@@ -196,9 +200,9 @@ def main():
     parser.add_argument("--members", type=numbers, default=[1, 3], help="default: 1,3")
     parser.add_argument("--iops", type=numbers, default=[3000, 500], help="default: 3000,500")
     parser.add_argument("--interval", type=float, help="seconds between compactions; default: 300, as in Kubernetes")
-    parser.add_argument("--start", type=int, default=10_000, help="the nodes of a search's first run; default: 10,000")
+    parser.add_argument("--start", type=int, default=100_000, help="the nodes of a search's first run, for etcd a tenth; default: 100,000")
     parser.add_argument("--precision", type=float, default=1.2, help="a search ends when its bounds differ by this factor")
-    parser.add_argument("--nodes", type=numbers, help="instead of a search, run these until one is too many")
+    parser.add_argument("--nodes", type=numbers, help="instead of a search, run these (etcd: a tenth) until one is too many")
     options = parser.parse_args()
     options.interval = options.interval or (1 if options.quick else 300)
     options.nodes = options.nodes or ([1000] if options.quick else None)
@@ -210,7 +214,7 @@ def main():
             servers = results[setup] = {server: [] for server in binaries}
             # The servers take turns, so that a change in the machine affects all of them.
             with bench.noting(problems, str(setup)):
-                while due := {server: nodes for server, runs in servers.items() if (nodes := next_nodes(runs, options))}:
+                while due := {server: nodes for server, runs in servers.items() if (nodes := next_nodes(server, runs, options))}:
                     for server, nodes in due.items():
                         servers[server].append(measure(server, binaries[server], setup, nodes, options))
                         bench.write_report(options, "Capacity on a cloud disk", text(results, margins, options), problems, prints=False)
