@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Measures a store that is five times as large as the member's memory: 10 million values of 2 KiB in a cgroup of 4 GiB.
+"""Measures a store that is seven times as large as the member's memory: 2 million values of 15 KB in a cgroup of 4 GiB.
 
-One member is filled, updated, read, killed and restarted, compacted and backed up, all within that limit. Then a learner
-joins a member with a quarter of the keys, under writes. Needs root, for the cgroup and to drop the page cache, and three
-times the store's size on disk. The report is rewritten after each part.
+One member is filled, and updated until its garbage must be cleaned as fast as it arises. In that steady state, with a
+compaction every five seconds, it is updated, read, backed up, killed and restarted. Then a learner joins a member with a
+quarter of the keys, in the same state. Needs root, for the cgroup and to drop the page cache, curl, and twice the store's
+size on disk. The report is rewritten after each server.
 """
 
 import concurrent.futures
@@ -13,6 +14,7 @@ import pathlib
 import re
 import subprocess
 import sys
+import threading
 import time
 
 import bench
@@ -21,30 +23,36 @@ from harness import Process, b64, call, free_ports, member_flags, memory_cgroup,
 from measure import status_mib
 from soak import disk_mib
 
-VALUE_BYTES, LEASES, QUOTA_BYTES = 2048, 1000, 256 << 30
+LEASES, QUOTA_BYTES = 1000, 256 << 30
+COMPACTION_INTERVAL_S = 5
+# Cleaning begins at 1.5 times the live values.
+WARMUP_UPDATES_PER_KEY = 0.6
 ROWS = {
-    "keys": "Keys", "fill": "Fill (keys per second)", "updates": "Uniform updates, 256 clients (per second)",
-    "amplification": "Bytes written per byte changed, during those", "update_p99": "5,000 updates per second: p99 (ms)",
-    "reads": "Uniform reads, 64 clients (per second)", "cold_p99": "3,000 uniform reads per second: p99 (ms)",
-    "cached_p99": "A cached key: p99 (ms)", "beside_p99": "The same beside those 3,000 reads", "elections": "Elections",
-    "start": "Start after `kill -9`, with a cold page cache (s)", "compaction": "Compaction (s)", "backup": "Backup (s)",
+    "fill": "Fill (MB/s)", "warmup": "Updates before the measurements, per key",
+    "updates": "Uniform updates, 256 clients (per second)", "amplification": "Bytes written per byte changed, during those",
+    "garbage": "Garbage in the segments after those (%)", "update_p99": "1,000 updates per second: p99 (ms)",
+    "reads": "Uniform reads, 64 clients (per second)", "cold_p99": "1,000 uniform reads per second: p99 (ms)",
+    "cached_p99": "A cached key: p99 (ms)", "beside_p99": "The same beside those 1,000 reads", "elections": "Elections",
     "anon": "Anonymous memory (MiB)", "index": "Index (MiB)", "cache": "Value cache (MiB)", "disk": "Disk (MiB)",
+    "backup": "Backup beside 200 updates per second (s)", "start": "Start after `kill -9`, with a cold page cache (s)",
 }  # fmt: skip
 
 
-class Limited(Servers):
-    """A single member that runs behind the command `wrapper`."""
+class Member(Servers):
+    """A single member that runs behind the command `wrapper`, for `keys` values of `value_bytes`."""
 
-    def __init__(self, name, binary, loadgen, wrapper):
-        self.wrapper = wrapper
-        super().__init__(name, binary, 1, loadgen, quota_backend_bytes=QUOTA_BYTES, log_level="info")
+    def __init__(self, name, binary, wrapper, keys, options):
+        self.wrapper, self.keys, self.value_bytes = wrapper, keys, options.value_bytes
+        self.shape = f"--keys {keys} --val-size {self.value_bytes}"
+        self.timeout_s = options.etcd_timeout if name == "etcd" else 1800
+        super().__init__(name, binary, 1, options.loadgen, quota_backend_bytes=QUOTA_BYTES, log_level="info")
 
     def command(self, index):
         return [*self.wrapper, self.binary]
 
     def revision(self):
         response = call(self.clients[0], "/v3/kv/range", {"key": b64("x")})
-        return response and response["header"]["revision"]
+        return response and int(response["header"]["revision"])
 
     def written_bytes(self):
         return int(re.search(r"^write_bytes: (\d+)", pathlib.Path(f"/proc/{self.processes[0].pid}/io").read_text(), re.M)[1])
@@ -54,6 +62,46 @@ class Limited(Servers):
         (result,) = self.load(0, flags)["kinds"].values()
         print(f"{self.name}: {flags}: {result['per_s']:,.0f} per second, p99 {result['response_ms']['p99']} ms", flush=True)
         return result["per_s"], result["response_ms"]["p99"]
+
+    def fill(self):
+        """Returns the rate in MB/s."""
+        per_request = max(1, min(100, (1 << 20) // self.value_bytes))
+        took_s = seconds(lambda: self.load(0, f"fill {self.shape} --clients 4 --fill-txn {per_request}"))
+        return self.keys * self.value_bytes / 1e6 / took_s
+
+    def warm_up(self):
+        """Updates until cleaning runs, or until the timeout. Returns the updates per key."""
+        first, deadline = self.revision(), time.monotonic() + self.timeout_s
+        with self.updating("--clients 256 --seed 3"):
+            while time.monotonic() < deadline and (self.revision() or 0) - first < WARMUP_UPDATES_PER_KEY * self.keys:
+                time.sleep(0.5)
+        return (until("a revision", self.revision) - first) / self.keys
+
+    @contextlib.contextmanager
+    def updating(self, flags):
+        load = Process(self.load_command(0, f"put {self.shape} {flags} --duration 10h"), "updates.log")
+        try:
+            yield
+            assert load.poll() is None, f"{self.name}: the load generator has exited"
+        finally:
+            load.kill_and_wait()
+
+    @contextlib.contextmanager
+    def compacting(self):
+        has_ended = threading.Event()
+
+        def compact():
+            while not has_ended.wait(COMPACTION_INTERVAL_S):
+                # It fails if nothing was written since the last one.
+                call(self.clients[0], "/v3/kv/compaction", {"revision": self.revision()})
+
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            compactions = pool.submit(compact)
+            try:
+                yield
+            finally:
+                has_ended.set()
+            compactions.result()
 
 
 def seconds(work):
@@ -67,25 +115,21 @@ def drop_caches():
     pathlib.Path("/proc/sys/vm/drop_caches").write_text("3")
 
 
-def serve(member, keys, window_s, found):
-    """Fills the member and runs the loads."""
-    shape = f"--keys {keys} --val-size {VALUE_BYTES}"
-    window = f"--duration {window_s}s"
-    found["keys"], found["fill"] = keys, keys / seconds(lambda: member.load(0, f"fill {shape} --clients 4"))
-    for index in range(LEASES):
-        lease = member.post("lease/grant", {"TTL": 36000})["ID"]
-        member.post("kv/put", {"key": b64(f"{index * keys // LEASES:08}/leased"), "lease": lease})
+def serve(member, window_s, found):
+    shape, window = member.shape, f"--duration {window_s}s"
     term = member.post("maintenance/status", {})["raftTerm"]
-    written, revision = member.written_bytes(), int(member.revision())
-    found["updates"], _ = member.run(f"put {shape} --clients 256 --duration {3 * window_s}s")
-    found["amplification"] = (member.written_bytes() - written) / ((int(member.revision()) - revision) * VALUE_BYTES)
-    _, found["update_p99"] = member.run(f"put {shape} --rate 5000 {window}")
+    written, revision = member.written_bytes(), member.revision()
+    found["updates"], _ = member.run(f"put {shape} --clients 256 --warmup 0s --duration {3 * window_s}s")
+    found["amplification"] = (member.written_bytes() - written) / ((member.revision() - revision) * member.value_bytes)
+    metrics = member.metrics(0)
+    found["garbage"] = ratio(metrics.get("cored_segment_garbage_bytes"), metrics.get("cored_segment_bytes", 0) / 100)
+    _, found["update_p99"] = member.run(f"put {shape} --rate 1000 --seed 5 --duration {2 * window_s}s")
     drop_caches()
     found["reads"], _ = member.run(f"range {shape} --clients 64 {window}")
     cached = f"range --keys 1 --rate 500 --conns 4 {window}"
     _, found["cached_p99"] = member.run(cached)
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        cold = pool.submit(member.run, f"range {shape} --rate 3000 --seed 7 {window}")
+        cold = pool.submit(member.run, f"range {shape} --rate 1000 --seed 7 {window}")
         found["beside_p99"], found["cold_p99"] = member.run(cached)[1], cold.result()[1]
     found["elections"] = int(member.post("maintenance/status", {})["raftTerm"]) - int(term)
     metrics = member.metrics(0)
@@ -93,90 +137,94 @@ def serve(member, keys, window_s, found):
     found["anon"], found["disk"] = status_mib(member.processes[0].pid)["anon_mib"], disk_mib(f"{member.name}-0.data")
 
 
-def maintain(member, save, found):
-    """Restarts the member, compacts it, and backs it up with the command `save`."""
+def back_up(member):
+    """Receives a snapshot in etcd's format, and discards it."""
+    command = ["curl", "--silent", "--http2-prior-knowledge", "--header", "content-type: application/grpc", "--data-binary", "@-",
+               "--max-time", str(member.timeout_s), "--output", os.devnull, "--dump-header", "-", "--write-out", "%{size_download}",
+               f"{url(member.clients[0])}/etcdserverpb.Maintenance/Snapshot"]  # fmt: skip
+    output = subprocess.run(command, input=bytes(5), stdout=subprocess.PIPE).stdout.decode()
+    assert "grpc-status: 0" in output, f"the backup was stopped after {member.timeout_s} s or failed, at {int(output.split()[-1]) / 1e9:.1f} GB"
 
-    def start():
-        member.processes[0] = member.start(0)
-        until("a linearizable read", member.revision, timeout_s=1800, interval_s=0.01)
 
+def restart(member):
+    member.processes[0] = member.start(0)
+    until("a linearizable read after the restart", member.revision, timeout_s=member.timeout_s, interval_s=0.01)
+
+
+def measure(member, window_s, found, problems):
+    found["fill"] = member.fill()
+    for index in range(LEASES):
+        lease = member.post("lease/grant", {"TTL": 36000})["ID"]
+        member.post("kv/put", {"key": b64(f"{index * member.keys // LEASES:08}/leased"), "lease": lease})
+    with member.compacting():
+        found["warmup"] = member.warm_up()
+        with bench.noting(problems, member.name):
+            serve(member, window_s, found)
+        with bench.noting(problems, member.name), member.updating("--rate 200 --seed 9"):
+            found["backup"] = seconds(lambda: back_up(member))
     member.kill()
     drop_caches()
-    found["start"] = seconds(start)
+    found["start"] = seconds(lambda: restart(member))
     assert len(member.post("lease/leases", {})["leases"]) == LEASES
-    compaction = {"revision": member.revision(), "physical": True}
-    found["compaction"] = seconds(lambda: until("a compaction", lambda: call(member.clients[0], "/v3/kv/compaction", compaction, 1800)))
-    found["backup"] = seconds(lambda: subprocess.run([*save, "backup", f"--endpoints={url(member.clients[0])}"], check=True))
-    os.remove("backup")
 
 
 def join(options, keys):
-    """Returns the seconds until a learner can be promoted, and those of a durable copy of the leader's files."""
-    shape = f"--keys {keys} --val-size {VALUE_BYTES}"
-    with Servers("leader", options.cored, 1, options.loadgen, quota_backend_bytes=QUOTA_BYTES, log_level="info") as leader:
-        leader.load(0, f"fill {shape} --clients 4")
-        leader.post("maintenance/defragment", {})
-        drop_caches()
-        copy_s = seconds(lambda: subprocess.run("cp -r --reflink=never leader-0.data/member/checkpoint copy && sync", shell=True, check=True))
+    """Returns the seconds until a learner can be promoted, and the size of the files that it has copied, in GB."""
+    with contextlib.ExitStack() as stack:
+        wrapper, new_wrapper = (stack.enter_context(memory_cgroup(options.memory_mib)) for _ in range(2))
+        leader = stack.enter_context(Member("leader", options.cored, wrapper, keys, options))
+        leader.fill()
+        stack.enter_context(leader.compacting())
+        leader.warm_up()
         drop_caches()
         client, peer = map(url, free_ports(2))
         member = {"ID": leader.post("cluster/member/add", {"peerURLs": [peer], "isLearner": True})["member"]["ID"]}
         flags = member_flags("new", client, peer, data_dir="new.data", quota_backend_bytes=QUOTA_BYTES,
                              initial_cluster=f"{leader.initial_cluster},new={peer}", initial_cluster_state="existing")  # fmt: skip
-        with contextlib.ExitStack() as stack:
-            stack.callback(Process(leader.load_command(0, f"put {shape} --rate 2000 --duration 1h"), "writes.log").kill_and_wait)
-            stack.callback(Process([options.cored, *flags], "new.log").kill_and_wait)
-            return seconds(lambda: until("a promotion", lambda: call(leader.clients[0], "/v3/cluster/member/promote", member), 1800)), copy_s
+        stack.enter_context(leader.updating("--rate 1000"))
+        stack.callback(subprocess.run, ["rm", "-rf", "new.data"], check=True)
+        stack.callback(Process([*new_wrapper, options.cored, *flags], "new.log").kill_and_wait)
+        took_s = seconds(lambda: until("a promotion", lambda: call(leader.clients[0], "/v3/cluster/member/promote", member), 1800))
+        return took_s, disk_mib("new.data") * 2**20 / 1e9
 
 
 def text(results, joined, options):
     cored = results["cored"]
     body = (
-        f"One member in a memory cgroup of {options.memory_mib:,} MiB, with values of 2 KiB and {LEASES:,} leases. cored's backup "
-        "is in its native format. The updates end before cleaning begins, so they write less than in the steady state, "
-        "which `large_cluster.py` measures.\n\n"
+        f"One member in a memory cgroup of {options.memory_mib:,} MiB, with {options.keys:,} values of {options.value_bytes:,} bytes "
+        f"({options.keys * options.value_bytes / 1e9:g} GB), {LEASES:,} leases, and a compaction every {COMPACTION_INTERVAL_S} s. cored "
+        f"cleans its segments once a third of them is garbage, which takes half an update per key. The backup is in etcd's "
+        f"format, and is discarded. etcd gets {options.etcd_timeout} s each for the first updates, the backup and the start.\n\n"
     ) + table(["cored", "measured", "goal", "met"], [
-        goal("Uniform updates per second", cored.get("updates"), "≥", 10000),
         goal("Start (s)", cored.get("start"), "≤", 5),
         goal("Elections", cored.get("elections"), "≤", 0),
         goal("p99 of a cached key beside cold reads / alone", ratio(cored.get("beside_p99"), cored.get("cached_p99")), "≤", 2),
-        goal("Time for a new member / a plain copy", joined and ratio(*joined), "≤", 2),
     ]) + "\n" + table(["", *results], [[label, *(number(it.get(row)) for it in results.values())] for row, label in ROWS.items()])  # fmt: skip
     if joined:
-        body += (f"\nWith {options.keys // 4:,} keys and 2,000 updates per second, a new member could be promoted after "
-                 f"{joined[0]:.1f} s. Copying the files with `cp` and `sync`, without load, took {joined[1]:.1f} s.\n")  # fmt: skip
-    if "backup" in cored:
-        scale = 100e9 / (cored["keys"] * VALUE_BYTES)
-        body += (
-            "\n**Projection to 100 GB, not measured.** Index, start and backup grow with the number of keys, and a request "
-            f"still needs at most one read per value. The index would take {scale * cored['index']:,.0f} MiB, for which a member needs "
-            f"{4 * scale * cored['index'] / 1024:.0f} GiB of memory. A start would take {scale * cored['start']:.0f} s, and a backup "
-            f"{scale * cored['backup'] / 60:.0f} minutes.\n"
-        )  # fmt: skip
+        body += (f"\nWith {options.keys // 4:,} keys in the same steady state, and 1,000 updates per second, a new cored member "
+                 f"could be promoted after {joined[0]:.1f} s. It then had {joined[1]:.1f} GB of files.\n")  # fmt: skip
     return body
 
 
 def main():
     parser = bench.parser(__doc__, "large-store")
     parser.add_argument("--etcd-dir", type=os.path.abspath, help="without it, only cored runs")
-    parser.add_argument("--keys", type=int, help="default: 10,000,000")
-    parser.add_argument("--etcd-keys", type=int, help="default: the same")
+    parser.add_argument("--etcd-timeout", type=int, default=1800, help="seconds for each of etcd's long steps, except for the fill")
+    parser.add_argument("--keys", type=int, help="default: 2,000,000")
+    parser.add_argument("--value-bytes", type=int, default=15_000)
     parser.add_argument("--memory-mib", type=int, default=4096)
-    parser.add_argument("--seconds", type=float, help="of each load; default: 20")
+    parser.add_argument("--seconds", type=float, help="of the shortest loads; default: 20")
     options = parser.parse_args()
-    options.keys = options.keys or (20_000 if options.quick else 10_000_000)
+    options.keys = options.keys or (10_000 if options.quick else 2_000_000)
     window_s = options.seconds or (1 if options.quick else 20)
-    servers = {"cored": (options.cored, options.keys, [f"{options.cored}ctl", "snapshot", "save", "--native"])}
-    if options.etcd_dir:
-        servers["etcd"] = f"{options.etcd_dir}/etcd", options.etcd_keys or options.keys, [f"{options.etcd_dir}/etcdctl", "snapshot", "save"]
+    servers = {"cored": options.cored} | ({"etcd": f"{options.etcd_dir}/etcd"} if options.etcd_dir else {})
     results, joined, problems = {}, None, []
     with bench.scratch_directory():
-        for server, (binary, keys, save) in servers.items():
+        for server, binary in servers.items():
             found = results[server] = {}
             with bench.noting(problems, server), memory_cgroup(options.memory_mib) as wrapper:
-                with Limited(server, binary, options.loadgen, wrapper) as member:
-                    serve(member, keys, window_s, found)
-                    maintain(member, save, found)
+                with Member(server, binary, wrapper, options.keys, options) as member:
+                    measure(member, window_s, found, problems)
             if server == "cored":
                 with bench.noting(problems, "new member"):
                     joined = join(options, options.keys // 4)
