@@ -64,7 +64,6 @@ impl LogWrites {
         for _ in self.seen.groups_started..stats.groups_started {
             self.pacer.write_started(now);
         }
-        self.pacer.add_written(stats.bytes - self.seen.bytes);
         for _ in self.seen.groups_finished..stats.groups_finished {
             if let Some(took) = self.pacer.write_finished(now) {
                 metrics.durations.wal_fsync.observe(took);

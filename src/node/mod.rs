@@ -307,6 +307,8 @@ fn start_cores(
     (background, mut requests, reserve): (Background, Option<standby::EngineRequests>, DiskReserve),
     events: Sender<Event>,
 ) -> Result<(), Failure> {
+    cored_disk::pacing::watch_limits(&shared.config.data_dir, &shared.config.wal_dir)
+        .map_err(system("start the thread that reads the disk's limits"))?;
     let mut background = Some(background);
     let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus(), limits::usable_cpus());
     let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter().zip(places);

@@ -169,7 +169,6 @@ impl File for fs::File {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        wait_for_turn(FileOperation::Read, buffer.len());
         self.read_exact_at(buffer, offset)
     }
 

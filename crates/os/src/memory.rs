@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::system::sysinfo;
 
+use crate::cgroups::{self, Read, read};
+
 /// What the kernel and other processes use counts as this process's own up to this size. Beyond it,
 /// it lowers the limit. A small member on a crowded machine is thus short of memory only when
 /// little is free in absolute terms.
@@ -22,7 +24,6 @@ pub struct MemoryUse {
 /// The file names and keys of one version of cgroups.
 #[derive(Debug)]
 struct Version {
-    root: &'static str,
     limit: &'static str,
     usage: &'static str,
     /// The keys in `memory.stat` of what the kernel can reclaim, and of the files on a tmpfs.
@@ -31,7 +32,6 @@ struct Version {
 }
 
 const V1: Version = Version {
-    root: "/sys/fs/cgroup/memory",
     limit: "memory.limit_in_bytes",
     usage: "memory.usage_in_bytes",
     reclaimable: &["total_active_file", "total_inactive_file"],
@@ -39,7 +39,6 @@ const V1: Version = Version {
 };
 
 const V2: Version = Version {
-    root: "/sys/fs/cgroup",
     limit: "memory.max",
     usage: "memory.current",
     reclaimable: &["active_file", "inactive_file", "slab_reclaimable"],
@@ -66,23 +65,12 @@ impl MemoryMeter {
         self.measure_with(&read)
     }
 
-    /// Missing directories are skipped: in a container, `/proc/self/cgroup` may show the host's
-    /// path while only the root directory is visible.
-    fn new(machine_bytes: u64, read: &dyn Fn(&Path) -> Option<String>) -> MemoryMeter {
+    fn new(machine_bytes: u64, read: Read<'_>) -> MemoryMeter {
         let mut groups = Vec::new();
-        for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
-            let mut fields = line.splitn(3, ':').skip(1);
-            let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-            let version = match controllers {
-                "" => &V2,
-                _ if controllers.split(',').any(|one| one == "memory") => &V1,
-                _ => continue,
-            };
-            for group in Path::new(path.trim_start_matches('/')).ancestors() {
-                let directory = Path::new(version.root).join(group);
-                if read(&directory.join(version.limit)).is_some() {
-                    groups.push((directory, version));
-                }
+        for (directory, is_version_2) in cgroups::directories("memory", read) {
+            let version = if is_version_2 { &V2 } else { &V1 };
+            if read(&directory.join(version.limit)).is_some() {
+                groups.push((directory, version));
             }
         }
         MemoryMeter { groups, machine_bytes }
@@ -95,13 +83,13 @@ impl MemoryMeter {
         (limit_bytes < self.machine_bytes).then_some(limit_bytes)
     }
 
-    fn lowest_limit_bytes(&self, read: &dyn Fn(&Path) -> Option<String>) -> u64 {
+    fn lowest_limit_bytes(&self, read: Read<'_>) -> u64 {
         let texts = self.groups.iter().map(|(path, version)| read(&path.join(version.limit)));
         let limits = texts.filter_map(|text| self.group_limit_bytes(text));
         limits.min().unwrap_or(self.machine_bytes)
     }
 
-    fn measure_with(&self, read: &dyn Fn(&Path) -> Option<String>) -> MemoryUse {
+    fn measure_with(&self, read: Read<'_>) -> MemoryUse {
         let status = read(Path::new("/proc/self/status")).unwrap_or_default();
         let mut own_bytes = field(&status, "RssAnon:").unwrap_or(0) << 10;
         let mut lowest_bytes = self.machine_bytes;
@@ -135,10 +123,6 @@ impl MemoryMeter {
 /// The machine's memory, or the lowest limit of the process's cgroups (v1 or v2) if that is less.
 pub fn memory_bytes() -> u64 {
     MemoryMeter::open().lowest_limit_bytes(&read)
-}
-
-fn read(path: &Path) -> Option<String> {
-    std::fs::read_to_string(path).ok()
 }
 
 /// The number in the line that starts with the word `key`.
