@@ -52,7 +52,7 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::engine::",
         "peer_message stats message turn core requests reads watches operations forwarding \
          confirmation members control reports moves transfer log_writer epoch checkpoint \
-         coordinator Engine dispatch",
+         coordinator Engine dispatch health",
     ),
 ];
 
@@ -131,15 +131,9 @@ const ESTABLISHED_TERMS: &[&str] = &[
     "answer section",
 ];
 
-/// Names that others depend on: JSON keys, an alert, and a field of `simple_dns`.
-const FIXED_NAMES: &[&str] = &[
-    "\"answer_bytes\"",
-    "\"refusals\"",
-    "\"refused\"",
-    "\"unanswered\"",
-    "CoredDataDamaged",
-    ".answers.",
-];
+/// Names that others depend on: JSON keys, and a field of `simple_dns`.
+const FIXED_NAMES: &[&str] =
+    &["\"answer_bytes\"", "\"refusals\"", "\"refused\"", "\"unanswered\"", ".answers."];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -417,6 +411,17 @@ fn has_word(line: &str, part: &str) -> bool {
         let next = line[at + part.len()..].chars().next();
         !open || !next.is_some_and(|c| c.is_alphanumeric() || c == '_')
     })
+}
+
+#[test]
+fn only_conditions_and_exits_are_logged_as_errors() {
+    let allowed = ["crates/conditions/src/list.rs", "src/main.rs"];
+    for (path, code) in all_code().iter().filter(|(path, _)| !is_below(path, &allowed)) {
+        assert!(
+            !code.iter().any(|line| line.contains("tracing::error!")),
+            "{path}: set a condition"
+        );
+    }
 }
 
 #[test]

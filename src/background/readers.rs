@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Instant;
 
+use cored_conditions::{Finding, Kind, of_member};
 use cored_engine::{Input, LoadId};
 use cored_metrics::CoreMetrics;
 use cored_store::mvcc::checkpoint::ReadError;
@@ -73,7 +74,9 @@ impl Readers {
                 let values = read.run().inspect_err(|error| {
                     // The engine reports corruption.
                     if let ReadError::Io { .. } = error {
-                        tracing::error!(%error, "cannot read a value");
+                        let cause =
+                            format!("{} cannot read a value: {error}", of_member().member());
+                        of_member().note(Finding::new(Kind::DiskReadsFail, cause));
                     }
                 });
                 // The core has exited if this fails.

@@ -16,6 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use concurrent_queue::ConcurrentQueue;
+use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::transfer::{Purpose, Senders};
 use cored_disk::checkpoints::{BuildError, Checkpoints, Part, Throttle, ThrottleOverride};
@@ -235,7 +236,7 @@ impl Scrub {
                 (part.len_bytes(), checkpoint.block_bytes() + checkpoint.segment_bytes().0);
             let mut pace = Throttle::new(ThrottleOverride::default());
             if let Err(error) = part.check(checkpoint, &mut || pace.pause(0)) {
-                tracing::error!(error = %error, "cannot read the checkpoint");
+                tracing::warn!(%error, "cannot read the checkpoint");
             }
             checked_bytes += bytes;
             let share = SCRUB_INTERVAL.mul_f64(bytes as f64 / all_bytes as f64).min(pause_max);
@@ -287,7 +288,13 @@ fn try_copy(
     (member, urls): (u64, &[String]),
     reserve: &DiskReserve,
 ) -> bool {
-    match copy(checkpoints, peers, purpose, (member, urls)) {
+    if matches!(purpose, Purpose::CatchUp { .. }) {
+        let cause = format!("{} is far behind, and copies a checkpoint", of_member().member());
+        of_member().update(Reporter::Copies, [Finding::about(Kind::CatchingUp, "copy", cause)]);
+    }
+    let copied = copy(checkpoints, peers, purpose, (member, urls));
+    of_member().update(Reporter::Copies, None);
+    match copied {
         Ok(Some(revision)) => {
             tracing::info!(revision = revision.0, "copied the checkpoint");
             return true;
@@ -330,6 +337,7 @@ fn run(
     match built {
         Ok(found) if found.checkpoint.is_partial() => Some(found.checkpoint),
         Ok(found) => {
+            of_member().update(Reporter::Builds, None);
             tracing::info!(
                 revision = found.manifest.at.0,
                 compact_revision = found.manifest.compacted.0,
@@ -344,7 +352,8 @@ fn run(
         }
         Err(BuildError::Replaced) => None,
         Err(error) => {
-            tracing::error!(error = %error, "cannot create a checkpoint; keeping the logs and retrying later");
+            let cause = format!("{} cannot create a checkpoint: {error}", of_member().member());
+            of_member().update(Reporter::Builds, [Finding::new(Kind::CheckpointsFail, cause)]);
             None
         }
     }

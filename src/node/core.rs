@@ -26,7 +26,7 @@ use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::Disk;
 
 use super::barrier::{Barrier, Closed};
-use super::disk_watch::DiskWatch;
+use super::conditions::CoordinatorWatch;
 use super::event_log;
 use super::executor::Event;
 use super::governor::MemoryGauge;
@@ -71,7 +71,7 @@ pub(super) struct Parts<D> {
     pub memory: Option<MemoryGauge>,
     pub reserve: LogReserve,
     /// Only on core 0.
-    pub disk_watch: Option<DiskWatch>,
+    pub conditions: Option<CoordinatorWatch>,
     pub clock: Clock,
     pub shutdown: Arc<Shutdown>,
     /// Where all cores wait for each other to change their role.
@@ -220,13 +220,14 @@ impl<D: Disk> DriveLoop<D> {
             self.parts.engine.step(Input::Memory(memory), now_ms, &mut self.effects);
         }
         let is_tick_due = now_ms >= self.tick_due_ms();
-        let Parts { engine, log, metrics, queue, reserve, disk_watch, background, links, .. } =
-            &mut self.parts;
+        let mut may_be_changed = is_tick_due;
+        let Parts { engine, log, metrics, queue, reserve, background, links, .. } = &mut self.parts;
         let fx = &mut self.effects;
         if background.is_some()
             && let Some(is_full) = reserve.take_change()
         {
             engine.step(Input::Full(is_full), now_ms, fx);
+            may_be_changed = true;
         }
         if is_tick_due {
             self.ticked_ms = Some(now_ms);
@@ -234,9 +235,6 @@ impl<D: Disk> DriveLoop<D> {
             let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
             let busy_us = self.busy.take(began).as_micros() as u64;
             engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
-            if let Some(watch) = disk_watch {
-                watch.tick(now_ms);
-            }
             self.load.adapt(metrics, now_ms);
             let stats = engine.stats();
             self.sampler.tick(engine, &stats, metrics, now_ms);
@@ -267,7 +265,15 @@ impl<D: Disk> DriveLoop<D> {
         }
         self.advance_shutdown(now_ms);
         self.parts.engine.flush(now_ms, &mut self.effects);
+        self.report_conditions(may_be_changed, now_ms);
         self.carry_out(now_ms)
+    }
+
+    fn report_conditions(&mut self, may_be_changed: bool, now_ms: u64) {
+        let Parts { conditions: Some(watch), engine, links, .. } = &mut self.parts else { return };
+        if may_be_changed || watch.may_have_changed(engine, &self.effects) {
+            watch.update(engine, links, now_ms);
+        }
     }
 
     /// Tells the engine which records have become durable.

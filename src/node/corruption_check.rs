@@ -247,7 +247,7 @@ async fn compare_compacted(
         }
         Verdict::Mismatch(members) => {
             for accused in members {
-                tracing::error!(
+                tracing::warn!(
                     "leader-id" = leader,
                     "leader-revision" = revision,
                     "leader-hash" = own.hash,

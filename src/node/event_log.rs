@@ -55,15 +55,8 @@ pub(super) fn log(event: LogEvent) {
             };
             tracing::warn!(%to, reason, "transferring leadership");
         }
-        LogEvent::Corrupt { fault } => {
-            tracing::error!(error = %fault, "found a corrupt checkpoint")
-        }
-        LogEvent::Repaired => tracing::info!("repaired the checkpoint"),
-        LogEvent::OwnMemory { full: Some(reason) } => tracing::error!(
-            reason,
-            "the memory is full; rejecting writes until keys are deleted and compacted, or the limit is raised"
-        ),
-        LogEvent::OwnMemory { full: None } => tracing::info!("the memory has room again"),
+        // These change a condition, which is logged instead.
+        LogEvent::Corrupt { .. } | LogEvent::Repaired | LogEvent::OwnMemory { .. } => {}
         LogEvent::Memory { member, is_full: true } => {
             tracing::warn!(%member, "the memory of another member is full");
         }

@@ -36,9 +36,9 @@ use cored_store::watch::HubConfig;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::barrier::Barrier;
+use super::conditions::{self, CoordinatorWatch};
 use super::core::{self, Parts};
 use super::corruption_check;
-use super::disk_watch::DiskWatch;
 use super::event_log;
 use super::failure::Failure;
 use super::governor::MemoryGauge;
@@ -205,8 +205,7 @@ async fn live(
         background,
         memory: (core == CoreId(0)).then(|| shared.memory.clone()),
         reserve: LogReserve::new(reserve, yield_descriptors),
-        disk_watch: (core == CoreId(0))
-            .then(|| DiskWatch::new(Arc::clone(&shared.metrics), shared.config.election)),
+        conditions: (core == CoreId(0)).then(|| CoordinatorWatch::new(shared.source.clone())),
         clock: shared.clock,
         shutdown: Arc::clone(&shared.shutdown),
         barrier: Arc::clone(&shared.barrier),
@@ -348,6 +347,7 @@ fn settings(shared: &Shared) -> Settings {
         source: shared.source.clone().map(|source| source as _),
         follow_reads_locally: config.follow_reads_locally,
         cores: Arc::clone(&shared.metrics),
+        conditions: Arc::clone(cored_conditions::of_member()),
         slow_request: config.slow_request,
         log_slow: event_log::log_slow,
         profile: config.profiles.then_some(profile::take),
@@ -376,7 +376,8 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
                 let record = queue.view().source_record.clone();
                 (record.state(queue.view().follows, cored_os::unix_ms()), record.caught_up_ms)
             }),
-            certificates: super::certificates::expiries(),
+            certificates: conditions::certificates::expiries(),
+            conditions: conditions::states(),
             storage: storage_use(&shared),
             process: Process::read(),
         };

@@ -14,7 +14,7 @@
 //! corruption_check  corruption checks across members  governor   acts on the measured memory
 //! dev               a local development cluster       banner     the startup banner on a terminal
 //! load              counts requests by key            profile    CPU profiles
-//! disk_watch        logs disk stalls                  certificates  when they expire
+//! conditions        finds what is wrong               startup_pages  probes during startup
 //! logging           log formats and outputs           event_log  logs the engine's events
 //! metrics_sampler   the drive loop's sampled metrics  auth       shared authentication state
 //! systemd           readiness notifications           port       finds a port's process
@@ -26,12 +26,11 @@ mod auth;
 mod banner;
 mod barrier;
 pub(crate) mod bootstrap;
-mod certificates;
+pub(crate) mod conditions;
 mod core;
 mod corruption_check;
 pub mod dev;
 pub(crate) mod discovery;
-mod disk_watch;
 mod event_log;
 mod executor;
 mod failure;
@@ -50,6 +49,7 @@ mod port;
 mod profile;
 mod shutdown;
 mod signals;
+mod startup_pages;
 mod stored_state;
 mod systemd;
 
@@ -70,7 +70,7 @@ use cored_disk::disk_reserve::DiskReserve;
 use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
 use cored_engine::{CoreMessage, STOP_MS};
-use cored_frontend::{Acceptor, FrontLimits, Incoming};
+use cored_frontend::{Acceptor, FrontLimits, Incoming, StartupServer};
 use cored_net::runtime;
 use cored_net::tls::Server;
 use cored_os::Clock;
@@ -125,7 +125,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let machine = limits::check(config.cores)?;
     let io = IoMethods::choose(config.io)?;
     // Replaying the logs may take minutes, and a port conflict should be reported immediately.
-    let listeners = listen::listeners(&config)?;
+    let probes = serve_probes(&config)?;
     let issuer = Arc::new(auth::issuer(&config)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
     let config = prepare_directory(config)?;
@@ -182,7 +182,7 @@ pub fn run(config: Config) -> Result<(), Failure> {
     });
 
     let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
-    let (acceptor, incoming) = start_acceptor(&shared, listeners, tls)?;
+    let (acceptor, incoming) = start_acceptor(&shared, probes.finish(), tls)?;
     start_governor(governor, &shared, &incoming, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
@@ -190,12 +190,20 @@ pub fn run(config: Config) -> Result<(), Failure> {
     supervise(&shared, acceptor, &received)
 }
 
+/// Opens the client listeners, on which only probes get a response until the member has started.
+fn serve_probes(config: &Config) -> Result<StartupServer, Failure> {
+    cored_conditions::of_member().set_member(&config.name);
+    conditions::set_startup_step("opening its data directory, or waiting for its cluster");
+    StartupServer::start(listen::listeners(config)?, startup_pages::page)
+        .map_err(system("start the thread that responds to probes"))
+}
+
 /// Converts, empties or seeds the data directory, if it needs that. Returns the settings for it.
 fn prepare_directory(mut config: Config) -> Result<Config, Failure> {
     cored_disk::disk_reserve::fit_to_disk(&mut config);
     // So that a wrong certificate changes nothing.
     listen::check_certificates(&config)?;
-    certificates::watch(&config);
+    conditions::certificates::read(&config);
     convert(&config)?;
     let config = standby::reseed::prepare(config)?;
     standby::startup::copy(&config)?;
@@ -309,6 +317,7 @@ fn start_cores(
 ) -> Result<(), Failure> {
     cored_disk::pacing::watch_limits(&shared.config.data_dir, &shared.config.wal_dir)
         .map_err(system("start the thread that reads the disk's limits"))?;
+    conditions::start(shared).map_err(system("start the threads that watch the member"))?;
     let mut background = Some(background);
     let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus(), limits::usable_cpus());
     let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter().zip(places);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
@@ -18,11 +19,14 @@ use cored_store::cluster::Members;
 use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
 use cored_wal::disk::direct::DirectDisk;
 
+use super::conditions::set_startup_step;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
 use super::join;
 use crate::background::force_new_cluster;
 use crate::standby;
+
+const LOADING: &str = "loading its data";
 
 /// A member's state as recovered from disk.
 pub(super) struct StoredState {
@@ -45,6 +49,7 @@ impl StoredState {
         peer_tls: &Arc<Tls>,
         reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
+        set_startup_step(LOADING);
         let huge_pages = cored_os::allow_huge_pages(false);
         crate::allocator::set_limit(cored_os::memory_bytes());
         let has_others = !data_dir.was_created_single() || config.initial_cluster.len() > 1;
@@ -69,7 +74,13 @@ impl StoredState {
             let lanes = data_dir.identity().lanes;
             // A new standby cluster has no leader yet, so any member will do.
             let purpose = Purpose::Join { must_lead: !follows };
+            if follows {
+                standby::startup::begin_seeding("seeding from the first member");
+            } else {
+                set_startup_step("copying the checkpoint of another member");
+            }
             join::copy_checkpoint(&mut checkpoints, purpose, members, lanes, peer_tls, config)?;
+            set_startup_step(LOADING);
             data_dir.note_checkpoint();
             began = Instant::now();
             checkpoints = open(&data_dir)?;
@@ -134,10 +145,14 @@ fn repair(
     if members.others().next().is_none() {
         return Ok(false);
     }
-    tracing::error!(%error, "found a corrupt checkpoint; this member starts once it has copied another member's");
+    let cause = format!("{} has corrupt data: {error}", of_member().member());
+    of_member().update(Reporter::Repair, [Finding::new(Kind::CorruptData, cause)]);
+    set_startup_step("replacing its corrupt checkpoint by that of another member");
     let lanes = data_dir.identity().lanes;
     join::copy_checkpoint(&mut checkpoints, Purpose::Repair, members, lanes, peer_tls, config)?;
     data_dir.note_checkpoint();
+    of_member().update(Reporter::Repair, None);
+    set_startup_step(LOADING);
     Ok(true)
 }
 

@@ -74,6 +74,11 @@ impl Source {
         let (state, now) = (self.state.borrow(), self.began.elapsed());
         (state.revision(now), now.saturating_sub(state.confirmed.unwrap_or_default().0))
     }
+
+    /// Whether no endpoint of the source has had a quorum for a while.
+    pub fn contact_is_lost(&self) -> bool {
+        self.state.borrow().is_lost
+    }
 }
 
 impl Upstream for Source {
@@ -154,7 +159,7 @@ fn start(
     let run = move || {
         let runtime = match cored_client::runtime() {
             Ok(runtime) => runtime,
-            Err(error) => return tracing::error!(%error, "cannot follow the source"),
+            Err(error) => return tracing::warn!(%error, "cannot follow the source"),
         };
         runtime.block_on(async move {
             let (avoid, avoided) = watch::channel(Vec::new());

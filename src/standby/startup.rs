@@ -3,6 +3,7 @@
 //! member then starts the standby thread.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use cored_config::Config;
 use cored_disk::data_dir::read_identity;
@@ -11,7 +12,20 @@ use cored_follow::Options;
 use cored_store::limits::Limits;
 
 use super::{EngineRequests, Source, reseed, seed};
-use crate::node::{Failure, bootstrap, discovery};
+use crate::node::{Failure, bootstrap, conditions, discovery};
+
+static IS_SEEDING: AtomicBool = AtomicBool::new(false);
+
+/// Notes that this process copies the first data of a standby. `step` says from where.
+pub(crate) fn begin_seeding(step: &str) {
+    IS_SEEDING.store(true, Relaxed);
+    conditions::set_startup_step(step);
+}
+
+/// Only meaningful during startup. Later, the standby's state is replicated.
+pub(crate) fn is_seeding() -> bool {
+    IS_SEEDING.load(Relaxed)
+}
 
 /// Seeds the data directory from the source, if this is the first member's first startup.
 pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
@@ -29,6 +43,7 @@ pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
         return Ok(());
     }
     let settings = discovery::settings(service)?;
+    begin_seeding("seeding from the source");
     seed::copy(config, settings).map_err(|error| Failure::Follow(Box::new(error)))
 }
 

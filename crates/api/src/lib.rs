@@ -50,6 +50,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cored_conditions::Conditions;
 use cored_engine::order::{Leader, Pins, Usage};
 use cored_engine::request::Request;
 use cored_engine::timeouts::Timeouts;
@@ -141,6 +142,7 @@ pub struct Settings {
     /// `--audit-log`.
     pub audit: Option<Arc<admission::audit::AuditLog>>,
     pub cores: Arc<[Arc<cored_metrics::CoreMetrics>]>,
+    pub conditions: Arc<Conditions>,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
     pub log_slow: fn(&SlowRequest),

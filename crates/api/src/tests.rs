@@ -229,6 +229,7 @@ fn status_reports_version_sizes_and_leader() {
     assert_eq!(status.downgrade_info, Some(pb::DowngradeInfo::default()));
 
     world.model.serves = false;
+    world.report_conditions();
     let status: pb::StatusResponse = world.call(path, &pb::StatusRequest {}).expect("a status");
     assert_eq!((status.leader, status.errors), (0, vec!["etcdserver: no leader".to_owned()]));
 }
@@ -257,6 +258,7 @@ fn digests_alarms_and_defragmentation() {
     assert_eq!(alarm(&mut world, 0), none);
     world.model.alarms.set(1, 9, true);
     world.model.alarms.set(7, 0, true);
+    world.report_conditions();
     let [full, odd] =
         [(9, 1), (0, 7)].map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm });
     let both = Ok(pb::AlarmResponse { header: header(2), alarms: vec![full, odd] });

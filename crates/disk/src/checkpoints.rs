@@ -277,7 +277,7 @@ impl Checkpoints {
         };
         let names: BTreeSet<_> = names.into_iter().collect();
         for file in checkpoint.files().keys().filter(|file| !names.contains(&file.to_string())) {
-            tracing::error!(path = %self.file(*file).display(), "a checkpoint file is missing");
+            tracing::warn!(path = %self.file(*file).display(), "a checkpoint file is missing");
             checkpoint.report_faulty(*file);
         }
     }

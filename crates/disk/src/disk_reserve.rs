@@ -267,9 +267,9 @@ impl State {
                 Ok(0) => {}
                 Ok(bytes) => {
                     released = true;
-                    tracing::error!(path, bytes, "the disk is full; released the reserve");
+                    tracing::warn!(path, bytes, "the disk is full; released the reserve");
                 }
-                Err(error) => tracing::error!(path, %error, "cannot release the reserve"),
+                Err(error) => tracing::warn!(path, %error, "cannot release the reserve"),
             }
         }
         self.short.store(true, SeqCst);
@@ -310,10 +310,8 @@ impl State {
         // accepted.
         if is_rejected || spaces.iter().any(|space| space.free < space.headroom()) {
             self.is_full.store(true, SeqCst);
-        } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR)
-            && self.is_full.swap(false, SeqCst)
-        {
-            tracing::info!("the disk has space again");
+        } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR) {
+            self.is_full.store(false, SeqCst);
         }
         self.space_generation.fetch_add(1, SeqCst);
     }

@@ -9,6 +9,8 @@ use crate::lane::ELECTION_TICKS;
 /// In milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
+    /// The election timeout, from which the others derive.
+    pub election_ms: u64,
     /// For a client's request on a follower, a leadership transfer, and a peer's first hash. It is
     /// five seconds plus two election timeouts, as in etcd, or the 20 round trips of a slow handover.
     pub request_ms: u64,
@@ -56,6 +58,7 @@ impl Timeouts {
         let election_ms = election_ms.max(1000);
         let heartbeat_ms = election_ms / ELECTION_TICKS as u64;
         Timeouts {
+            election_ms,
             request_ms: (5000 + 2 * election_ms).max(4 * election_ms),
             token_arrival_ms: 2 * heartbeat_ms,
             read_retry_ms: 5 * heartbeat_ms,

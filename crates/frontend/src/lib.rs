@@ -9,7 +9,7 @@
 //! **It must not know** about the engine or the data directory.
 //!
 //! ```text
-//! listener          a listening socket
+//! listener          a listening socket               startup     probes while the member starts
 //! listen            accepts connections              placement   picks their cores
 //! connection_limit  limits the number of connections footprint   the memory of one
 //! connection        protocol detection, HTTP/1.1     http2       HTTP/2
@@ -50,6 +50,7 @@ mod relay;
 mod route;
 mod shutdown;
 mod socket;
+mod startup;
 mod websocket;
 
 #[cfg(test)]
@@ -79,6 +80,7 @@ pub use access::Access;
 pub use listen::{Acceptor, Connection, Incoming};
 pub use listener::{Listener, Protocols, Security};
 pub use pressure::{ClientMemory, Relief};
+pub use startup::StartupServer;
 
 /// Limits on connections, requests and responses.
 #[derive(Clone, Debug)]

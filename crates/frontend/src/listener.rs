@@ -1,9 +1,12 @@
 //! A listening TCP or Unix socket, together with the protocols it serves and its TLS mode.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use socket2::{Socket, TcpKeepalive};
@@ -25,6 +28,8 @@ pub struct Listener {
     path: Option<PathBuf>,
     pub offer: Protocols,
     pub security: Security,
+    /// Connections that were accepted during startup, and have not been served.
+    parked: Mutex<VecDeque<TcpStream>>,
 }
 
 /// What a listener serves.
@@ -74,12 +79,22 @@ impl Listener {
     ) -> io::Result<Listener> {
         // On a listening socket, this only sets the backlog.
         socket.listen(BACKLOG)?;
-        Ok(Listener { socket, path, offer, security })
+        Ok(Listener { socket, path, offer, security, parked: Mutex::default() })
     }
 
     /// Blocks until the next connection. Unix connections are also returned as a `TcpStream`, since
     /// reading, writing and closing work the same way.
     pub(super) fn accept(&self) -> io::Result<TcpStream> {
+        let parked = self.parked().pop_front();
+        parked.map_or_else(|| self.accept_new(), Ok)
+    }
+
+    pub(super) fn parked(&self) -> MutexGuard<'_, VecDeque<TcpStream>> {
+        self.parked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Like [`Listener::accept`], but ignores the parked connections.
+    pub(super) fn accept_new(&self) -> io::Result<TcpStream> {
         let (stream, _) = self.socket.accept()?;
         if self.path.is_none() {
             stream.set_tcp_nodelay(true)?;
@@ -92,6 +107,12 @@ impl Listener {
     pub(super) fn stop(&self) {
         // This fails only if it has already stopped.
         let _ = self.socket.shutdown(Shutdown::Read);
+    }
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 

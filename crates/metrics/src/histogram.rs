@@ -74,6 +74,11 @@ impl Histogram {
         self.counts.iter().map(|count| count.load(Relaxed)).sum()
     }
 
+    /// The sum of all durations.
+    pub fn total(&self) -> Duration {
+        Duration::from_nanos(self.sum_ns.load(Relaxed))
+    }
+
     /// Sums histograms that have the same bounds. `None` if there are none.
     pub(super) fn sum<'a>(parts: impl IntoIterator<Item = &'a Histogram>) -> Option<HistogramSum> {
         let mut parts = parts.into_iter().peekable();

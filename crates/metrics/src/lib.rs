@@ -31,7 +31,7 @@ use cored_proto::etcdserverpb::Member;
 pub use clients::Clients;
 pub use histogram::{Buckets, Histogram};
 pub use hot_keys::HotKeys;
-pub use page::{Facts, LimitUse, StorageUse, page};
+pub use page::{ConditionState, Facts, LimitUse, StorageUse, page, startup_page};
 pub use process::{Process, count_descriptors};
 pub use progress::Progress;
 pub use slow_requests::SlowLog;

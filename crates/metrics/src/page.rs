@@ -27,6 +27,14 @@ pub struct LimitUse {
     pub rejected: i64,
 }
 
+/// A kind of condition, and whether this member has it.
+#[derive(Clone, Copy, Debug)]
+pub struct ConditionState {
+    pub name: &'static str,
+    pub severity: &'static str,
+    pub holds: bool,
+}
+
 /// Values read at scrape time rather than counted by the cores.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
@@ -51,6 +59,7 @@ pub struct Facts {
     pub standby_state: Option<(State, u64)>,
     /// Each certificate file, with the Unix time in seconds at which it expires.
     pub certificates: Vec<(String, i64)>,
+    pub conditions: Vec<ConditionState>,
     pub storage: StorageUse,
     pub process: Process,
 }
@@ -70,6 +79,18 @@ pub struct StorageUse {
 }
 
 pub fn page(cores: &[Arc<CoreMetrics>], facts: &Facts) -> String {
+    render(cores, facts, |_| true)
+}
+
+/// Only the metrics that are known before the member has loaded its data. A zero would be wrong for
+/// the others.
+pub fn startup_page(facts: &Facts) -> String {
+    const KNOWN: [&str; 4] =
+        ["cored_build_info", "cored_condition", "cored_standby_state", "etcd_server_has_leader"];
+    render(&[], facts, |name| KNOWN.contains(&name) || name.starts_with("process_"))
+}
+
+fn render(cores: &[Arc<CoreMetrics>], facts: &Facts, is_wanted: fn(&str) -> bool) -> String {
     let mut peers = BTreeMap::<u64, Vec<Arc<Peer>>>::new();
     for core in cores {
         for peer in &*core.peers.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -77,7 +98,7 @@ pub fn page(cores: &[Arc<CoreMetrics>], facts: &Facts) -> String {
         }
     }
     let mut text = Text::default();
-    for metric in table::sorted() {
+    for metric in table::sorted().into_iter().filter(|metric| is_wanted(metric.name)) {
         let start = text.family(metric);
         (metric.write)(&mut Family { cores, facts, peers: &peers, metric, text: &mut text, start });
     }
@@ -272,6 +293,12 @@ impl Family<'_> {
                 let kind = if is_fence(alarm) { "FENCED" } else { alarm.alarm().as_str_name() };
                 self.sample(&[("alarm_type", kind), ("server_id", &id(alarm.member_id))], 1.0);
             }
+        }
+    }
+
+    pub fn conditions(&mut self) {
+        for &ConditionState { name, severity, holds } in &self.facts.conditions {
+            self.sample(&[("condition", name), ("severity", severity)], holds.into());
         }
     }
 

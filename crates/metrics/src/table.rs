@@ -283,6 +283,9 @@ metrics! {
             |it| it.sample(&[("cluster_version", "3.7")], 1.0);
         Gauge "etcd_server_id" "The member ID, as a label."
             |it| it.sample(&[("server_id", &format!("{:x}", it.facts.member_id))], 1.0);
+        /// See [Conditions](conditions.md).
+        Gauge "cored_condition" "1 for each condition that this member has, 0 for the others."
+            |it| it.conditions();
         Gauge "cored_cores" "Cores in use." |it| it.value(it.cores.len() as f64);
         /// See [io_uring](configuration.md#io_uring).
         Gauge "cored_io_info" "The I/O backends, as labels."

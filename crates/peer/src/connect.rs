@@ -56,6 +56,15 @@ pub(super) struct Addresses {
     /// The peer was removed from the cluster. Existing connections stay open until it exits, and
     /// the thread stops at the next failed attempt.
     is_removed: AtomicBool,
+    /// Why the latest dial has failed, unless it has succeeded.
+    failure: Mutex<Option<DialFailure>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DialFailure {
+    pub(super) text: String,
+    /// See [`Error::is_rejection`].
+    pub(super) is_rejection: bool,
 }
 
 impl Peer {
@@ -68,8 +77,12 @@ impl Peer {
     ) -> (Peer, Connector) {
         let (sender, noticed) = mpsc::channel();
         let sender = Arc::new(sender);
-        let (id, is_removed) = (member.id, AtomicBool::new(false));
-        let addresses = Arc::new(Addresses { member: Mutex::new(member.clone()), is_removed });
+        let id = member.id;
+        let addresses = Arc::new(Addresses {
+            member: Mutex::new(member.clone()),
+            is_removed: AtomicBool::new(false),
+            failure: Mutex::new(None),
+        });
         let connector = Connector {
             to: id,
             tls: Arc::clone(tls),
@@ -78,7 +91,6 @@ impl Peer {
             events: Arc::clone(events),
             noticed,
             results: Arc::downgrade(&sender),
-            last_error: None,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
@@ -95,6 +107,10 @@ impl Peer {
 impl Addresses {
     fn member(&self) -> MutexGuard<'_, pb::Member> {
         self.member.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn failure(&self) -> MutexGuard<'_, Option<DialFailure>> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn urls(&self) -> Vec<String> {
@@ -116,8 +132,6 @@ pub(super) struct Connector {
     noticed: Receiver<ConnectorEvent>,
     /// The sender of `noticed`. It is weak, so that the channel closes when the cores have stopped.
     results: Weak<Sender<ConnectorEvent>>,
-    /// The last error logged for this peer, to suppress duplicates.
-    last_error: Option<String>,
 }
 
 impl Connector {
@@ -133,7 +147,7 @@ impl Connector {
         let (mut dials, mut repeated) = (0, BTreeSet::new());
         loop {
             // After a failure, one dial must succeed before the others begin.
-            let dials_max = if self.last_error.is_some() { 1 } else { DIALS_MAX };
+            let dials_max = if self.addresses.failure().is_some() { 1 } else { DIALS_MAX };
             // Core 0 has lane 0, which keeps the leader in place.
             let first = missing.iter().copied().min_by_key(|core| core % CORES_MAX);
             let noticed = match first.filter(|_| dials < dials_max) {
@@ -156,7 +170,9 @@ impl Connector {
                 // The peer has just started, so skip the backoff.
                 Ok(ConnectorEvent::Reachable) => next = Instant::now(),
                 Ok(ConnectorEvent::Dialed(core, Ok(()))) => {
-                    (dials, wait, self.last_error) = (dials - 1, WAIT_MIN, None);
+                    dials -= 1;
+                    wait = WAIT_MIN;
+                    *self.addresses.failure() = None;
                     repeated.remove(&core);
                     if missing.is_empty() && dials == 0 {
                         next = Instant::now() + wait;
@@ -202,12 +218,13 @@ impl Connector {
         true
     }
 
-    fn log_error(&mut self, error: &Error) {
-        let text = error.to_string();
-        if self.last_error.as_ref() != Some(&text) {
+    /// Records the failure, and logs it unless it is the same as the last.
+    fn log_error(&self, error: &Error) {
+        let failure = DialFailure { text: error.to_string(), is_rejection: error.is_rejection() };
+        let last = self.addresses.failure().replace(failure.clone());
+        if last.as_ref() != Some(&failure) {
             let (member, urls) = (self.addresses.name(), self.addresses.urls().join(","));
-            tracing::warn!(member, urls, error = text, "cannot connect to a member");
-            self.last_error = Some(text);
+            tracing::warn!(member, urls, error = failure.text, "cannot connect to a member");
         }
     }
 

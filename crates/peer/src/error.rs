@@ -28,6 +28,20 @@ pub(super) enum Error {
 }
 
 impl Error {
+    /// Whether the other side was reached, and TLS or the handshake rejected the connection.
+    pub(super) fn is_rejection(&self) -> bool {
+        match self {
+            // Members learn of a change of the membership one after the other.
+            Error::Rejected(Rejection::UnknownMember | Rejection::Unlisted)
+            | Error::Rejects(Rejection::UnknownMember | Rejection::Unlisted) => false,
+            Error::Rejected(_) | Error::Rejects(_) | Error::NotAHello | Error::Certificates(_) => {
+                true
+            }
+            Error::Io(error) => error.kind() == io::ErrorKind::InvalidData,
+            Error::Closed => false,
+        }
+    }
+
     /// A proxy in front of an exited member accepts a connection and then closes it, and so does
     /// the kernel for a moment. Silence and local errors prove nothing.
     pub(super) fn cause(&self) -> Cause {

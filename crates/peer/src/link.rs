@@ -36,6 +36,10 @@ const STALL_MS: u64 = 250;
 
 const PING_INTERVAL_MS: u64 = 500;
 
+/// A ping's number is its sender's Unix time in microseconds. Release 0.4 sends the time since its
+/// machine's start instead, which is always below this.
+const UNIX_US_MIN: u64 = 1_000_000_000_000_000;
+
 /// Proxies close idle connections, and do not see TCP's keepalive probes. An idle core ticks once a
 /// second, so a connection is silent for at most four.
 const KEEP_ALIVE_INTERVAL_MS: u64 = 1500;
@@ -60,6 +64,9 @@ pub(super) struct Link {
     heard_ms: u64,
     /// The latest round-trip times, in microseconds. Their minimum excludes delays by busy cores.
     round_trips_us: [u64; 8],
+    /// How far the peer's wall clock seemed to be ahead at its latest pings, in milliseconds. A delay
+    /// lowers that, so the maximum is the most exact.
+    clock_leads_ms: [Option<i64>; 8],
 }
 
 struct LastAppend {
@@ -86,6 +93,7 @@ impl Link {
             kept_alive_ms: now_ms(),
             heard_ms: now_ms(),
             round_trips_us: [u64::MAX; 8],
+            clock_leads_ms: [None; 8],
         }
     }
 
@@ -200,31 +208,48 @@ impl Link {
     pub(super) fn ping(&mut self) {
         if self.ticked_ms >= self.pinged_ms + PING_INTERVAL_MS && self.control.is_connected() {
             self.pinged_ms = self.ticked_ms;
-            self.control.push(PeerMessage::Ping(now_us()));
+            self.control.push(PeerMessage::Ping(unix_us()));
         }
     }
 
     pub(super) fn on_ping(&mut self, number: u64) {
         self.heard_ms = now_ms();
+        let lead_ms = (number / 1000).cast_signed() - cored_os::unix_ms().cast_signed();
+        self.clock_leads_ms.rotate_right(1);
+        self.clock_leads_ms[0] = (number >= UNIX_US_MIN).then_some(lead_ms);
         if self.control.is_connected() {
             self.control.push(PeerMessage::Pong(number));
         }
     }
 
     pub(super) fn on_pong(&mut self, sent_us: u64) {
-        let took_us = now_us().saturating_sub(sent_us);
         self.heard_ms = now_ms();
+        // The clock may have been set back.
+        let Some(took_us) = unix_us().checked_sub(sent_us) else { return };
         self.counts.round_trip.observe(Duration::from_micros(took_us));
         self.round_trips_us.rotate_right(1);
         self.round_trips_us[0] = took_us;
         self.counts.round_trip_us.set(self.round_trips_us.into_iter().fold(took_us, u64::min));
     }
+
+    /// The time since the peer's last ping or pong, or else since this link was created.
+    pub(super) fn silent_ms(&self) -> u64 {
+        now_ms() - self.heard_ms
+    }
+
+    /// How far the peer's clock is ahead at least, or if negative, behind. `None` if that is unknown.
+    pub(super) fn clock_lead_ms(&self) -> Option<i64> {
+        let lead_ms = self.clock_leads_ms.into_iter().flatten().max()?;
+        // A ping that took a whole round trip makes the peer's clock seem behind by that.
+        let round_trip_ms = (self.counts.round_trip_us.get() / 1000).cast_signed();
+        Some(lead_ms.max((lead_ms + round_trip_ms).min(0)))
+    }
 }
 
-fn now_us() -> u64 {
-    cored_os::monotonic_ns(true) as u64 / 1000
+fn unix_us() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
 fn now_ms() -> u64 {
-    now_us() / 1000
+    cored_os::monotonic_ns(true) as u64 / 1_000_000
 }

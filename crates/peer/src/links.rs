@@ -5,8 +5,9 @@ use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use cored_conditions::{Finding, Kind, of_member};
 use cored_config::tls::Tls;
-use cored_engine::{Input, PeerMessage};
+use cored_engine::{Health, Input, PeerMessage};
 use cored_handshake::Hello;
 use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
@@ -19,6 +20,12 @@ use super::link::Link;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
 use super::outgoing::{Outgoing, UnsentRequest};
+
+/// Members ping each other twice a second, but an idle one only at its ticks, once a second.
+const SILENT_MS: u64 = 2500;
+
+/// etcd warns of the same difference between two clocks.
+const CLOCK_SKEW_MS: u64 = 1000;
 
 /// Everything a core needs to create its [`Links`] on its own thread.
 pub struct LinksSetup {
@@ -102,6 +109,45 @@ impl Links {
         }
     }
 
+    /// What is wrong with the peers, and those that this member does not hear. Only core 0 knows that.
+    pub fn conditions(&self, health: &Health) -> (Vec<Finding>, BTreeSet<u64>) {
+        let own = health.name(health.id);
+        let mut found = Vec::new();
+        let mut unreachable = BTreeSet::new();
+        let is_member = |peer: &&Peer| health.members.iter().any(|member| member.id == peer.id);
+        for peer in self.setup.iter().flat_map(|setup| &setup.peers).filter(is_member) {
+            let Some(link) = self.to.iter().find(|link| link.member == peer.id) else { continue };
+            let name = health.name(peer.id);
+            let failure = peer.addresses.failure().clone();
+            let skew_ms = link.clock_lead_ms().filter(|ms| ms.unsigned_abs() >= CLOCK_SKEW_MS);
+            let (kind, cause) = if let Some(failure) = failure {
+                let kind =
+                    if failure.is_rejection { Kind::PeerRejected } else { Kind::MemberUnreachable };
+                (kind, format!("{own} cannot connect to {name}: {}", failure.text))
+            } else if link.silent_ms() >= SILENT_MS {
+                let silent_s = link.silent_ms() / 1000;
+                (
+                    Kind::MemberUnreachable,
+                    format!("{own} has not heard from {name} for {silent_s} s"),
+                )
+            } else if let Some(ms) = skew_ms {
+                let side = if ms > 0 { "ahead of" } else { "behind" };
+                let skew_s = ms.unsigned_abs() as f64 / 1e3;
+                (
+                    Kind::ClockSkew,
+                    format!("the clock of {name} is {skew_s:.1} s {side} that of {own}"),
+                )
+            } else {
+                continue;
+            };
+            if kind != Kind::ClockSkew {
+                unreachable.insert(peer.id);
+            }
+            found.push(Finding::about(kind, format!("{:016x}", peer.id), cause));
+        }
+        (found, unreachable)
+    }
+
     /// A peer's URLs. Only core 0 knows those of peers added after startup.
     pub fn urls(&self, member: u64) -> Vec<String> {
         let peers = self.setup.iter().flat_map(|setup| &setup.peers);
@@ -148,7 +194,7 @@ impl Links {
             events.joined(&peer);
             peers.push(peer);
             if let Err(error) = connector.start() {
-                tracing::error!(%error, "cannot start the thread that connects to a new member");
+                tracing::warn!(%error, "cannot start the thread that connects to a new member");
             }
         }
     }
@@ -205,15 +251,17 @@ impl Links {
         self.from.retain_mut(|from| {
             let member = from.member;
             let mut link = to.iter_mut().find(|to| to.member == member);
-let taken = from.take(&setup.own, |message| match message {
-PeerMessage::Ping(number) => link.iter_mut().for_each(|to| to.on_ping(number)),
-PeerMessage::Pong(number) => link.iter_mut().for_each(|to| to.on_pong(number)),
-message => visit(Input::Peer(member, message)),
-});
+            let taken = from.take(&setup.own, |message| match message {
+                PeerMessage::Ping(number) => link.iter_mut().for_each(|to| to.on_ping(number)),
+                PeerMessage::Pong(number) => link.iter_mut().for_each(|to| to.on_pong(number)),
+                message => visit(Input::Peer(member, message)),
+            });
             if let Err(error) = &taken {
                 if error.kind() == io::ErrorKind::InvalidData {
                     let member = setup.named(member);
-                    tracing::error!(member, %error, "a member has sent an invalid message; closed its connection");
+                    let own = of_member().member();
+                    let cause = format!("{member} has sent an invalid message to {own}: {error}");
+                    of_member().note(Finding::about(Kind::PeerRejected, member, cause));
                 }
                 setup.lost(member, error);
             }

@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use cored_conditions::{Finding, Kind, of_member};
 use cored_handshake::{CHECKPOINT, CORES_MAX, JOIN};
 use cored_net::fair_queue::Source;
 use cored_net::tls::{self, Handshakes, Priority, Session};
@@ -248,6 +249,12 @@ impl Acceptor {
             return;
         }
         let text = error.to_string();
+        // Only this side knows why TLS has failed. A stranger must not be able to raise a condition.
+        if matches!(error, Error::Io(_)) && self.list.is_address(address) {
+            let cause =
+                format!("{} rejects a connection from {address}: {text}", of_member().member());
+            of_member().note(Finding::about(Kind::PeerRejected, address.to_string(), cause));
+        }
         if last_errors.get(&from) != Some(&text) {
             let peer = format!("{member:016x}");
             tracing::warn!(%address, peer, error = text, "rejected a connection from a member");

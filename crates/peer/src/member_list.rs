@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use cored_conditions::{Finding, Kind, of_member};
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
 
@@ -39,8 +40,13 @@ impl MemberList {
     /// Counts a failed handshake, in either direction, if the other side is the same cluster with
     /// other data.
     pub(super) fn note_rejection(&self, rejection: Rejection) {
-        self.foreign_handshakes
-            .fetch_add((rejection == Rejection::OtherIncarnation).into(), Relaxed);
+        if rejection == Rejection::OtherIncarnation {
+            self.foreign_handshakes.fetch_add(1, Relaxed);
+            let own = of_member().member();
+            let cause =
+                format!("{own} has met a member of a cluster with the same name and other data");
+            of_member().note(Finding::new(Kind::SecondCluster, cause));
+        }
     }
 
     pub(super) fn foreign_handshakes(&self) -> u64 {

@@ -33,6 +33,7 @@ const RULES: &[(&str, &str)] = &[
     ("crates/api/ proto/", "same-as-etcd clients deploy"),
     ("crates/config/", "drop-in deploy"),
     ("crates/metrics/", "deploy page"),
+    ("crates/conditions/", "simulation deploy page network"),
     ("crates/ctl/", "ctl migration deploy tutorials"),
     ("src/ crates/os/", "pauses kill-nine drop-in deploy"),
     // The tests.

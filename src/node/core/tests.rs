@@ -168,7 +168,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     background: None,
                     memory: None,
                     reserve: LogReserve::new(reserve, Box::new(|| ())),
-                    disk_watch: None,
+                    conditions: None,
                     engine: Engine::new(setup),
                     log,
                     mesh,

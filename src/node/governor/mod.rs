@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
+use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_engine::{Memory, Pressure};
 use cored_frontend::{ClientMemory, Relief};
 use cored_os::{Clock, MemoryMeter, MemoryUse};
@@ -214,13 +215,12 @@ impl Governor {
             return false;
         }
         let MemoryUse { used_bytes, limit_bytes } = sample.memory;
-        let was_short = self.published.pressure >= Pressure::High;
-        let is_short = memory.pressure >= Pressure::High;
-        if is_short && !was_short {
-            tracing::warn!(used_bytes, limit_bytes, "memory is short");
-        } else if was_short && !is_short {
-            tracing::info!(used_bytes, limit_bytes, "memory is no longer short");
-        }
+        let short = (memory.pressure >= Pressure::High).then(|| {
+            let own = of_member().member();
+            let cause = format!("{own} uses {} of its {} MiB", used_bytes >> 20, limit_bytes >> 20);
+            Finding::new(Kind::MemoryShort, cause)
+        });
+        of_member().update(Reporter::Governor, short);
         self.published = memory;
         self.gauge.0.has_changed.store(true, SeqCst);
         true

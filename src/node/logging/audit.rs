@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Instant, SystemTime};
 
 use cored_api::admission::audit::{AuditLog, Priority};
+use cored_conditions::{Finding, Kind, of_member};
 use cored_config::{Config, Rotation};
 use cored_store::tenants::Meter;
 
@@ -73,7 +74,12 @@ pub fn open(config: &Config) -> io::Result<Option<Arc<AuditLog>>> {
         }
         let failed = file(lines);
         if failed > 0 {
-            tracing::error!(lines = failed, "cannot write to the audit log");
+            let cause = format!(
+                "{} has lost {} lines of its audit log",
+                of_member().member(),
+                unwritten + failed
+            );
+            of_member().note(Finding::new(Kind::AuditLogFails, cause));
         }
         unwritten += failed;
     };

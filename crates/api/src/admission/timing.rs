@@ -164,7 +164,9 @@ impl UnaryCall {
         let Some(taken) = own.first(timer.arrived, |sample| sample.taken >= trace.number) else {
             return Parts { queue: took, ..Parts::default() };
         };
-        if self.api.disk_stall().is_some() {
+        let unfinished_ms =
+            cored_metrics::unfinished_write_ms(&settings.cores, queue.view().now_ms);
+        if Duration::from_millis(unfinished_ms) >= settings.election {
             // This member's disk is stalled, so attribute all time after queueing to the disk.
             let queue = taken.at.clamp(timer.arrived, ended) - timer.arrived;
             return Parts { queue, disk: took - queue, ..Parts::default() };

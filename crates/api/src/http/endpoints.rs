@@ -1,22 +1,21 @@
-//! The `/health`, `/livez`, `/readyz` and `/version` endpoints, with etcd's check names. Also
-//! dispatches `/debug/`. The frontend serves them over HTTP.
+//! The `/health`, `/livez`, `/readyz` and `/version` endpoints, with etcd's check names. They
+//! render the member's conditions, and try a read as etcd does. Also dispatches `/debug/`.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use cored_conditions::{Finding, Impact, Kind};
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
-use cored_store::standby::is_fence;
 
-use crate::services::maintenance::{FULL_DISK, alarm_name};
+use crate::services::maintenance::alarm_name;
 use crate::status::{Code, FENCED, Status};
 use crate::{Api, Caller, ETCD_CLUSTER_VERSION};
 
-pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
-pub(crate) const JSON: &str = "application/json";
+pub const TEXT: &str = "text/plain; charset=utf-8";
+pub const JSON: &str = "application/json";
 
 /// An endpoint's HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +65,10 @@ impl Api {
     pub async fn page(self: Rc<Api>, path: String, query: String, caller: Caller) -> Option<Page> {
         match path.as_str() {
             "/health" => Some(self.health_page(&query).await),
+            cored_conditions::PATH => {
+                let body = self.settings.conditions.to_json().to_string().into();
+                Some(Page { status: 200, content_type: JSON, body })
+            }
             "/version" => Some(version_page(self.queue.view().version.release)),
             _ => {
                 let (root, check) = match path.strip_prefix('/')?.split_once('/') {
@@ -97,24 +100,24 @@ impl Api {
     async fn health_page(&self, query: &str) -> Page {
         let serializable = values(query, "serializable").next().as_deref() == Some("true");
         let excluded: Vec<String> = values(query, "exclude").collect();
-        let status = self.queue.own_status().await.unwrap_or_default();
-        let is_included = |name: &str| !excluded.iter().any(|excluded| excluded == name);
-        let alarm = status.alarms.iter().find(|alarm| is_included(&alarm_name(alarm.alarm)));
-        let reason = if alarm.is_some_and(is_fence) {
-            Some("ALARM FENCED".to_owned())
-        } else if let Some(alarm) = alarm {
-            let known = pb::AlarmType::try_from(alarm.alarm);
-            Some(format!("ALARM {}", known.map_or("UNKNOWN", |known| known.as_str_name())))
-        } else if !serializable && status.leader == 0 {
-            Some("RAFT NO LEADER".to_owned())
-        } else if let Some(stall) = self.disk_stall().filter(|_| !serializable) {
-            Some(format!("DISK ERROR:{stall}"))
-        } else {
-            let failed = self.read(serializable).await.err();
-            failed.map(|status| format!("RANGE ERROR:{}", status.message))
+        let conditions = self.settings.conditions.all();
+        let findings = || conditions.iter().map(|condition| &condition.finding);
+        let is_included =
+            |alarm: pb::AlarmMember| !excluded.iter().any(|it| *it == alarm_name(alarm.alarm));
+        let alarm = findings().find(|it| it.alarm.is_some_and(is_included));
+        let outage = findings().find(|it| it.alarm.is_none() && it.kind.impact().fails_writes());
+        let reason = match alarm.or(outage.filter(|_| !serializable)) {
+            Some(finding) => Some(health_reason(finding)),
+            None => {
+                let failed = self.read(serializable).await.err();
+                failed.map(|status| format!("RANGE ERROR:{}", status.message))
+            }
         };
         let healthy = reason.is_none();
-        let reason = reason.or_else(|| status.is_disk_full.then(|| FULL_DISK.to_owned()));
+        // Such a member still serves, so a load balancer must keep it.
+        let impaired =
+            findings().find(|it| it.alarm.is_none() && it.kind.impact() == Impact::Impaired);
+        let reason = reason.or(impaired.map(|finding| finding.kind.summary().to_owned()));
         count_result(&self.metrics.health, healthy);
         let mut body = serde_json::json!({
             "health": if healthy { "true" } else { "false" },
@@ -132,7 +135,10 @@ impl Api {
         for &check in checks {
             // Without a leader, a member that crashed mid-write may be unable to serve even
             // serializable reads. `/livez` must still pass, because a restart would not help.
-            let is_skipped = root == "livez" && self.has_no_leader().await;
+            // Nor would it help one that is catching up.
+            let holds = |kind| self.settings.conditions.get(kind).is_some();
+            let is_skipped = root == "livez"
+                && [Kind::NoLeader, Kind::CatchingUp, Kind::Starting].into_iter().any(holds);
             let result = if is_skipped { Ok(()) } else { self.run_check(check).await };
             if matches!(check, Check::DiskWrite | Check::Standby) && result.is_ok() {
                 continue;
@@ -165,28 +171,21 @@ impl Api {
         Page { status, content_type: TEXT, body: body.into() }
     }
 
-    async fn has_no_leader(&self) -> bool {
-        self.queue.own_status().await.is_ok_and(|status| status.leader == 0)
-    }
-
     async fn run_check(&self, check: Check) -> Result<(), Status> {
+        let conditions = &self.settings.conditions;
         match check {
-            Check::DiskWrite => match self.disk_stall() {
-                Some(stall) => Err(Status { code: Code::Unavailable, message: stall.into() }),
+            Check::DiskWrite => match conditions.get(Kind::DiskStalled) {
+                Some(stall) => Err(Status { code: Code::Unavailable, message: stall.cause.into() }),
                 None => Ok(()),
             },
             Check::Standby => self.check_standby(),
-            Check::DataCorruption if self.queue.view().is_fenced => Err(FENCED),
+            Check::DataCorruption if conditions.get(Kind::Fenced).is_some() => Err(FENCED),
+            Check::DataCorruption if conditions.get(Kind::CorruptAlarm).is_some() => {
+                Err(Status::fixed(Code::DataLoss, "alarm activated: CORRUPT"))
+            }
+            Check::DataCorruption => Ok(()),
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
-            Check::DataCorruption => {
-                let corrupt = pb::AlarmType::Corrupt;
-                if self.alarms().await?.is_raised(corrupt) {
-                    let message = format!("alarm activated: {}", corrupt.as_str_name());
-                    return Err(Status { code: Code::DataLoss, message: message.into() });
-                }
-                Ok(())
-            }
             Check::NonLearner => {
                 if self.is_learner(&self.queue.own_status().await?) {
                     return Err(Status::fixed(Code::FailedPrecondition, "member is a learner"));
@@ -194,15 +193,6 @@ impl Api {
                 Ok(())
             }
         }
-    }
-
-    /// Returns an error message if a WAL write has been pending for an election timeout.
-    pub(crate) fn disk_stall(&self) -> Option<String> {
-        let took_ms =
-            cored_metrics::unfinished_write_ms(&self.settings.cores, self.queue.view().now_ms);
-        let took = Duration::from_millis(took_ms);
-        (took >= self.settings.election)
-            .then(|| format!("a disk write on this member has been stalled for {took:.1?}"))
     }
 
     async fn read(&self, serializable: bool) -> Result<(), Status> {
@@ -213,6 +203,19 @@ impl Api {
             Some(read) => read,
             None => Ok(self.queue.probe(range).await?),
         }
+    }
+}
+
+/// The `reason` of `/health`, in etcd's form.
+fn health_reason(finding: &Finding) -> String {
+    match finding.kind {
+        Kind::Fenced => "ALARM FENCED".to_owned(),
+        Kind::CorruptAlarm => "ALARM CORRUPT".to_owned(),
+        Kind::NoSpace => "ALARM NOSPACE".to_owned(),
+        Kind::UnknownAlarm => "ALARM UNKNOWN".to_owned(),
+        Kind::NoLeader => "RAFT NO LEADER".to_owned(),
+        Kind::DiskStalled => format!("DISK ERROR:{}", finding.cause),
+        _ => format!("ERROR:{}", finding.cause),
     }
 }
 

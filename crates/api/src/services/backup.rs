@@ -5,7 +5,8 @@
 use std::io;
 
 use bytes::Bytes;
-use cored_engine::request::Request;
+use cored_conditions::Kind;
+use cored_engine::request::{self, CheckpointResult, Request};
 use cored_proto::backup::Format;
 use cored_proto::etcdserverpb as pb;
 use sha2::{Digest, Sha256};
@@ -51,7 +52,12 @@ impl Api {
         responses: &Responses,
     ) -> Result<(), Status> {
         let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
-        self.maintain(call, Request::Checkpoint).await?;
+        if self.maintain(call, request::Checkpoint).await?.body == CheckpointResult::Failed {
+            let condition = self.settings.conditions.get(Kind::CheckpointsFail);
+            let cause =
+                condition.map_or(Kind::CheckpointsFail.summary().into(), |it| it.cause.into());
+            return Err(Status { code: Code::Internal, message: cause });
+        }
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
         let mut backup = source.open(format).await.map_err(io_status)?;
         // The backup may be of a later position than the request, at which the caller has no access.

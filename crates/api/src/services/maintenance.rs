@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
+use cored_conditions::{Finding, Impact, Kind};
 use cored_config::{ETCD_VERSION, VERSION};
 use cored_engine::control_state::Alarms;
 use cored_engine::request::{
@@ -17,15 +18,11 @@ use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 
 use crate::call::Call;
-use crate::status::{Code, Status};
+use crate::status::{Code, FENCED, Status};
 use crate::{Api, ETCD_CLUSTER_VERSION, Settings};
 
 /// How often to poll for a leader change.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Reported while this member's disk is full. That alone is not a failure: others may have space.
-pub(crate) const FULL_DISK: &str = "the disk of this member is full";
-const FULL_MEMORY: &str = "the memory of this member is full";
 
 impl Api {
     pub(crate) async fn hash_kv(
@@ -154,17 +151,9 @@ impl Api {
         let Reply { revision, body: status } = self.call_as_user(call, request::Status).await?;
         let header = self.queue.header(revision.0);
         let is_learner = self.is_learner(&status);
-        let mut errors = Vec::new();
-        if status.leader == 0 {
-            errors.push(Status::NO_LEADER.message.into_owned());
-        }
-        if status.is_disk_full {
-            errors.push(FULL_DISK.to_owned());
-        }
-        if self.settings.usage.is_memory_full() {
-            errors.push(FULL_MEMORY.to_owned());
-        }
-        errors.extend(status.alarms.iter().map(format_alarm));
+        let conditions = self.settings.conditions.all();
+        let errors: Vec<String> =
+            conditions.iter().filter_map(|condition| status_error(&condition.finding)).collect();
         let ClusterVersion { release, downgrade } = self.queue.view().version;
         let is_enabled = downgrade != Downgrade::No;
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
@@ -254,11 +243,20 @@ fn is_version(text: &str) -> bool {
         && [release, metadata].into_iter().all(|part| part.chars().all(is_part))
 }
 
+/// The text in `Status.errors`, which is etcd's where it has one. A warning has none, because
+/// operators and installers take a member with any error as broken.
+fn status_error(finding: &Finding) -> Option<String> {
+    match (finding.kind, &finding.alarm) {
+        (Kind::Fenced, _) => Some(FENCED.message.into_owned()),
+        (Kind::NoLeader, _) => Some(Status::NO_LEADER.message.into_owned()),
+        (_, Some(alarm)) => Some(format_alarm(alarm)),
+        (kind, None) if kind.impact() == Impact::Warning => None,
+        (kind, None) => Some(kind.summary().to_owned()),
+    }
+}
+
 /// Formats an alarm as Go does, omitting a member ID or type of 0.
 fn format_alarm(alarm: &pb::AlarmMember) -> String {
-    if cored_store::standby::is_fence(alarm) {
-        return crate::status::FENCED.message.into_owned();
-    }
     let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
     let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));
     member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")

@@ -10,8 +10,11 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use cored_conditions::{EngineConditions, Reporter};
+use cored_engine::Health;
 use cored_engine::request::Error;
 use cored_proto::Method;
+use cored_proto::etcdserverpb::AlarmMember;
 use futures_lite::StreamExt as _;
 use prost::Message;
 
@@ -88,6 +91,7 @@ pub fn settings() -> Settings {
         signatures: Arc::default(),
         audit: None,
         cores: Arc::default(),
+        conditions: Arc::default(),
         slow_request: Duration::MAX,
         log_slow: |_| {},
         profile: None,
@@ -123,6 +127,21 @@ impl World {
         let metrics = settings.cores.first().cloned().unwrap_or_default();
         let api = Api::new(settings, Rc::clone(&queue), source, metrics);
         World { api, queue, model: Model::new(), tasks: Vec::new() }
+    }
+
+    /// Reports the model's state as the member's conditions, as the drive loop does.
+    pub fn report_conditions(&self) {
+        let alarms = self.model.alarms.logged();
+        let health = Health {
+            leader: self.model.serves.then_some(IDENTITY.member_id),
+            is_open: true,
+            election_ms: 1000,
+            alarms: alarms.map(|(alarm, member_id)| AlarmMember { member_id, alarm }).collect(),
+            is_disk_full: self.model.is_disk_full,
+            ..Health::default()
+        };
+        let findings = EngineConditions::default().find(&health, &Default::default(), 0);
+        self.api.settings.conditions.update(Reporter::Coordinator, findings);
     }
 
     /// Calls a method, which must complete immediately.

@@ -65,7 +65,7 @@ variants! { ReplyBody {
     11 Alarms(alarms),
     12 Status(status),
     13 Members(members),
-    never LargeRange Slice Defragmented,
+    never LargeRange Slice Defragmented CheckpointFailed,
 } }
 
 // Tag 0 is reserved for successful responses.

@@ -30,6 +30,7 @@
 //!             transfer      leadership transfer        log_writer    logs the lanes' records
 //!             epoch         elections, epoch changes   checkpoint    checkpoint creation
 //! top         coordinator   extra state on core 0      dispatch      connects the protocols
+//!             health        what is wrong
 //! ```
 
 mod checkpoint;
@@ -40,6 +41,7 @@ mod core;
 mod dispatch;
 mod epoch;
 mod forwarding;
+mod health;
 mod log_writer;
 mod members;
 mod message;
@@ -91,6 +93,7 @@ use watches::Watches;
 
 pub use checkpoint::director::STOP_MS;
 pub use dispatch::RoleChange;
+pub use health::Health;
 pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use stats::CoreStats;

@@ -83,8 +83,8 @@ pub enum PeerMessage {
     Reads(Load),
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
     Token(IssuedToken),
-    /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. Both
-    /// are handled outside the engine.
+    /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. The
+    /// number is the sender's time. Both are handled outside the engine.
     Ping(u64),
     Pong(u64),
 }

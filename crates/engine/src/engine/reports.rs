@@ -85,6 +85,11 @@ pub struct LeaderEvents {
 }
 
 impl LeaderEvents {
+    /// The reason for the last loss of a leader, if there was one.
+    pub fn why_lost(&self) -> Option<&'static str> {
+        self.why_lost
+    }
+
     /// Logs what has changed in lane 0 since the last call.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         let group = &core.lanes[0].group;

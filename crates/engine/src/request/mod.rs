@@ -243,6 +243,8 @@ pub enum ReplyBody {
     Status(StatusReply),
     Members(Vec<pb::Member>),
     Defragmented(DefragmentResult),
+    /// For a [`Request::Checkpoint`] whose build has failed. The member retries that.
+    CheckpointFailed,
 }
 
 replies! {
@@ -262,6 +264,8 @@ replies! {
     StatusReply: ReplyBody::Status(status) => status;
     Vec<pb::Member>: ReplyBody::Members(members) => members;
     DefragmentResult: ReplyBody::Defragmented(result) => result;
+    CheckpointResult: ReplyBody::Done => CheckpointResult::Done,
+        ReplyBody::CheckpointFailed => CheckpointResult::Failed;
     ReplyBody: body => body;
 }
 
@@ -333,6 +337,12 @@ pub struct StatusReply {
     pub alarms: Vec<pb::AlarmMember>,
     /// All members, ordered by ID, with their [`Request::Publish`] data.
     pub members: Vec<pb::Member>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CheckpointResult {
+    Done,
+    Failed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

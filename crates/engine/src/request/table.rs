@@ -13,8 +13,8 @@ use cored_store::variants;
 
 use super::Responder::{Leader, LeaderWriting, This, ThisConfirmed, ThisSlowly};
 use super::{
-    DefragmentResult, HashReply, Import, MemberChange, RangeResult, ReplyBody, Responder, Route,
-    Slice, SliceReply, StatusReply, TimeToLiveReply, TypedReply, TypedRequest,
+    CheckpointResult, DefragmentResult, HashReply, Import, MemberChange, RangeResult, ReplyBody,
+    Responder, Route, Slice, SliceReply, StatusReply, TimeToLiveReply, TypedReply, TypedRequest,
 };
 
 requests! {
@@ -94,7 +94,7 @@ requests! {
         /// Set or remove limits of users and prefixes.
         Limits(limits: Vec<Limit>) -> (), Leader, None;
         /// Reply once a durable checkpoint contains everything acknowledged so far.
-        Checkpoint -> (), ThisSlowly, None;
+        Checkpoint -> CheckpointResult, ThisSlowly, None;
         /// Like [`Request::Checkpoint`], and remove the garbage from the files.
         Defragment -> DefragmentResult, ThisSlowly, None;
         /// Publish a member's name and client URLs. The other fields have their defaults.

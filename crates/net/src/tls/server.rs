@@ -60,7 +60,7 @@ impl Server {
                 Err(error) => {
                     let last_error = error.to_string();
                     if last_error != loaded.last_error {
-                        tracing::error!(%error, "cannot use the changed certificates; keeping the old ones");
+                        tracing::warn!(%error, "cannot use the changed certificates; keeping the old ones");
                         loaded.last_error = last_error;
                     }
                 }

@@ -9,7 +9,7 @@ use cored_engine::control_state::ControlState;
 use cored_engine::lane::Voters;
 use cored_engine::order::{Order, Role};
 use cored_engine::replay::CheckpointState;
-use cored_engine::request::{Error, Reply, Request, RequestId};
+use cored_engine::request::{Error, Reply, ReplyBody, Request, RequestId};
 use cored_engine::{BackgroundWork, CheckpointBuild, Effect, PeerMessage};
 use cored_store::auth::Permit;
 use cored_store::mvcc::VersionRef;
@@ -277,6 +277,7 @@ impl World {
             Request::Range(_) if !self.plan.follows => {
                 self.restarts.served(place.0, &member.cores[place.1].engine)?;
             }
+            _ if matches!(reply, Ok(Reply { body: ReplyBody::CheckpointFailed, .. })) => {}
             Request::Checkpoint
                 if member.checkpoints.latest().is_none_or(|it| it.manifest.position() < at) =>
             {

@@ -1,12 +1,11 @@
-use std::sync::Arc;
-
+use cored_conditions::Reporter;
 use cored_engine::request::Error;
 
 use super::*;
-use crate::Settings;
-use crate::tests::double::{World, settings};
+use crate::tests::double::World;
 
 fn page(world: &mut World, path: &str, query: &str) -> Option<(u16, String)> {
+    world.report_conditions();
     let text = |body: Bytes| String::from_utf8(body.into()).expect("text");
     world.page(path, query).map(|page| (page.status, text(page.body)))
 }
@@ -120,16 +119,11 @@ fn alarms_fail_health_and_corruption_fails_readiness() {
 
 #[test]
 fn a_member_with_a_stalled_disk_is_alive_but_not_ready() {
-    let core = Arc::new(cored_metrics::CoreMetrics::default());
-    let cores = Arc::new([Arc::clone(&core)]);
-    let mut world = World::with(Settings { cores, ..settings() });
+    let mut world = World::new();
     let world = &mut world;
-    let now_ms = 70_000;
-    world.queue.publish(|view| view.now_ms = now_ms);
-    core.wal_unfinished_since_ms.set(now_ms - 999);
-    assert_eq!(page(world, "/readyz", ""), ok("ok\n"));
-    core.wal_unfinished_since_ms.set(now_ms - 2500);
-    let reason = "a disk write on this member has been stalled for 2.5s";
+    let reason = "a disk write on m1 has been stalled for 2.5s";
+    let stalled = Finding::new(Kind::DiskStalled, reason.to_owned());
+    world.api.settings.conditions.update(Reporter::Cores, [stalled]);
     let line = format!("[-]disk_write failed: {reason}\n\n");
     assert_eq!(page(world, "/readyz", ""), failed(&line));
     assert_eq!(page(world, "/readyz", "exclude=disk_write"), ok("ok\n"));
@@ -137,8 +131,20 @@ fn a_member_with_a_stalled_disk_is_alive_but_not_ready() {
     assert_eq!(page(world, "/health", ""), failed(&health));
     assert_eq!(page(world, "/health", "serializable=true").map(|page| page.0), Some(200));
     assert_eq!(page(world, "/livez", ""), ok("ok\n"));
-    core.wal_unfinished_since_ms.set(0);
+    world.api.settings.conditions.update(Reporter::Cores, None);
     assert_eq!(page(world, "/readyz", ""), ok("ok\n"));
+}
+
+#[test]
+fn a_warning_appears_only_in_the_list_of_conditions() {
+    let mut world = World::new();
+    let slow = Finding::new(Kind::DiskSlow, "m1's disk takes 80 ms per write".to_owned());
+    world.api.settings.conditions.update(Reporter::Cores, [slow]);
+    assert_eq!(page(&mut world, "/health", ""), ok(r#"{"health":"true","reason":""}"#));
+    let status = world.call("etcdserverpb.Maintenance/Status", &pb::StatusRequest {});
+    assert_eq!(status.map(|it: pb::StatusResponse| it.errors), Ok(Vec::new()));
+    let (_, list) = page(&mut world, "/health/conditions", "").expect("a page");
+    assert!(list.contains(r#""cause":"m1's disk takes 80 ms per write""#), "{list}");
 }
 
 #[test]

@@ -466,6 +466,10 @@ impl CheckpointDirector {
         let Some(checkpoint) = checkpoint else {
             *retry_at_ms = Some(core.now_ms() + RETRY_MS);
             self.stop_ms = None;
+            for origin in self.waiting.drain(..).chain(self.next.drain(..)) {
+                let reply = Reply { revision: core.revision(), body: ReplyBody::CheckpointFailed };
+                core.respond(origin, Ok(reply), fx);
+            }
             if let Some(defragmentation) = &mut self.defragmentation {
                 respond(defragmentation, DefragmentResult::CheckpointFailed, core, fx);
             }

@@ -229,6 +229,21 @@ fn a_build_runs_at_full_speed_when_a_client_waits_for_it() {
 }
 
 #[test]
+fn clients_do_not_wait_for_a_checkpoint_that_fails() {
+    let mut node = small();
+    let first = node.send(0, Request::Checkpoint);
+    node.settle();
+    assert!(node.build.take().is_some());
+    let second = node.send(0, Request::Checkpoint);
+    node.settle();
+    node.turn(0, vec![Input::Built(None)]);
+    node.settle();
+    for id in [first, second] {
+        assert!(matches!(node.replies[&id], Ok(Reply { body: ReplyBody::CheckpointFailed, .. })));
+    }
+}
+
+#[test]
 fn writes_are_throttled_when_they_outrun_a_build() {
     let mut node = limited();
     let waits = node.send(0, large_put("a"));

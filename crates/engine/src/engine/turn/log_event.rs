@@ -1,4 +1,4 @@
-//! Engine events that the drive loop writes to the server log.
+//! Engine events, which the drive loop writes to the server log, or which change a condition.
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;

@@ -1,0 +1,198 @@
+//! The conditions that follow from the engine's state. They depend on no clock, so the simulation
+//! checks the same code.
+
+use std::collections::BTreeSet;
+
+use cored_engine::Health;
+use cored_proto::etcdserverpb::{AlarmMember, AlarmType};
+use cored_store::redo::FULL_MEMBER;
+use cored_store::standby::is_fence;
+use cored_store::types::Position;
+
+use crate::kind::Kind;
+use crate::list::Finding;
+
+/// Commits have stalled after this many election timeouts. Any single fault is repaired earlier.
+const STALLED_ELECTIONS: u64 = 3;
+
+/// A longer time between two looks is a pause of this process, and no stall.
+const LOOK_INTERVAL_MS_MAX: u64 = 1000;
+
+/// Derives conditions from the [`Health`] of lane 0's core.
+#[derive(Debug, Default)]
+pub struct EngineConditions {
+    looked_ms: u64,
+    /// The watermark at the last look, if writes were waiting for it, and for how long they have.
+    stalled: Option<(Position, u64)>,
+}
+
+impl EngineConditions {
+    /// `unreachable` are the members that this one does not hear, and `now_ms` is monotonic.
+    pub fn find(
+        &mut self,
+        health: &Health,
+        unreachable: &BTreeSet<u64>,
+        now_ms: u64,
+    ) -> Vec<Finding> {
+        let own = health.name(health.id);
+        // Clients see one alarm for a member that is full and has also reached its quota.
+        let is_hidden = |it: &&AlarmMember| {
+            let of_quota = AlarmMember { alarm: AlarmType::Nospace.into(), ..**it };
+            it.alarm == FULL_MEMBER && health.alarms.contains(&of_quota)
+        };
+        let alarms = health.alarms.iter().filter(|it| !is_hidden(it));
+        let mut found: Vec<Finding> = alarms.map(|it| of_alarm(health, *it)).collect();
+        found.extend(of_voters(health, unreachable));
+        if health.leader.is_some() && !health.is_open {
+            found.push(Finding::new(
+                Kind::CatchingUp,
+                format!("{own} has not caught up with the leader yet"),
+            ));
+        }
+        let stalled_ms = self.stalled_ms(health, now_ms);
+        if stalled_ms >= STALLED_ELECTIONS * health.election_ms {
+            let cause =
+                format!("the leader {own} has committed no write for {} s", stalled_ms / 1000);
+            found.push(Finding::new(Kind::CommitsStalled, cause));
+        }
+        if let Some(corruption) = health.corruption {
+            found.push(Finding::new(
+                Kind::CorruptData,
+                format!("{own} has corrupt data {corruption}"),
+            ));
+        }
+        if health.is_disk_full {
+            found.push(Finding::new(Kind::DiskFull, format!("{own}'s disk is full")));
+        }
+        if let Some(reason) = health.full_memory {
+            found.push(Finding::new(Kind::MemoryFull, format!("{own}'s memory is full: {reason}")));
+        }
+        found
+    }
+
+    fn stalled_ms(&mut self, health: &Health, now_ms: u64) -> u64 {
+        let passed_ms = now_ms.saturating_sub(self.looked_ms).min(LOOK_INTERVAL_MS_MAX);
+        self.looked_ms = now_ms;
+        self.stalled = match (self.stalled, health.awaited_watermark) {
+            (Some((before, ms)), Some(now)) if before == now => Some((now, ms + passed_ms)),
+            (_, now) => now.map(|now| (now, 0)),
+        };
+        self.stalled.map_or(0, |(_, ms)| ms)
+    }
+}
+
+/// Every member reports the same cause for an alarm.
+fn of_alarm(health: &Health, mut alarm: AlarmMember) -> Finding {
+    let member = health.name(alarm.member_id);
+    let (kind, cause) = match AlarmType::try_from(alarm.alarm) {
+        _ if is_fence(&alarm) => (
+            Kind::Fenced,
+            "this cluster is fenced, and rejects writes: another one is taking over from it, or has done so".to_owned(),
+        ),
+        Ok(AlarmType::Corrupt) => {
+            (Kind::CorruptAlarm, format!("{member} has the CORRUPT alarm, so all writes are rejected"))
+        }
+        Ok(AlarmType::Nospace) => (
+            Kind::NoSpace,
+            format!("{member} has reached its quota, so the NOSPACE alarm rejects writes that need space"),
+        ),
+        _ if alarm.alarm == FULL_MEMBER => {
+            alarm.alarm = AlarmType::Nospace.into();
+            let cause = format!("{member}'s disk or memory is full, so the NOSPACE alarm rejects writes that need space");
+            (Kind::NoSpace, cause)
+        }
+        _ => (Kind::UnknownAlarm, format!("{member} has an alarm of type {}", alarm.alarm)),
+    };
+    let subject = format!("{:016x}/{}", alarm.member_id, alarm.alarm);
+    Finding { alarm: Some(alarm), ..Finding::about(kind, subject, cause) }
+}
+
+/// The lack of a leader, or else of a spare voter.
+fn of_voters(health: &Health, unreachable: &BTreeSet<u64>) -> Option<Finding> {
+    let own = health.name(health.id);
+    let missing: Vec<String> = health
+        .voters
+        .iter()
+        .filter(|it| unreachable.contains(it))
+        .map(|it| health.name(*it))
+        .collect();
+    let names = missing.join(", ");
+    if health.leader.is_none() {
+        let cause = match health.why_leader_lost {
+            _ if !missing.is_empty() => format!("{own} has no leader, and does not hear {names}"),
+            Some(why) => format!("{own} has no leader. The last one was lost because {why}"),
+            None => format!("{own} has had no leader since its start"),
+        };
+        return Some(Finding::new(Kind::NoLeader, cause));
+    }
+    // Only the leader needs to reach a quorum.
+    let quorum = health.voters.len() / 2 + 1;
+    let is_at_minimum = !missing.is_empty() && health.voters.len() - missing.len() <= quorum;
+    if is_at_minimum && health.leader == Some(health.id) {
+        let cause = format!("without {names}, writes need all of the remaining voters");
+        return Some(Finding::new(Kind::NoFaultTolerance, cause));
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::etcdserverpb::Member;
+    use cored_store::standby::fence_id;
+
+    use super::*;
+
+    fn leader_of(voters: u64) -> Health {
+        let member = |id| Member { id, name: format!("m{id}"), ..Member::default() };
+        Health {
+            id: 1,
+            members: (1..=voters).map(member).collect(),
+            voters: (1..=voters).collect(),
+            leader: Some(1),
+            is_open: true,
+            election_ms: 1000,
+            ..Health::default()
+        }
+    }
+
+    fn find(health: &Health, unreachable: &[u64]) -> Vec<Finding> {
+        EngineConditions::default().find(health, &unreachable.iter().copied().collect(), 0)
+    }
+
+    #[test]
+    fn fault_tolerance_is_lost_only_with_the_last_spare_voter() {
+        assert_eq!(find(&leader_of(1), &[]), []);
+        assert_eq!(find(&leader_of(5), &[2]), []);
+        assert_eq!(find(&leader_of(3), &[4]), [], "a learner does not count");
+        let cause = "without m2, m4, writes need all of the remaining voters".to_owned();
+        assert_eq!(find(&leader_of(5), &[2, 4]), [Finding::new(Kind::NoFaultTolerance, cause)]);
+    }
+
+    #[test]
+    fn a_member_without_a_leader_names_the_missing_voters() {
+        let found = find(&Health { leader: None, ..leader_of(3) }, &[2, 3]);
+        let cause = "m1 has no leader, and does not hear m2, m3".to_owned();
+        assert_eq!(found, [Finding::new(Kind::NoLeader, cause)]);
+    }
+
+    #[test]
+    fn alarms_are_told_apart() {
+        let alarms = [(2, fence_id(7, 0)), (2, 2), (1, 2), (FULL_MEMBER, 3), (9, 2)];
+        let alarms = alarms.map(|(alarm, member_id)| AlarmMember { member_id, alarm }).into();
+        let found = find(&Health { alarms, ..leader_of(3) }, &[]);
+        let kinds: Vec<&str> = found.iter().map(|it| it.kind.name()).collect();
+        assert_eq!(kinds, ["fenced", "corrupt_alarm", "no_space", "no_space", "unknown_alarm"]);
+        assert_eq!(found[3].alarm, Some(AlarmMember { member_id: 3, alarm: 1 }));
+    }
+
+    #[test]
+    fn commits_stall_while_the_watermark_does_not_move_but_not_by_a_pause() {
+        let waiting = Health { awaited_watermark: Some(Position::default()), ..leader_of(3) };
+        let mut conditions = EngineConditions::default();
+        let mut count = |health, now_ms| conditions.find(health, &BTreeSet::new(), now_ms).len();
+        let counts = [0, 60_000, 61_000, 62_000].map(|now_ms| count(&waiting, now_ms));
+        assert_eq!(counts, [0, 0, 0, 1]);
+        let idle = leader_of(3);
+        assert_eq!(count(&idle, 62_100), 0);
+    }
+}

@@ -1,0 +1,68 @@
+//! What the engine knows about the state of its member, for the member's conditions.
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::mvcc::checkpoint::Corruption;
+use cored_store::types::Position;
+
+use crate::engine::Engine;
+
+/// The state of a member, as lane 0's core sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Health {
+    /// This member's ID.
+    pub id: u64,
+    pub members: Vec<pb::Member>,
+    pub voters: Vec<u64>,
+    pub leader: Option<u64>,
+    /// `None` if there has been no leader since startup.
+    pub why_leader_lost: Option<&'static str>,
+    /// Whether the core has the data to serve clients.
+    pub is_open: bool,
+    /// On the leader, the watermark while writes are waiting for it to advance.
+    pub awaited_watermark: Option<Position>,
+    pub election_ms: u64,
+    /// As logged, including internal kinds.
+    pub alarms: Vec<pb::AlarmMember>,
+    pub is_disk_full: bool,
+    /// Why the memory is full, if it is.
+    pub full_memory: Option<&'static str>,
+    pub corruption: Option<Corruption>,
+}
+
+impl Health {
+    /// A member's name, or its ID if that is unknown.
+    pub fn name(&self, id: u64) -> String {
+        match self.members.iter().find(|member| member.id == id && !member.name.is_empty()) {
+            Some(member) => member.name.clone(),
+            None => format!("member {id:x}"),
+        }
+    }
+}
+
+impl Engine {
+    /// `None` except on lane 0's core. Takes time in the number of members and alarms.
+    pub fn health(&self) -> Option<Health> {
+        let coordinator = self.coordinator.as_ref()?;
+        let core = &self.core;
+        let watermark = core.order.position();
+        let is_awaited = core.is_leading() && core.order.counter() > watermark;
+        let alarms = core.control.alarms.logged();
+        Some(Health {
+            id: core.members.id,
+            members: core.control.known_members(&core.members.configuration).members,
+            voters: core.members.voters.voters.clone(),
+            leader: core.order.leader().id(),
+            why_leader_lost: coordinator.leader_events.why_lost(),
+            is_open: core.is_open(),
+            awaited_watermark: is_awaited.then_some(watermark),
+            election_ms: core.timeouts.election_ms,
+            alarms: alarms.map(|(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect(),
+            is_disk_full: coordinator.own.space.is_disk_full,
+            full_memory: coordinator.checkpoint.full_memory(),
+            corruption: coordinator
+                .checkpoint
+                .fault()
+                .filter(|_| coordinator.corruption.is_corrupt),
+        })
+    }
+}

@@ -1,0 +1,205 @@
+//! Responds to probes and scrapes while a member starts, which can take minutes.
+//!
+//! One thread peeks at each new connection. It serves a `GET` of a monitoring endpoint, and parks any
+//! other connection until the [`Acceptor`](crate::Acceptor) takes over. To a gRPC client, the member
+//! is thus not connected yet: its calls wait, or go to other members. TLS connections wait too.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use http::StatusCode;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::Page;
+use super::endpoints::is_monitoring;
+use super::listener::{Listener, Protocols, Security};
+
+/// A start that takes less keeps probes waiting, instead of failing them.
+const DELAY: Duration = Duration::from_millis(500);
+
+/// Beyond this many parked connections of a listener, the oldest is closed. Its client reconnects.
+const PARKED_MAX: usize = 256;
+
+/// A connection is parked if it has sent nothing for this long, or if this many newer ones are silent.
+const SILENCE: Duration = Duration::from_secs(1);
+const SILENT_MAX: usize = 64;
+
+/// The most of a request that is read.
+const HEAD_BYTES_MAX: usize = 8 << 10;
+
+/// Owns the listeners during startup.
+pub struct StartupServer {
+    /// Shutting it down stops the thread.
+    stop: UnixStream,
+    thread: Option<JoinHandle<Vec<Listener>>>,
+}
+
+/// A connection that has sent nothing yet.
+struct Silent {
+    listener: usize,
+    stream: TcpStream,
+    accepted: Instant,
+}
+
+impl StartupServer {
+    /// `page` renders the monitoring endpoint at a path.
+    pub fn start(
+        listeners: Vec<Listener>,
+        page: impl Fn(&str) -> Page + Send + 'static,
+    ) -> io::Result<StartupServer> {
+        let (stop, stopped) = UnixStream::pair()?;
+        let run = move || {
+            serve(&listeners, &stopped, &page);
+            listeners
+        };
+        let thread = thread::Builder::new().name("startup".into()).spawn(run)?;
+        Ok(StartupServer { stop, thread: Some(thread) })
+    }
+
+    /// Returns the listeners, which accept their parked connections first.
+    pub fn finish(mut self) -> Vec<Listener> {
+        self.join()
+    }
+
+    fn join(&mut self) -> Vec<Listener> {
+        // This fails only if the thread has ended.
+        let _ = self.stop.shutdown(Shutdown::Both);
+        let join = |thread: JoinHandle<_>| thread.join().expect("the thread does not panic");
+        self.thread.take().map(join).unwrap_or_default()
+    }
+}
+
+impl Drop for StartupServer {
+    /// Closes the listeners, which removes the files of Unix sockets.
+    fn drop(&mut self) {
+        self.join();
+    }
+}
+
+/// Returns which sockets are readable after at most `timeout`.
+fn wait(mut sockets: Vec<PollFd<'_>>, timeout: Duration) -> Vec<bool> {
+    let timeout = Timespec::try_from(timeout).expect("a short time");
+    // After an error, such as an interruption, none is readable.
+    let _ = poll(&mut sockets, Some(&timeout));
+    sockets.iter().map(|socket| !socket.revents().is_empty()).collect()
+}
+
+fn serve(listeners: &[Listener], stopped: &UnixStream, page: &dyn Fn(&str) -> Page) {
+    let stop = || PollFd::new(stopped, PollFlags::IN);
+    let is_served = |at: &usize| {
+        let listener = &listeners[*at];
+        listener.security != Security::Tls && listener.offer != Protocols::Grpc
+    };
+    let mut silent: Vec<Silent> = Vec::new();
+    wait(vec![stop()], DELAY);
+    loop {
+        let served: Vec<usize> = (0..listeners.len()).filter(is_served).collect();
+        let mut sockets = vec![stop()];
+        sockets.extend(served.iter().map(|at| PollFd::new(&listeners[*at], PollFlags::IN)));
+        sockets.extend(silent.iter().map(|it| PollFd::new(&it.stream, PollFlags::IN)));
+        let is_readable = wait(sockets, SILENCE);
+        let is_stopped = is_readable[0];
+        let (can_accept, has_spoken) = is_readable[1..].split_at(served.len());
+        let excess = silent.len().saturating_sub(SILENT_MAX);
+        for (at, connection) in std::mem::take(&mut silent).into_iter().enumerate() {
+            let listener = &listeners[connection.listener];
+            if has_spoken[at]
+                && let Some(path) = probed_path(&connection.stream)
+            {
+                // The client may be gone.
+                let _ = respond(&connection.stream, &page(&path));
+            } else if has_spoken[at]
+                || is_stopped
+                || at < excess
+                || connection.accepted.elapsed() >= SILENCE
+            {
+                let mut parked = listener.parked();
+                if parked.len() == PARKED_MAX {
+                    parked.pop_front();
+                }
+                parked.push_back(connection.stream);
+            } else {
+                silent.push(connection);
+            }
+        }
+        if is_stopped {
+            return;
+        }
+        for (listener, _) in served.iter().zip(can_accept).filter(|(_, can_accept)| **can_accept) {
+            match listeners[*listener].accept_new() {
+                Ok(stream) => {
+                    silent.push(Silent { listener: *listener, stream, accepted: Instant::now() })
+                }
+                // Out of descriptors, the listener would be readable again immediately.
+                Err(_) => drop(wait(vec![stop()], DELAY)),
+            }
+        }
+    }
+}
+
+/// The path of a complete request for a monitoring endpoint. Consumes nothing.
+fn probed_path(stream: &TcpStream) -> Option<String> {
+    let mut head = [0; HEAD_BYTES_MAX];
+    let len_bytes = stream.peek(&mut head).ok()?;
+    let target = str::from_utf8(&head[..len_bytes]).ok()?.strip_prefix("GET ")?;
+    let (target, _) = target.split_once(" HTTP/1.")?;
+    let path = target.split('?').next()?;
+    is_monitoring(path).then(|| path.to_owned())
+}
+
+/// Never blocks: the pages are far smaller than a new socket's buffer.
+fn respond(mut stream: &TcpStream, page: &Page) -> io::Result<()> {
+    stream.set_nonblocking(true)?;
+    // Closing with unread data would reset the connection.
+    let _request_bytes = stream.read(&mut [0; HEAD_BYTES_MAX])?;
+    let head = format!(
+        "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
+        StatusCode::from_u16(page.status).unwrap_or_default(),
+        page.content_type,
+        page.body.len()
+    );
+    stream.write_all(&[head.as_bytes(), &page.body].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn probes_get_a_response_while_other_connections_wait_for_the_server() {
+        let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = socket.local_addr().expect("bound");
+        let listener = Listener::tcp(socket, Protocols::All, Security::Plain).expect("it listens");
+        let page = |path: &str| Page {
+            status: 503,
+            content_type: "text/plain",
+            body: path.to_owned().into(),
+        };
+        let server = StartupServer::start(vec![listener], page).expect("a thread");
+        let send = |request: &[u8]| {
+            let mut stream = TcpStream::connect(address).expect("it listens");
+            stream.write_all(request).expect("sent");
+            stream
+        };
+        let _waiting = [send(b"PRI * HTTP/2.0"), send(b"")];
+        let mut response = String::new();
+        send(b"GET /readyz?verbose HTTP/1.1\r\n\r\n")
+            .read_to_string(&mut response)
+            .expect("a response");
+        assert!(
+            response.starts_with("HTTP/1.1 503 ") && response.ends_with("\r\n\r\n/readyz"),
+            "{response}"
+        );
+
+        let listeners = server.finish();
+        let mut preface = [0; 14];
+        listeners[0].accept().expect("the first").read_exact(&mut preface).expect("unread");
+        assert_eq!(&preface, b"PRI * HTTP/2.0");
+        listeners[0].accept().expect("the silent one");
+    }
+}

@@ -1,0 +1,79 @@
+//! Finds out when the certificates in this member's flags expire, and whether they are usable. The
+//! files are read again and again, because they can be replaced at any time.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+
+use cored_conditions::{Finding, Kind, of_member};
+use cored_config::Config;
+
+use crate::node::listen;
+
+const DAY_S: i64 = 86_400;
+const WARNED_S: i64 = 14 * DAY_S;
+
+static EXPIRIES: Mutex<Vec<(String, i64)>> = Mutex::new(Vec::new());
+
+/// Each readable file at the last [`read`], with the Unix time in seconds at which it expires.
+pub(in crate::node) fn expiries() -> Vec<(String, i64)> {
+    EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// Reads the files. A core must not wait for that.
+pub(in crate::node) fn read(config: &Config) {
+    let own = [&config.client_tls, &config.peer_tls];
+    let follow = config.follow.as_deref();
+    let pairs =
+        own.iter().flat_map(|it| [&it.pair, &it.client_pair]).chain(follow.map(|it| &it.pair));
+    let bundles =
+        own.iter().map(|it| &it.trusted_ca_file).chain(follow.map(|it| &it.trusted_ca_file));
+    let mut files: BTreeMap<PathBuf, bool> =
+        bundles.flatten().map(|path| (path.clone(), true)).collect();
+    files.extend(pairs.flatten().map(|pair| (pair.cert_file.clone(), false)));
+    let expiry = |(path, is_bundle): (&PathBuf, &bool)| {
+        Some((path.display().to_string(), cored_net::tls::expiry_s(path, *is_bundle)?))
+    };
+    let found = files.iter().filter_map(expiry).collect();
+    *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) = found;
+}
+
+pub(super) fn look(config: &Config) -> Vec<Finding> {
+    read(config);
+    let now_s = (cored_os::unix_ms() / 1000).cast_signed();
+    let mut found: Vec<Finding> =
+        expiries().into_iter().filter_map(|(file, at_s)| of_expiry(&file, at_s - now_s)).collect();
+    if let Err(failure) = listen::check_certificates(config) {
+        let cause = format!("{} cannot load its certificates: {failure}", of_member().member());
+        found.push(Finding::new(Kind::CertificateUnusable, cause));
+    }
+    found
+}
+
+fn of_expiry(file: &str, left_s: i64) -> Option<Finding> {
+    let (kind, when) = match left_s {
+        ..0 => (Kind::CertificateExpired, "has expired".to_owned()),
+        0..DAY_S => (Kind::CertificateExpires, format!("expires in {} minutes", left_s / 60)),
+        DAY_S..WARNED_S => {
+            (Kind::CertificateExpires, format!("expires in {} hours", left_s / 3600))
+        }
+        _ => return None,
+    };
+    Some(Finding::about(
+        kind,
+        file,
+        format!("{}'s certificate {file} {when}", of_member().member()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_reported_two_weeks_before_it_expires() {
+        let kinds =
+            [WARNED_S, WARNED_S - 1, -1].map(|left_s| of_expiry("a", left_s).map(|it| it.kind));
+        assert_eq!(kinds, [None, Some(Kind::CertificateExpires), Some(Kind::CertificateExpired)]);
+    }
+}

@@ -1,0 +1,86 @@
+//! The conditions that core 0 knows. They are updated before a turn's replies are sent, so a client
+//! that has seen an alarm or an election also sees it in the health checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cored_conditions::{EngineConditions, Finding, Kind, Reporter, of_member};
+use cored_engine::{Effects, Engine};
+use cored_peer::Links;
+use cored_store::standby::{SourceRecord, State};
+
+use crate::standby::Source;
+
+/// A source whose quorum has confirmed nothing for this long counts as lost.
+const SOURCE_SILENCE: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(in crate::node) struct CoordinatorWatch {
+    engine: EngineConditions,
+    source: Option<Arc<Source>>,
+    /// The leader, and whether the cluster was a standby, at the last update.
+    seen: (Option<u64>, bool),
+    has_started: bool,
+}
+
+impl CoordinatorWatch {
+    pub(in crate::node) fn new(source: Option<Arc<Source>>) -> CoordinatorWatch {
+        CoordinatorWatch { source, ..CoordinatorWatch::default() }
+    }
+
+    /// Whether the turn with these effects may have changed a condition. Each tick may too.
+    #[inline]
+    pub(in crate::node) fn may_have_changed(&self, engine: &Engine, fx: &Effects) -> bool {
+        !fx.log_events.is_empty()
+            || !fx.rare.is_empty()
+            || self.seen != (engine.order().leader().id(), engine.follows())
+    }
+
+    #[cold]
+    pub(in crate::node) fn update(&mut self, engine: &Engine, links: &Links, now_ms: u64) {
+        let health = engine.health().expect("core 0 has lane 0");
+        self.seen = (health.leader, engine.follows());
+        let (mut found, unreachable) = links.conditions(&health);
+        found.extend(self.engine.find(&health, &unreachable, now_ms));
+        if engine.follows() {
+            let record = &engine.control().standby.source;
+            found.extend(of_standby(record));
+            found.extend(self.of_source().filter(|_| !record.has_diverged()));
+        }
+        of_member().update(Reporter::Coordinator, found);
+        if !std::mem::replace(&mut self.has_started, true) {
+            of_member().update(Reporter::Startup, None);
+        }
+    }
+
+    fn of_source(&self) -> Option<Finding> {
+        let source = self.source.as_ref()?;
+        let (_, silence) = source.contact();
+        // A source that rejects `--follow-user` confirms nothing, but still serves the clients.
+        if silence < SOURCE_SILENCE || !source.contact_is_lost() {
+            return None;
+        }
+        let own = of_member().member();
+        let cause =
+            format!("{own} has not reached a quorum of its source for {} s", silence.as_secs());
+        Some(Finding::new(Kind::SourceLost, cause))
+    }
+}
+
+fn of_standby(record: &SourceRecord) -> Option<Finding> {
+    let state = record.state(true, cored_os::unix_ms());
+    let kind = match state {
+        State::Diverged => Kind::StandbyDiverged,
+        State::Seeding | State::Stalled => Kind::StandbyBehind,
+        State::Replicating | State::TakingOver | State::Serving => return None,
+    };
+    let when = match record.caught_up_ms {
+        0 => "has not caught up yet".to_owned(),
+        ms => format!("was last caught up at {}", cored_os::timestamp(ms * 1000)),
+    };
+    let reason = record.reason().map(|reason| format!(": {reason}")).unwrap_or_default();
+    Some(Finding::new(
+        kind,
+        format!("this standby's state is {}, and it {when}{reason}", state.name()),
+    ))
+}

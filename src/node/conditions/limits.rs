@@ -1,0 +1,68 @@
+//! Warns before a limit is reached. The governor does that for the memory.
+
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use cored_conditions::{Finding, Kind, Reporter, of_member};
+use cored_metrics::Process;
+
+use super::certificates;
+use crate::node::executor::Shared;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// A warning is set at this percentage of a limit, and cleared below the second.
+const SET_PERCENT: u64 = 80;
+const CLEARED_PERCENT: u64 = 75;
+
+/// However large a disk is, it is not nearly full while it has room for this and for the store.
+const AMPLE_BYTES: u64 = 2 << 30;
+
+pub(super) fn run(shared: &Shared) {
+    loop {
+        let mut found = look(shared);
+        found.extend(certificates::look(&shared.config));
+        of_member().update(Reporter::Limits, found);
+        thread::sleep(INTERVAL);
+    }
+}
+
+fn look(shared: &Shared) -> Vec<Finding> {
+    let config = &shared.config;
+    let store_bytes = shared.order.usage().bytes_in_use().max(0) as u64;
+    let quota_bytes = config.quota_bytes.max(0) as u64;
+    let index_bytes = shared.latest.in_memory().map_or(0, |checkpoint| checkpoint.index_bytes());
+    let index_bytes_max = shared.memory.get().1.index_bytes_max;
+    let Process { open_fds, max_fds, .. } = Process::read();
+    let found = [
+        nearly(Kind::QuotaNearlyReached, store_bytes, quota_bytes, "its quota"),
+        nearly(Kind::IndexNearlyFull, index_bytes, index_bytes_max, "the memory for its index"),
+        nearly(Kind::FilesNearlyUsedUp, open_fds, max_fds, "its limit on open files"),
+        of_disk(&config.data_dir, store_bytes).or_else(|| of_disk(&config.wal_dir, store_bytes)),
+    ];
+    found.into_iter().flatten().collect()
+}
+
+/// A `limit` of 0 is none.
+fn nearly(kind: Kind, used: u64, limit: u64, what: &str) -> Option<Finding> {
+    let percent = used.saturating_mul(100).checked_div(limit)?;
+    let least = if of_member().get(kind).is_some() { CLEARED_PERCENT } else { SET_PERCENT };
+    if percent < least {
+        return None;
+    }
+    Some(Finding::new(kind, format!("{} uses {percent} % of {what}", of_member().member())))
+}
+
+fn of_disk(directory: &Path, store_bytes: u64) -> Option<Finding> {
+    // A directory that cannot be read makes the log or the checkpoints fail.
+    let found = rustix::fs::statvfs(directory).ok()?;
+    let free_bytes = found.f_bavail * found.f_frsize;
+    if free_bytes >= AMPLE_BYTES + store_bytes {
+        return None;
+    }
+    let used_bytes = found.f_blocks.saturating_sub(found.f_bfree) * found.f_frsize;
+    let what =
+        format!("the disk of {}, which has {} MiB left", directory.display(), free_bytes >> 20);
+    nearly(Kind::DiskNearlyFull, used_bytes, used_bytes + free_bytes, &what)
+}

@@ -1,0 +1,36 @@
+//! The monitoring endpoints of a member that does not serve yet.
+
+use cored_api::http::endpoints::{JSON, TEXT};
+use cored_conditions::{Kind, of_member};
+use cored_frontend::Page;
+use cored_metrics::{Facts, Process};
+use cored_store::standby::State;
+
+use super::conditions;
+use crate::standby;
+
+pub(super) fn page(path: &str) -> Page {
+    // No other thread does this yet.
+    of_member().tick();
+    let cause = of_member().get(Kind::Starting).map(|it| it.cause).unwrap_or_default();
+    let (status, content_type, body) = match path.split('/').nth(1) {
+        _ if path == cored_conditions::PATH => (200, JSON, of_member().to_json().to_string()),
+        Some("metrics") => (200, TEXT, metrics()),
+        // A restart would not help.
+        Some("livez") => (200, TEXT, "ok\n".to_owned()),
+        Some("readyz") => (503, TEXT, format!("[-]started failed: {cause}\n\n")),
+        _ => {
+            (503, TEXT, format!("{}\n", serde_json::json!({ "health": "false", "reason": cause })))
+        }
+    };
+    Page { status, content_type, body: body.into() }
+}
+
+fn metrics() -> String {
+    cored_metrics::startup_page(&Facts {
+        conditions: conditions::states(),
+        standby_state: standby::startup::is_seeding().then_some((State::Seeding, 0)),
+        process: Process::read(),
+        ..Facts::default()
+    })
+}
