@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use cored_client::Down;
+use cored_conditions::Kind;
 use cored_follow::fence;
 use cored_follow::survey::{ProbeResult, Prober as _, Seen, survey};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use cored_store::standby::State;
+use futures_lite::future::zip;
 use serde_json::Value;
 
 use crate::client::{Client, Settings};
@@ -15,7 +17,7 @@ use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::mirror::Remote;
 use crate::print::{Format, Outcome};
-use crate::probe::{Prober, label};
+use crate::probe::{self, Prober, label};
 use crate::terminal;
 
 const STATUS_PATH: &str = "/debug/follow";
@@ -249,10 +251,17 @@ async fn request(context: &Context, verb: &str, path: &str) -> Result<Value, Fai
         next += 1;
         // A silent member must not use up the time for the takeover.
         let member = client.only(&url);
-        let report = match member.json("/version").await {
+        let (version, conditions) = zip(member.json("/version"), probe::conditions(&member)).await;
+        let report = match version {
             Ok(_) => patient.only(&url).json_by(verb, path).await,
             Err(error) => Err(error),
         };
+        let starting =
+            conditions.into_iter().flatten().find(|it| it["name"] == Kind::Starting.name());
+        if let (Err(_), Some(starting)) = (&report, starting) {
+            failures.push(starting["cause"].as_str().unwrap_or_default().to_owned());
+            continue;
+        }
         match report {
             Ok(report) if report["follows"] == false || state(&report).is_some() => {
                 return Ok(report);

@@ -9,6 +9,7 @@ use cored_client::{Down, probe_peer};
 use cored_follow::all;
 use cored_follow::survey::{self, ProbeResult, survey};
 use cored_proto::etcdserverpb::{Member, MemberListRequest, ResponseHeader};
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
@@ -71,6 +72,14 @@ pub async fn page(client: &Client, path: &str) -> Option<String> {
     let page = client.page(path).await.ok()?;
     let (head, body) = page.split_once("\r\n\r\n")?;
     (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
+}
+
+/// A member's conditions, which it serves without a login, also while it starts. `None` if it does
+/// not respond, or is an etcd or a cored 0.4.
+pub async fn conditions(client: &Client) -> Option<Vec<Value>> {
+    let mut list: Value =
+        serde_json::from_str(&page(client, cored_conditions::PATH).await?).ok()?;
+    list["conditions"].as_array_mut().map(std::mem::take)
 }
 
 /// What one member says about some others.

@@ -19,11 +19,7 @@ use cored_client::Down;
 use cored_config::without_secrets;
 use cored_follow::all;
 use cored_follow::survey::{Prober as _, greeting};
-use cored_proto::etcdserverpb::alarm_request::AlarmAction;
-use cored_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, Member, MemberListRequest, StatusRequest,
-};
-use cored_store::standby::is_fence;
+use cored_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest};
 use futures_lite::future::zip;
 use serde_json::Value;
 
@@ -33,10 +29,10 @@ use crate::flags::Context;
 use crate::links::Links;
 use crate::load::slow_table;
 use crate::print::Outcome;
-use crate::probe::{Prober, label, page};
+use crate::probe::{Prober, conditions, label, page};
 use crate::top::{self, Sample};
 use archive::Archive;
-use verdict::{Facts, verdict};
+use verdict::{Condition, Facts, Verdict, verdict};
 
 /// Interval between the two metric samples that rates are computed from.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,7 +43,7 @@ const SLOW_MAX: usize = 50;
 ///
 /// The first page summarizes any problems. The archive contains versions, flags, health, metrics,
 /// slow requests, this machine's state, and recent logs of the members running on it. It includes
-/// names, addresses and paths, but no keys, values or passwords.
+/// names, addresses and paths, but no keys, values or passwords. The exit code is 1 if writes fail.
 #[derive(Args, Debug)]
 pub struct Report {
     /// The file to write [default: cored-report-TIME.tar.gz].
@@ -62,14 +58,10 @@ impl Report {
     /// not an error.
     pub async fn run(self, context: Context) -> Outcome {
         let client = context.client()?;
-        let get = AlarmRequest { action: AlarmAction::Get.into(), ..<_>::default() };
-        // Without a leader this times out, so it runs meanwhile.
-        let alarms = client.call(&get);
-        let ((members, found), alarms) = zip(collect(&client), alarms).await;
-        let alarms = alarms.unwrap_or_default();
-
+        let (members, found) = collect(&client).await;
         let time = machine::time();
-        let (summary, first) = first_page(&time, &members, &alarms, &found);
+        let FirstPage { summary, text: first, do_writes_fail } =
+            first_page(&time, &members, &found);
         let directory = format!("cored-report-{}", time.replace([' ', ':'], "-"));
         let mut archive = Archive::new(&directory);
         archive.add("report.txt", first.as_bytes());
@@ -86,7 +78,12 @@ impl Report {
         }
         let path = self.file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
         archive.write(&path).map_err(Failure::file(&path))?;
-        context.out.line(format_args!("{}\n\nWrote {}", summary.trim_end(), path.display()))
+        context.out.line(format_args!("{}\n\nWrote {}", summary.trim_end(), path.display()))?;
+        if do_writes_fail {
+            context.out.flush()?;
+            return Err(Failure::AlreadyPrinted);
+        }
+        Ok(())
     }
 }
 
@@ -162,6 +159,8 @@ impl MemberReport {
         }
         // Authentication needs a leader, but the metrics do not.
         if let Ok(status) = client.call(&StatusRequest {}).await {
+            let condition = |error: &String| Condition::from_status_error(&found.facts.name, error);
+            found.facts.conditions = status.errors.iter().map(condition).collect();
             found.facts.release = match &*status.cored_version {
                 "" => format!("etcd {}", status.version),
                 version => format!("cored {version}"),
@@ -176,6 +175,10 @@ impl MemberReport {
         if let (Some(before), Some(page)) = (before, page(client, "/metrics").await) {
             found.facts.samples = Some((before, Sample::parse(&page)));
             found.pages.push(("metrics.txt", page));
+        }
+        if let Some(conditions) = conditions(client).await {
+            found.facts.conditions = conditions.iter().map(Condition::from_json).collect();
+            found.pages.push(("conditions.json", format!("{:#}\n", Value::from(conditions))));
         }
         for (name, path) in
             [("health.json", "/health?serializable=true"), ("version.json", "/version")]
@@ -203,32 +206,24 @@ impl MemberReport {
     }
 }
 
-/// Returns the summary for the terminal, and the first page of the archive.
-fn first_page(
-    time: &str,
-    members: &[Member],
-    alarms: &AlarmResponse,
-    found: &[MemberReport],
-) -> (String, String) {
-    let name = |id: u64| {
-        let member = members.iter().find(|member| member.id == id);
-        member.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
-    };
-    let alarms: Vec<(String, &str)> = (alarms.alarms.iter())
-        .map(|it| {
-            (name(it.member_id), if is_fence(it) { "FENCED" } else { it.alarm().as_str_name() })
-        })
-        .collect();
+struct FirstPage {
+    /// Its beginning, for the terminal.
+    summary: String,
+    text: String,
+    do_writes_fail: bool,
+}
+
+fn first_page(time: &str, members: &[Member], found: &[MemberReport]) -> FirstPage {
     let facts: Vec<Facts> = found.iter().map(|found| found.facts.clone()).collect();
     let mut slow: Vec<Value> = found.iter().flat_map(|found| found.slow.clone()).collect();
     let took = |request: &Value| request["took_ms"].as_f64().unwrap_or_default();
     slow.sort_by(|a, b| took(b).total_cmp(&took(a)));
 
-    let links = Links::new(
-        facts.iter().filter_map(|it| it.samples.as_ref()).map(|(before, now)| (before, now)),
-        members,
-    );
-    let lines = verdict(&facts, &links, &alarms, &slow, machine::seconds());
+    // A member that is starting does not know its ID yet.
+    let samples =
+        facts.iter().filter_map(|it| it.samples.as_ref()).filter(|(_, now)| !now.id.is_empty());
+    let links = Links::new(samples.map(|(before, now)| (before, now)), members);
+    let Verdict { lines, do_writes_fail } = verdict(&facts, &links, &slow, machine::seconds());
     let mut text = lines.iter().map(|line| format!("- {line}")).collect::<Vec<_>>().join("\n");
     let endpoints: Vec<String> = facts.iter().map(|facts| facts.endpoint.clone()).collect();
     let samples = |is_later: bool| {
@@ -238,8 +233,6 @@ fn first_page(
         };
         facts.iter().map(one).collect()
     };
-    let notes = verdict::notes(&facts, machine::seconds());
-    text.extend(notes.iter().map(|line| format!("\n- {line}")));
     let summary = format!("{text}\n\n{}", links.table());
     text += &format!("\n\n{time} UTC, coredctl {}\n\nMembers\n", env!("CARGO_PKG_VERSION"));
     text += &top::show(&endpoints, members, &samples(false), &samples(true));
@@ -251,5 +244,5 @@ fn first_page(
         slow.truncate(20);
         text += &format!("\nThe slowest requests of the last hour\n{}", slow_table(&slow));
     }
-    (summary, text)
+    FirstPage { summary, text, do_writes_fail }
 }

@@ -41,8 +41,9 @@ pub fn wait_for_report(ports: &[u16], parts: &[&str]) -> String {
     wait_until(&format!("the report starts with {parts:?}"), || {
         let file = directory.path().join("report.tar.gz");
         let _ = std::fs::remove_file(&file);
-        text = output(command(ports, &["--command-timeout=2s", "report"]).arg(file))
-            .expect("a report");
+        let (Ok(printed) | Err(printed)) =
+            output(command(ports, &["--command-timeout=2s", "report"]).arg(file));
+        text = printed;
         let first = text.lines().next().unwrap_or_default();
         println!("    {first}");
         parts.iter().all(|part| first.contains(part))

@@ -38,8 +38,6 @@ pub struct Sample {
     connected: Vec<String>,
     /// A standby's state.
     pub standby: Option<String>,
-    /// Each certificate file, with the Unix time in seconds at which it expires.
-    pub certificates: Vec<(String, f64)>,
     /// All metrics without labels.
     plain: BTreeMap<String, f64>,
 }
@@ -100,9 +98,6 @@ impl Sample {
                     sample.connected.push(owned("Remote"))
                 }
                 "cored_standby_state" if value > 0.0 => sample.standby = Some(owned("state")),
-                "cored_certificate_expiry_timestamp_seconds" => {
-                    sample.certificates.push((owned("file"), value))
-                }
                 "etcd_server_id" => sample.id = owned("server_id"),
                 _ if labels.is_empty() => drop(sample.plain.insert(name.to_owned(), value)),
                 _ => {}
