@@ -32,6 +32,7 @@ use super::{Outcome, Plan, Random};
 
 mod background;
 mod clients;
+mod conditions;
 mod connections;
 mod distance;
 mod durability;
@@ -115,6 +116,7 @@ pub struct World {
     rejected: usize,
     /// Number of requests that failed for lack of a leader.
     interrupted: usize,
+    outage: Option<conditions::Outage>,
     /// The hashes that members have returned, each with its compaction revision.
     digests: Vec<(i64, u32)>,
     next: u64,
@@ -179,6 +181,7 @@ impl World {
             was_full: false,
             rejected: 0,
             interrupted: 0,
+            outage: None,
             digests: Vec::new(),
             next: 1,
             now_ms: 0,
@@ -580,6 +583,7 @@ impl World {
         if !self.is_checked() {
             return Ok(());
         }
+        self.check_outage(id, &reply)?;
         let is_retried = self.has_exceeded_allowance(id, &reply);
         if !is_retried {
             self.check_response(place, id, &reply)?;
@@ -612,13 +616,5 @@ impl World {
         // What a member would retry must have had no effect, as without a leader.
         let reply = if is_retried { Err(Error::NoLeader) } else { reply };
         self.checker.on_reply(id, reply, self.now_ms)
-    }
-
-    fn tick_all(&mut self, ms: u64) {
-        self.now_ms += ms;
-        (0..self.members.len()).for_each(|member| self.run_threads(member));
-        for member in 0..self.members.len() {
-            (0..self.members[member].cores.len()).for_each(|core| self.tick((member, core)));
-        }
     }
 }

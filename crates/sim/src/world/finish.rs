@@ -60,6 +60,8 @@ impl World {
         };
         self.work_until("a new member gets no vote", has_joined)?;
         self.run_until_idle()?;
+        self.check_conditions_clear()?;
+        self.run_until_idle()?;
         let any = self.present().next().expect("the last one is never removed");
         self.checker.at_rest(self.members[any].order.watermark())?;
         if self.settings.has_scenarios {
@@ -189,6 +191,15 @@ impl World {
     pub(super) fn rounds_per_tick(&self) -> usize {
         let load = |member: &Member| member.cores.len() + usize::from(self.lanes);
         16 * self.members.iter().filter(|member| !member.is_removed).map(load).sum::<usize>()
+    }
+
+    pub(super) fn tick_all(&mut self, ms: u64) {
+        self.now_ms += ms;
+        self.watch_outage();
+        (0..self.members.len()).for_each(|member| self.run_threads(member));
+        for member in 0..self.members.len() {
+            (0..self.members[member].cores.len()).for_each(|core| self.tick((member, core)));
+        }
     }
 
     /// Works for `ms`, and then ticks.
