@@ -322,6 +322,20 @@ pub(crate) fn restart() -> io::Error {
     Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
 }
 
+/// After [`restart`], the kernel calls the process `exe`, and `pgrep cored` would miss it. Must be
+/// called on the main thread.
+pub(crate) fn restore_process_name() {
+    const NAME_FILE: &str = "/proc/self/comm";
+    if !std::fs::read(NAME_FILE).is_ok_and(|name| name == b"exe\n") {
+        return;
+    }
+    let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let Some(name) = program.file_name() else { return };
+    if let Err(error) = std::fs::write(NAME_FILE, name.as_encoded_bytes()) {
+        tracing::warn!(%error, "cannot restore the name of the process");
+    }
+}
+
 fn run(
     checkpoints: &mut Checkpoints,
     build: &CheckpointBuild,

@@ -114,6 +114,8 @@ const OTHERS_MIN: usize = 4;
 /// Must be called once, before the process starts threads.
 pub fn prepare() {
     signals::block();
+    signals::ignore_hangup();
+    worker::restore_process_name();
     runtime::prepare();
 }
 

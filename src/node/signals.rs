@@ -4,12 +4,19 @@
 
 use std::io;
 
-use nix::sys::signal::Signal::{SIGINT, SIGTERM};
+use nix::sys::signal::SigSet;
+use nix::sys::signal::Signal::{SIGHUP, SIGINT, SIGTERM};
 
 /// Blocks the signals in this thread and those it spawns later. Must be called before any thread is
 /// spawned.
 pub(super) fn block() {
     (SIGTERM | SIGINT).thread_block().expect("the set is valid");
+}
+
+/// Keeps SIGHUP from ending the process. Log rotation and `systemctl reload` send it, and a member
+/// finds changed files by itself. Must be called before any thread is spawned.
+pub(super) fn ignore_hangup() {
+    SigSet::from(SIGHUP).thread_block().expect("the set is valid");
 }
 
 /// Spawns a thread that calls `each` for every signal, with the name that etcd logs for it.

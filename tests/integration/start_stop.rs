@@ -232,6 +232,15 @@ fn invalid_flag_values_are_rejected() {
 }
 
 #[test]
+fn a_hangup_does_not_stop_the_server() {
+    let mut server = Server::start();
+    server.process.signal(libc::SIGHUP);
+    server.put("key", "x");
+    let (status, log) = server.stop();
+    assert!(status.success(), "{log}");
+}
+
+#[test]
 fn a_signal_stops_the_server_cleanly_under_load() {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         let mut server = Server::start();
