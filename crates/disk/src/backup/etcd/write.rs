@@ -22,7 +22,7 @@ pub fn write<'v>(
     versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
     reader: Option<ValueReader<'_>>,
 ) -> io::Result<()> {
-    keys(file, versions, reader)?;
+    keys(file, backup.revision, versions, reader)?;
     let control = &backup.control;
     meta(file, control.compacted)?;
     let mut sorted: Vec<_> = control.leases.iter().collect();
@@ -71,12 +71,15 @@ fn extra_records(backup: &Backup) -> Vec<u8> {
 
 fn keys<'v>(
     file: &mut Writer<'_>,
+    revision: Revision,
     versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
     mut reader: Option<ValueReader<'_>>,
 ) -> io::Result<()> {
     let (mut keys, mut value) = (file.bucket("key"), Vec::new());
+    let mut latest = Revision::FIRST;
     for version in versions {
         let version = version?;
+        latest = version.modified;
         if keys.is_measured() {
             // Avoid touching the value, which may not be in memory.
             value.resize(version.value_len(), 0);
@@ -89,6 +92,11 @@ fn keys<'v>(
         }
         let (key, len) = revision_key(version.id(), version.is_tombstone());
         keys.put(&key[..len], &value)?;
+    }
+    if latest < revision {
+        // The revision was bumped. etcdutl takes it from the last entry, and writes the same one.
+        let (key, len) = revision_key((revision, 0), false);
+        keys.put(&key[..len], &[])?;
     }
     keys.finish()
 }
