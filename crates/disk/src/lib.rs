@@ -17,6 +17,7 @@
 //! verify, dump     check and print the directory of a stopped member
 //! error            errors and their exit codes     file_system  real or simulated files
 //! pacing           divides a disk that limits its operations
+//! owner            gives the files of a tool to the directory's owner
 //! ```
 
 pub mod backup;
@@ -30,6 +31,7 @@ pub mod file_system;
 pub mod files;
 pub mod initial_cluster;
 pub mod logs;
+mod owner;
 pub mod pacing;
 pub mod restore;
 pub mod sizing;

@@ -50,6 +50,11 @@ const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 /// Each log gets at least two groups, so the total is larger with more than 16 cores.
 const FIRST_SEGMENT_GROUPS: u64 = 32;
 
+/// Whether a file in a `--wal-dir`, which may have others, belongs to a log.
+pub(crate) fn is_log_file(name: &str) -> bool {
+    [".wal", ".spare", ".new"].iter().any(|suffix| name.ends_with(suffix))
+}
+
 /// The options for the logs of a member with these flags.
 pub(crate) fn options(config: &Config) -> Options {
     Options {

@@ -26,6 +26,7 @@ use super::file_system::{FileSystem as _, OsFileSystem};
 use super::files::make_directory;
 use crate::Error;
 use crate::backup::Backup;
+use crate::owner::OwnerGuard;
 
 const CHECKPOINT_NUMBER: u64 = 1;
 
@@ -95,6 +96,7 @@ pub(super) fn restore_as<E: From<Error>>(
     initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
+    let _owner = OwnerGuard::new(&config.data_dir, &config.wal_dir);
     let existed = config.data_dir.is_dir();
     let mut data_dir = DataDirectory::create(config, members)?;
     let directory = data_dir.path().join(DIRECTORY);

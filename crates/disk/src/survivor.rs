@@ -11,6 +11,7 @@ use super::checkpoints::Checkpoints;
 use super::data_dir::{self, DataDirectory, Identity};
 use super::logs::{Logs, WalDirectory};
 use crate::Error;
+use crate::owner::OwnerGuard;
 
 /// A locked data directory, recovered as on startup.
 pub struct Survivor {
@@ -22,12 +23,15 @@ pub struct Survivor {
     logs: Logs<DirectDisk>,
     /// The last membership that it knows.
     pub members: Configuration,
+    /// Last, so that it is dropped after all files are closed.
+    _owner: OwnerGuard,
 }
 
 impl Survivor {
     /// Opens `config.data_dir`, with its logs in `config.wal_dir`. Fails with [`Error::Locked`] if
     /// its member is running, and otherwise as startup would.
     pub fn open(mut config: Config) -> Result<Survivor, Error> {
+        let _owner = OwnerGuard::new(&config.data_dir, &config.wal_dir);
         let mut data_dir = DataDirectory::existing(&config.data_dir)?;
         // Another number of cores would rewrite the logs.
         config.cores = data_dir.identity().logs.len().max(1) as u16;
@@ -37,7 +41,7 @@ impl Survivor {
         let checkpoint = checkpoints.checkpoint();
         let logs = data_dir.startup(&config, &directory, &state, checkpoint).open()?;
         let members = data_dir.members(&config, &logs.recovery.start)?.configuration;
-        Ok(Survivor { config, data_dir, checkpoints, state, directory, logs, members })
+        Ok(Survivor { config, data_dir, checkpoints, state, directory, logs, members, _owner })
     }
 
     pub fn identity(&self) -> &Identity {

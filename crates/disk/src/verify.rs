@@ -14,6 +14,7 @@ use super::checkpoints::Part;
 use super::data_dir::{DataDirectory, Identity};
 use super::logs;
 use crate::Error;
+use crate::owner::OwnerGuard;
 
 /// A summary of an intact data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +51,10 @@ impl fmt::Display for DirectorySummary {
 /// first error found, with the same message as startup would, or [`Error::Locked`] if a member is
 /// using the directory.
 pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummary, Error> {
+    let inside = data_dir.join(WAL_DIR);
+    let wal_dir = wal_dir.unwrap_or(&inside);
+    // The lock file may be new.
+    let _owner = OwnerGuard::new(data_dir, wal_dir);
     let opened = DataDirectory::existing(data_dir)?;
     let Identity { cluster, member, .. } = *opened.identity();
     let checkpoints = opened.read_checkpoints()?;
@@ -61,8 +66,7 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
         }
         ReadError::Io { file, source } => Error::Directory { path: checkpoints.file(file), source },
     })?;
-    let inside = data_dir.join(WAL_DIR);
-    let (records, bytes) = logs::verify(&opened, wal_dir.unwrap_or(&inside))?;
+    let (records, bytes) = logs::verify(&opened, wal_dir)?;
     let (blocks, keys) = checkpoint.map_or((0, 0), |it| (it.blocks().len(), it.live()));
     let checkpoint = checkpoint.map(|it| it.at());
     Ok(DirectorySummary { cluster, member, checkpoint, blocks, keys, records, bytes })
