@@ -45,6 +45,11 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
         removed_member_ids = others.join(","),
         "forcing restart member"
     );
+    tracing::warn!(
+        "--force-new-cluster uses the revisions of lost writes again, so a client that has seen \
+         those can miss changes without noticing. Restart such clients. `coredctl recover` raises \
+         the revision instead"
+    );
     Ok(true)
 }
 

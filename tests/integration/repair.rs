@@ -2,7 +2,7 @@
 //! from the loss of a majority.
 
 use std::os::unix::fs::FileExt as _;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
@@ -10,7 +10,7 @@ use crate::common::cluster::Cluster;
 use crate::common::http::b64;
 use crate::common::wait::wait_until;
 use crate::common::writers::Writers;
-use crate::common::{self, Http, ServerSetup, ctl};
+use crate::common::{self, Http, Server, ServerSetup, ctl};
 
 /// With this flag, every read of a value goes to the disk.
 pub const NO_CACHE: &str = "--value-cache-bytes=0";
@@ -291,7 +291,14 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
     }
     cluster.restart(1);
     cluster.wait_ready(1);
-    assert_eq!(Http::connect(ports[1]).put("next", "x").expect("a response"), Ok(revision + 1));
+    let raised = revision + 2_000_000_000_000;
+    assert_eq!(Http::connect(ports[1]).put("next", "x").expect("a response"), Ok(raised + 1));
+    let read = |revision| {
+        let range = json!({ "key": b64("only"), "revision": revision });
+        cluster.call(1, "/v3/kv/range", &range).1
+    };
+    assert_eq!(read(raised)["kvs"][0]["value"], b64("at m1"));
+    assert!(read(revision + 1).to_string().contains("has been compacted"));
 
     // The old majority comes back after all.
     (2..5).for_each(|at| cluster.restart(at));
@@ -300,4 +307,31 @@ fn recover_names_the_best_survivor_and_asks_before_it_acts() {
         &ports[1..],
         &["two clusters", "m1 against m2, m3, m4", "Decide which data to keep"],
     );
+}
+
+#[test]
+fn a_recovery_by_root_keeps_the_leases_and_the_owner_of_the_files() {
+    const USER: u32 = 4321;
+    let mut server = Server::start();
+    assert_eq!(server.call("/v3/lease/grant", &json!({ "ID": 7, "TTL": 1000 })).0, 200);
+    let put = json!({ "key": b64("leased"), "value": b64("x"), "lease": 7 });
+    assert_eq!(server.call("/v3/kv/put", &put).0, 200);
+    server.process.kill();
+    let data = server.place.data().display().to_string();
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root {
+        let changed = Command::new("chown").args(["-R", &USER.to_string(), &data]).status();
+        assert!(changed.expect("chown").success());
+    }
+    ctl::run(&[server.port()], &["recover", &data, "--yes"]).expect("recovered");
+    if is_root {
+        let others = Command::new("find").args([&data, "!", "-uid", &USER.to_string()]).output();
+        assert_eq!(String::from_utf8_lossy(&others.expect("find").stdout), "");
+    }
+    server.restart();
+    assert_eq!(server.get("leased").as_deref(), Some("x"));
+    assert_eq!(server.call("/v3/lease/revoke", &json!({ "ID": 7 })).0, 200);
+    server.crash();
+    assert_eq!(server.get("leased"), None);
+    assert_eq!(server.put("next", "x"), 1_000_000_000_004);
 }

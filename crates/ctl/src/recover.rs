@@ -1,5 +1,5 @@
 //! `recover`: guides an operator through the permanent loss of a majority. It keeps no state, and
-//! its one change is atomic, so it can always be run again.
+//! each change is atomic, so it can always be run again.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,14 @@ use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::print::Outcome;
 use crate::probe::{self, Prober, describe, label};
+use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
 use crate::terminal;
 
 /// Recovers a cluster that has permanently lost its majority.
 ///
 /// Without a directory, it compares the survivors at --endpoints and names the best one. With the
 /// data directories of stopped survivors, it asks, and then makes the best of them the only member.
+/// Its revision is raised and marked as compacted, so that watchers resynchronize.
 #[derive(Args, Debug)]
 pub struct Recover {
     /// The data directories of stopped survivors.
@@ -32,6 +34,9 @@ pub struct Recover {
     /// Do not ask before removing the other members.
     #[arg(long)]
     yes: bool,
+    /// Keep the revision and the history. Clients that have seen lost writes may then miss new ones.
+    #[arg(long)]
+    keep_revision: bool,
 }
 
 impl Recover {
@@ -71,7 +76,8 @@ impl Recover {
         // One that an earlier run has chosen stays chosen.
         let rank = |(_, it): &(_, Survivor)| (it.members.members.len() == 1, it.history_end());
         let latest = survivors.iter().map(|(_, it)| it.history_end().1.revision).max();
-        let (path, best) = survivors.into_iter().max_by_key(rank).expect("there is a directory");
+        let (path, mut best) =
+            survivors.into_iter().max_by_key(rank).expect("there is a directory");
         let (id, name) = (best.identity().member, best.identity().name.clone());
         let others: Vec<_> =
             best.known_members().members.into_iter().filter(|it| it.id != id).collect();
@@ -91,7 +97,16 @@ impl Recover {
             let question =
                 format!("Remove {names} from the cluster, and let {name} continue alone?");
             terminal::confirm(self.yes, &question)?;
-            best.continue_alone()?;
+            best = best.continue_alone()?;
+        } else if !self.keep_revision {
+            // An earlier run may have been interrupted before it raised the revision.
+            let question = format!("{name} is a cluster of its own already. Raise its revision?");
+            terminal::confirm(self.yes, &question)?;
+        }
+        if self.keep_revision {
+            eprintln!("Warning: the revisions of lost writes will be used again: {REUSE_RISK}.");
+        } else {
+            raise_revision(context, best)?;
         }
         out.line(format_args!(
             "{name} is now the only member. Start it with its usual flags, then add members with `coredctl member add`.\n\
@@ -101,10 +116,23 @@ impl Recover {
     }
 }
 
+fn raise_revision(context: &Context, survivor: Survivor) -> Outcome {
+    let raised = survivor.raise_revision(DEFAULT_BUMP).inspect_err(|_| {
+        eprintln!(
+            "The revision was not raised. Run this again, if necessary with --keep-revision."
+        );
+    })?;
+    match raised {
+        Some(revision) => context.out.line(format_args!(
+            "The revision is now {revision}. Earlier ones are compacted, so watchers resynchronize."
+        )),
+        None => context.out.line("This is a standby, so it keeps the revisions of its source."),
+    }
+}
+
 fn possible_loss(revision: i64) -> String {
     format!(
-        "Acknowledged writes after revision {revision}, which only the lost members had, will be lost, and \
-         their revisions will be used again."
+        "Acknowledged writes after revision {revision}, which only the lost members had, will be lost."
     )
 }
 

@@ -23,6 +23,14 @@ use super::native;
 /// a store that started there could overflow.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
+/// How far a recovery raises the revision by default, so that it exceeds any that clients have seen.
+/// A million writes a second would take eleven days for that.
+pub const DEFAULT_BUMP: i64 = 1_000_000_000_000;
+
+/// What happens if revisions are used a second time.
+pub const REUSE_RISK: &str = "a client that has seen later revisions can miss changes without \
+    noticing, when it resumes a watch or trusts its cache";
+
 /// The flags that [`restore`] itself needs.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Options {

@@ -47,6 +47,13 @@ impl CheckpointBuild {
         }
     }
 
+    /// Moves the checkpoint `bump` revisions ahead, and omits all history. Only for a stopped member
+    /// without peers: it then ignores the records after the cuts.
+    pub fn raise_revision(&mut self, bump: i64) {
+        self.at.revision = Revision(self.at.revision.0 + bump);
+        self.compact(self.at.revision);
+    }
+
     /// Writes the segments and blocks to `sink`, and cleans as much as fits in `space_bytes`. See
     /// [`Build`].
     pub fn contents<S: Sink>(

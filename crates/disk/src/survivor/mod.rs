@@ -1,14 +1,20 @@
 //! The data directory of a stopped member whose cluster has lost its majority. It can be inspected,
 //! and made the only member of its cluster, as `--force-new-cluster` does on startup.
 
+mod replay;
+
+use std::sync::Arc;
+
 use cored_config::Config;
 use cored_engine::replay::CheckpointState;
+use cored_store::mvcc::checkpoint::ValueSettings;
 use cored_store::redo::Configuration;
-use cored_store::types::Position;
+use cored_store::types::{Position, Revision};
 use cored_wal::disk::direct::{DirectDisk, IoBackend};
 
 use super::checkpoints::Checkpoints;
 use super::data_dir::{self, DataDirectory, Identity};
+use super::file_system::OsFileSystem;
 use super::logs::{Logs, WalDirectory};
 use crate::Error;
 use crate::owner::OwnerGuard;
@@ -60,10 +66,49 @@ impl Survivor {
     }
 
     /// Atomically removes all other members.
-    pub fn continue_alone(mut self) -> Result<(), Error> {
+    pub fn continue_alone(mut self) -> Result<Survivor, Error> {
         let checkpoint = self.checkpoints.checkpoint();
         let mut startup =
             self.data_dir.startup(&self.config, &self.directory, &self.state, checkpoint);
-        startup.force_new_cluster(self.logs, &self.members, data_dir::random()).map(drop)
+        self.logs = startup.force_new_cluster(self.logs, &self.members, data_dir::random())?;
+        self.members = self.identity().configuration.clone();
+        Ok(self)
+    }
+
+    /// Atomically raises the revision of a cluster's only member by `bump`, and compacts everything
+    /// below. Returns the new revision, or `None` for a standby, which must keep its source's.
+    ///
+    /// Revisions have no gaps in a log, so this moves all data into a checkpoint.
+    pub fn raise_revision(mut self, bump: i64) -> Result<Option<Revision>, Error> {
+        assert_eq!(self.members.members.len(), 1, "other members would have the old revisions");
+        self.logs.close(self.data_dir.identity())?;
+        drop(self.checkpoints);
+        let (data_dir, path) = (&mut self.data_dir, self.config.member_dir());
+        let settings = ValueSettings::default();
+        let mut checkpoints =
+            Checkpoints::open(Arc::new(OsFileSystem), &path, data_dir.identity(), &settings)?;
+        self.config.cores = 1;
+        let checkpoint = checkpoints.checkpoint();
+        let logs =
+            data_dir.startup(&self.config, &self.directory, &self.state, checkpoint).open()?;
+        let identity = data_dir.identity();
+        checkpoints.set_identity(identity);
+        let frozen = replay::freeze(logs, identity, self.members);
+        let log = identity.logs.start;
+        let Some(mut build) = frozen.map_err(|source| Error::Log { log, source })? else {
+            return Ok(None);
+        };
+        build.raise_revision(bump);
+        checkpoints.hurry().disable_permanently();
+        loop {
+            let built = checkpoints.build(&build).map_err(|error| Error::Directory {
+                path: path.clone(),
+                source: std::io::Error::other(error),
+            })?;
+            if !built.checkpoint.is_partial() {
+                return Ok(Some(build.at.revision));
+            }
+            build.checkpoint = Some(built.checkpoint);
+        }
     }
 }
