@@ -24,7 +24,7 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
 use cored_client::revisions::{Changes, Error, KnownRevision, Revisions, Step, latest_revision};
@@ -145,8 +145,9 @@ struct Chain {
     writer: Writer,
     cluster: u64,
     first: i64,
-    /// Size and time of the snapshot from which the latest revision can be restored, if any.
-    snapshot: Option<(u64, SystemTime)>,
+    /// The size of the snapshot from which the latest revision can be restored, if any, and when the
+    /// next one is due. That time is monotonic, because each snapshot expires an old one.
+    snapshot: Option<(u64, Instant)>,
     /// Bytes of changes since that snapshot.
     changes_bytes: u64,
     /// When the current change file was created.
@@ -215,8 +216,11 @@ impl Archiver {
         // If no usable snapshot exists (say, the first never completed), a new one is taken.
         if let Ok(moment) = RestorePoint::find(&self.options.path, RestoreTarget::End) {
             chain.first = 0;
-            let saved = moment.snapshot.metadata().ok();
-            chain.snapshot = saved.and_then(|saved| Some((saved.len(), saved.modified().ok()?)));
+            let saved = moment.snapshot.metadata().map_err(Failure::file(&moment.snapshot))?;
+            // `elapsed` fails if the clock was set back.
+            let age = saved.modified()?.elapsed().unwrap_or(Duration::MAX);
+            let due = Instant::now() + self.options.snapshot_every.saturating_sub(age);
+            chain.snapshot = Some((saved.len(), due));
             chain.changes_bytes = moment.changes_bytes();
         }
         Ok(Some((chain, last)))
@@ -378,11 +382,8 @@ impl Archiver {
                 Err(failure) => Err(failure),
             };
         }
-        let every = self.options.snapshot_every;
-        let is_due = chain.snapshot.is_none_or(|(bytes, saved_at)| {
-            // `elapsed` fails if the clock was set back.
-            chain.changes_bytes > bytes.max(CHANGES_BYTES)
-                || saved_at.elapsed().map_or(true, |age| age >= every)
+        let is_due = chain.snapshot.is_none_or(|(bytes, due)| {
+            chain.changes_bytes > bytes.max(CHANGES_BYTES) || Instant::now() >= due
         });
         if self.saving.is_none() && is_due && self.is_connected && Instant::now() >= self.save_after
         {
@@ -403,12 +404,14 @@ impl Archiver {
     }
 
     fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Outcome {
-        let (SavedSnapshot { revision, bytes }, now) = (saved, SystemTime::now());
+        let SavedSnapshot { revision, bytes } = saved;
+        let interval = self.options.snapshot_every;
         self.directory.name_snapshot(*revision)?;
-        (chain.snapshot, chain.changes_bytes, chain.first) = (Some((*bytes, now)), 0, 0);
+        chain.snapshot = Some((*bytes, Instant::now() + interval));
+        (chain.changes_bytes, chain.first) = (0, 0);
         self.out.line_now(format_args!("Snapshot saved at revision {revision}"))?;
-        match self.options.keep.and_then(|keep| now.checked_sub(keep)) {
-            Some(time) => self.directory.remove_before(time),
+        match self.options.keep {
+            Some(keep) => self.directory.remove_expired(keep, interval),
             None => Ok(()),
         }
     }

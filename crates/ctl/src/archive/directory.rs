@@ -12,7 +12,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_wal::disk::direct::FileLock;
@@ -24,10 +24,6 @@ use crate::file::sync_parent;
 const SNAPSHOT: &str = ".snapshot";
 const CHANGES: &str = ".changes";
 const OPEN: &str = ".changes.open";
-
-/// Maximum number of old snapshots removed each time a new one is saved. If a wrong clock makes
-/// them all look old, most of the archive survives until an operator notices.
-const REMOVED_MAX: usize = 2;
 
 /// An archive's files, by ascending revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,6 +60,12 @@ impl Files {
 
     pub fn snapshot(&self, revision: i64) -> PathBuf {
         self.path.join(format!("{revision:019}{SNAPSHOT}"))
+    }
+
+    /// When the snapshot at `revision` was saved, by the clock of its file system.
+    pub fn saved_at(&self, revision: i64) -> Result<SystemTime, Failure> {
+        let path = self.snapshot(revision);
+        fs::metadata(&path).and_then(|it| it.modified()).map_err(Failure::file(&path))
     }
 
     fn complete(&self, first: i64) -> PathBuf {
@@ -143,18 +145,20 @@ impl Directory {
         sync_parent(path)
     }
 
-    /// Removes the files that are not needed to restore to `time` or later. Of the snapshots saved
-    /// before `time`, only the latest is needed, along with the changes after it.
-    pub fn remove_before(&self, time: SystemTime) -> Result<(), Failure> {
+    /// Removes the files that are not needed to restore to `keep` before the latest snapshot.
+    ///
+    /// The time between two snapshots counts as `interval` at most. A clock that jumps ahead, or an
+    /// archiver that was stopped for long, thus expires no more than one snapshot.
+    pub fn remove_expired(&self, keep: Duration, interval: Duration) -> Result<(), Failure> {
         let files = self.files()?;
-        let mut old = 0_usize;
-        for revision in &files.snapshots {
-            if saved_at(&files.snapshot(*revision))? >= time {
-                break;
-            }
-            old += 1;
+        let mut removed = files.snapshots.len().saturating_sub(1);
+        let mut age = Duration::ZERO;
+        while removed > 0 && age < keep {
+            let later = files.saved_at(files.snapshots[removed])?;
+            let earlier = files.saved_at(files.snapshots[removed - 1])?;
+            age += later.duration_since(earlier).unwrap_or_default().min(interval);
+            removed -= 1;
         }
-        let removed = old.saturating_sub(1).min(REMOVED_MAX);
         let (removed, kept) = files.snapshots.split_at(removed);
         let Some(oldest) = kept.first().filter(|_| !removed.is_empty()) else { return Ok(()) };
         // Remove the changes first: a change file without its snapshot would never be cleaned up.
@@ -167,9 +171,4 @@ impl Directory {
         }
         Ok(())
     }
-}
-
-fn saved_at(path: &Path) -> Result<SystemTime, Failure> {
-    let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
-    modified.map_err(Failure::file(path))
 }

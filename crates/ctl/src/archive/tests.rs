@@ -123,16 +123,20 @@ fn old_files_are_removed_with_their_snapshots() {
     let archive = archive("10=2 11=3 | 12=4 13=5 | 14=6 15=7 | 16=8");
     let directory = |_| Directory::open(archive.path());
     let files = || Files::list(archive.path()).expect("a list");
-    let old = SystemTime::now() - Duration::from_secs(1000);
-    for (revision, age_s) in [(1, 500), (3, 400), (5, 300), (7, 0)] {
+    // The clock jumps ahead by a year before the last one.
+    for (revision, time_s) in [(1, 100), (3, 200), (5, 250), (7, 31_000_000)] {
         let file = File::create(files().snapshot(revision)).expect("a file");
-        file.set_modified(old - Duration::from_secs(age_s)).expect("a time");
+        file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)).expect("a time");
     }
     let archiver = directory(()).expect("not locked");
     assert!(matches!(directory(()), Err(Failure::Occupied(_))), "a second archiver");
-    archiver.remove_before(old - Duration::from_secs(450)).expect("removed");
-    assert_eq!(files().snapshots, [1, 3, 5, 7], "1 is needed for the time before 3");
-    archiver.remove_before(SystemTime::now()).expect("removed");
-    assert_eq!(files().snapshots, [5, 7], "at most two are removed per call");
+    let kept = |keep_s| {
+        let interval = Duration::from_secs(100);
+        archiver.remove_expired(Duration::from_secs(keep_s), interval).expect("removed");
+        files().snapshots
+    };
+    assert_eq!(kept(151), [1, 3, 5, 7], "1 is needed for the time before 3");
+    assert_eq!(kept(150), [3, 5, 7]);
+    assert_eq!(kept(1), [5, 7]);
     assert_eq!((files().changes, files().open), (vec![6], Some(8)));
 }
