@@ -206,3 +206,38 @@ fn a_source_with_another_history_is_not_archived() {
         assert_eq!((restored.get("other").as_deref(), restored.get("later")), (Some("old"), None));
     }
 }
+
+#[test]
+fn a_restore_has_the_users_and_limits_of_its_time() {
+    let source = Server::start_with(|command| _ = command.arg("--bcrypt-cost=4"));
+    let directory = common::directory();
+    let as_root = |port: u16, words: &str| {
+        let words: Vec<_> = words.split(' ').chain(["--user=root:pw"]).collect();
+        common::ctl::run(&[port], &words).expect("root may do that")
+    };
+    let mut archiver = archive(directory.path(), source.port(), "Snapshot saved");
+    let open = source.put("key", "open");
+    drop(restore(directory.path(), &[&format!("--revision={open}")]).expect("restored"));
+    archiver.kill();
+    source.put("key", "secret");
+    for words in
+        ["user add root:pw", "user grant-role root root", "auth enable", "limit set --prefix a/ --keys 7"]
+    {
+        as_root(source.port(), words);
+    }
+    let endpoints = format!("--endpoints=127.0.0.1:{}", source.port());
+    let mut command = coredctl();
+    command.arg("archive").arg(directory.path()).args([&*endpoints, "--user=root:pw"]);
+    let archiver = Process::spawn(&mut command);
+    assert!(archiver.output.wait_for("Users saved", 0), "{}", archiver.output.text());
+
+    let restored = restore(directory.path(), &[]).expect("restored");
+    let denied = common::ctl::run(&[restored.port()], &["get", "key"]).expect_err("no password");
+    assert!(denied.contains("user name is empty"), "{denied}");
+    assert!(as_root(restored.port(), "limit list").contains("a/"));
+    let from = archiver.output.text().len();
+    as_root(source.port(), "role add later");
+    assert!(archiver.output.wait_for("Users saved", from), "{}", archiver.output.text());
+    let restored = restore(directory.path(), &[]).expect("restored");
+    assert!(as_root(restored.port(), "role list").contains("later"));
+}

@@ -7,6 +7,7 @@
 //! - `directory`: file names and the lock
 //! - `merge`: the keys that a restore would have
 //! - `restore_point`: finds the files needed for a restore
+//! - `users`: users, roles and limits
 //!
 //! Changes are written while their base snapshot is still downloading, because a large snapshot
 //! takes minutes and the source may compact in the meantime. A write error exits the process, since
@@ -18,6 +19,7 @@ mod merge;
 mod restore_point;
 #[cfg(test)]
 mod tests;
+mod users;
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -37,7 +39,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::file::{BackupFile, Kind};
+use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::mirror::Remote;
 use crate::print::{Outcome, Printer};
@@ -46,6 +48,7 @@ use changes::Writer;
 use directory::Directory;
 pub use merge::MergedKeys;
 pub use restore_point::{LaterChanges, RestorePoint, RestoreTarget};
+use users::{Moment, Users, UsersChange};
 
 /// Changes are synced at this interval.
 const TICK: Duration = Duration::from_secs(1);
@@ -69,8 +72,8 @@ const LEASES_KNOWN_MAX: usize = 100_000;
 
 /// Archives a cluster's snapshots and all changes to a directory, for `snapshot restore --archive`.
 ///
-/// Runs until stopped, and resumes where it left off when restarted. Files ending in .snapshot or
-/// .changes are immutable, so they can be copied elsewhere at any time. Requires the root role if
+/// Runs until stopped, and resumes where it left off when restarted. Files ending in .snapshot,
+/// .changes or .users are immutable, so they can be copied elsewhere at any time. Requires the root role if
 /// authentication is enabled.
 #[derive(Args, Debug)]
 pub struct Archive {
@@ -98,6 +101,8 @@ impl Archive {
     /// from a backup, or if a file cannot be written.
     pub async fn run(self, context: Context) -> Outcome {
         let directory = Directory::open(&self.path)?;
+        let files = directory.files()?;
+        let last_change = files.users.last().map(|it| UsersChange::read(&files.users_file(*it)));
         let client = Rc::new(context.client()?);
         let mut archiver = Archiver {
             options: self,
@@ -111,6 +116,9 @@ impl Archive {
             is_connected: false,
             leases: HashSet::new(),
             new_leases: Vec::new(),
+            users: last_change.transpose()?.map(|change| change.users),
+            users_confirmed: None,
+            have_users_changed: false,
         };
         archiver.run().await
     }
@@ -119,6 +127,17 @@ impl Archive {
 struct SavedSnapshot {
     revision: i64,
     bytes: u64,
+    users: Users,
+}
+
+/// A snapshot that is being saved.
+struct Download {
+    task: JoinHandle<Result<SavedSnapshot, Failure>>,
+    began: Instant,
+    /// The same since the Unix epoch.
+    began_ms: i64,
+    /// Otherwise only its users are kept.
+    is_kept: bool,
 }
 
 struct Archiver {
@@ -126,8 +145,7 @@ struct Archiver {
     directory: Directory,
     client: Rc<Client>,
     out: Printer,
-    /// The snapshot download in progress.
-    saving: Option<JoinHandle<Result<SavedSnapshot, Failure>>>,
+    saving: Option<Download>,
     /// No snapshot starts before this time.
     save_after: Instant,
     /// When the source is next told that the archive is alive, and the last revision then archived.
@@ -138,6 +156,11 @@ struct Archiver {
     /// Leases whose TTL has been looked up or is queued in `new_leases`.
     leases: HashSet<i64>,
     new_leases: Vec<i64>,
+    /// The latest archived users, and the last moment at which the source is known to have had them.
+    users: Option<Users>,
+    users_confirmed: Option<Moment>,
+    /// Whether the source has others now.
+    have_users_changed: bool,
 }
 
 /// A gapless run of archived revisions, up to the latest one.
@@ -162,6 +185,10 @@ impl Chain {
         let (snapshot, changes_bytes) = (None, 0);
         Chain { writer, cluster, first, snapshot, changes_bytes, file_created: now, written: now }
     }
+
+    fn now(&self) -> Moment {
+        Moment { revision: self.writer.extent.last, time_ms: now_ms() }
+    }
 }
 
 impl Archiver {
@@ -173,6 +200,9 @@ impl Archiver {
                 Some(found) => found,
                 None => self.begin().await?,
             };
+            // An earlier run has polled the users before it began its last file.
+            let (revision, time_ms) = (chain.writer.first - 1, chain.writer.extent.earliest_ms);
+            self.users_confirmed.get_or_insert(Moment { revision, time_ms });
             let revisions = Revisions::after(Rc::clone(&self.client), last);
             let revisions = revisions.of_cluster(chain.cluster);
             let follow = async { self.follow(&mut chain, revisions).await.map(Some) };
@@ -314,6 +344,7 @@ impl Archiver {
         chain.writer.sync()?;
         if self.is_connected {
             self.record_lease_ttls(chain).await?;
+            self.poll_users(chain).await;
             if chain.written.elapsed() >= IDLE_RECORD_INTERVAL {
                 let (time_ms, last) = (now_ms(), chain.writer.extent.last);
                 if latest_revision(&self.client).await.is_ok_and(|header| header.revision == last) {
@@ -368,33 +399,73 @@ impl Archiver {
         Ok(())
     }
 
+    async fn poll_users(&mut self, chain: &Chain) {
+        if self.have_users_changed {
+            return;
+        }
+        let now = chain.now();
+        let are_current = match &self.users {
+            Some(users) => users.are_current(&self.client).await,
+            None => Some(false),
+        };
+        match are_current {
+            Some(true) => self.users_confirmed = Some(now),
+            Some(false) => self.have_users_changed = true,
+            None => {}
+        }
+    }
+
     /// Starts a snapshot if one is due, or registers one that has finished downloading.
     async fn save_snapshot(&mut self, chain: &mut Chain) -> Outcome {
-        if let Some(saving) = self.saving.take_if(|saving| saving.is_finished()) {
-            return match saving.await.expect("the snapshot task does not panic") {
-                Ok(saved) if saved.revision + 1 >= chain.first => self.keep(chain, &saved),
-                Ok(SavedSnapshot { revision, .. }) => {
-                    self.try_later(&format!("its revision {revision} is too old"))
-                }
-                Err(Failure::Server { source, .. }) if !source.is_rejection() => {
-                    self.try_later(&source.to_string())
-                }
-                Err(failure) => Err(failure),
-            };
+        if let Some(download) = self.saving.take_if(|saving| saving.task.is_finished()) {
+            return self.finish_download(chain, download).await;
         }
         let is_due = chain.snapshot.is_none_or(|(bytes, due)| {
             chain.changes_bytes > bytes.max(CHANGES_BYTES) || Instant::now() >= due
         });
-        if self.saving.is_none() && is_due && self.is_connected && Instant::now() >= self.save_after
-        {
+        let may_begin =
+            self.saving.is_none() && self.is_connected && Instant::now() >= self.save_after;
+        if may_begin && (is_due || self.have_users_changed) {
             let client = Client::new(self.client.settings().clone());
             let path = self.directory.new_snapshot();
-            self.saving = Some(tokio::task::spawn_local(async move {
+            let task = tokio::task::spawn_local(async move {
                 save::save(&client, Format::Native, &path).await?;
                 saved(&path)
-            }));
+            });
+            let began = Instant::now();
+            self.saving = Some(Download { task, began, began_ms: now_ms(), is_kept: is_due });
         }
         Ok(())
+    }
+
+    async fn finish_download(&mut self, chain: &mut Chain, download: Download) -> Outcome {
+        let saved = match download.task.await.expect("the snapshot task does not panic") {
+            Ok(saved) => saved,
+            Err(Failure::Server { source, .. }) if !source.is_rejection() => {
+                return self.try_later(&source.to_string());
+            }
+            Err(failure) => return Err(failure),
+        };
+        if saved.revision + 1 < chain.first {
+            return self.try_later(&format!("its revision {} is too old", saved.revision));
+        }
+        self.have_users_changed = false;
+        // The archive may be far behind the snapshot.
+        let before = Moment { revision: saved.revision, time_ms: download.began_ms };
+        if self.users.as_ref() != Some(&saved.users) {
+            let after = self.users_confirmed.replace(before).expect("it is set with the chain");
+            let change = UsersChange { after, before, users: saved.users.clone() };
+            self.directory.add_users(&change, chain.cluster)?;
+            self.users = Some(change.users);
+            self.out.line_now(format_args!("Users saved at revision {}", before.revision))?;
+        }
+        if download.is_kept {
+            return self.keep(chain, &saved);
+        }
+        // Users that change all the time must not keep the source busy with snapshots.
+        self.save_after = Instant::now() + download.began.elapsed().saturating_sub(TICK);
+        let path = self.directory.new_snapshot();
+        std::fs::remove_file(&path).map_err(Failure::file(&path))
     }
 
     fn try_later(&mut self, why: &str) -> Outcome {
@@ -404,7 +475,7 @@ impl Archiver {
     }
 
     fn keep(&mut self, chain: &mut Chain, saved: &SavedSnapshot) -> Outcome {
-        let SavedSnapshot { revision, bytes } = saved;
+        let SavedSnapshot { revision, bytes, .. } = saved;
         let interval = self.options.snapshot_every;
         self.directory.name_snapshot(*revision)?;
         chain.snapshot = Some((*bytes, Instant::now() + interval));
@@ -432,11 +503,9 @@ impl From<Failure> for StopReason {
 
 fn saved(path: &Path) -> Result<SavedSnapshot, Failure> {
     let file = BackupFile::open(path)?;
-    let backup = match file.kind {
-        Kind::Own => file.own()?.backup,
-        Kind::Etcd => file.etcd()?.backup,
-    };
-    Ok(SavedSnapshot { revision: backup.revision.0, bytes: file.bytes().len() as u64 })
+    let backup = file.backup()?;
+    let bytes = file.bytes().len() as u64;
+    Ok(SavedSnapshot { revision: backup.revision.0, bytes, users: Users::of(&backup) })
 }
 
 /// Wall-clock time in milliseconds since the Unix epoch.

@@ -12,6 +12,7 @@ use cored_engine::checkpoint_format::Snapshot;
 use memmap2::Mmap;
 use sha2::{Digest as _, Sha256};
 
+use super::backup::Backup;
 use super::bbolt::Database;
 use super::failure::Failure;
 use super::{etcd, native};
@@ -83,6 +84,14 @@ impl BackupFile {
     /// Opens an etcd backup.
     pub fn etcd(&self) -> Result<etcd::Snapshot<'_>, Failure> {
         etcd::Snapshot::open(self.bytes()).map_err(Failure::etcd(&self.path))
+    }
+
+    /// Reads everything but the keys, from a backup of either kind.
+    pub fn backup(&self) -> Result<Backup, Failure> {
+        Ok(match self.kind {
+            Kind::Own => self.own()?.backup,
+            Kind::Etcd => self.etcd()?.backup,
+        })
     }
 
     /// Returns the first eight bytes of the file's SHA-256. With `check`, also verifies the

@@ -13,7 +13,7 @@ use cored_store::mvcc::build::BulkBuild;
 use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::types::Revision;
 
-use super::archive::{LaterChanges, MergedKeys};
+use super::archive::{LaterChanges, MergedKeys, RestorePoint};
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
@@ -51,11 +51,11 @@ pub struct Options {
     pub without_auth: bool,
 }
 
-/// Creates `config.data_dir` from the backup and the possibly empty `later` changes. Removes the
-/// new directory on failure.
+/// Creates `config.data_dir` from the backup, which is the snapshot of `point` if there is one.
+/// Removes the new directory on failure.
 pub fn restore(
     file: &BackupFile,
-    later: LaterChanges<'_>,
+    point: Option<&RestorePoint>,
     config: &Config,
     options: &Options,
 ) -> Result<RestoredIds, Failure> {
@@ -68,19 +68,20 @@ pub fn restore(
         let text = "snapshot missing hash but --skip-hash-check=false";
         return Err(Failure::Rejected(text.into()));
     }
+    let later = point.map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     match file.kind {
         Kind::Etcd => {
             let snapshot = file.etcd()?;
-            let backup = changed(snapshot.backup.clone(), &later, options)?;
+            let backup = changed(snapshot.backup.clone(), point, &later, options)?;
             make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
                 build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)
             })
         }
         Kind::Own => {
             let snapshot = file.own()?;
-            let backup = changed(snapshot.backup.clone(), &later, options)?;
+            let backup = changed(snapshot.backup.clone(), point, &later, options)?;
             make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
                 match later.is_empty() {
                     true => snapshot.copy_to(blocks).map_err(|error| match error {
@@ -116,9 +117,17 @@ fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> 
 /// without keys, and then expires.
 fn changed(
     mut backup: Backup,
+    point: Option<&RestorePoint>,
     later: &LaterChanges<'_>,
     options: &Options,
 ) -> Result<Backup, Failure> {
+    if let Some(point) = point {
+        let restored = point.users(&backup)?;
+        restored.users.apply_to(&mut backup);
+        if let Some(warning) = restored.warning {
+            eprintln!("Warning: {warning}.");
+        }
+    }
     backup.revision = backup.revision.max(later.revision);
     for (lease, logged) in later.leases.iter() {
         if !backup.control.leases.contains(lease) {

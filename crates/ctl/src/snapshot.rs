@@ -8,7 +8,7 @@ use cored_config::EarlyExit;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::archive::{LaterChanges, RestorePoint, RestoreTarget};
+use crate::archive::{RestorePoint, RestoreTarget};
 use crate::failure::{Code, Failure};
 use crate::file::BackupFile;
 use crate::flags::Context;
@@ -163,8 +163,7 @@ impl Restore {
         let moment = self.archive.map(|path| RestorePoint::find(&path, target)).transpose()?;
         let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
         let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
-        let later = moment.as_ref().map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
-        let restored = restore::restore(&file, later, &config, &self.options)?;
+        let restored = restore::restore(&file, moment.as_ref(), &config, &self.options)?;
         // Only a warning, because the member often has another limit than this command.
         let needed = cored_disk::sizing::memory_to_write(restored.index_bytes);
         let limit = cored_os::memory_bytes();

@@ -19,7 +19,6 @@ use cored_store::types::{KeyRange, Revision};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use super::archive::LaterChanges;
 use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
@@ -39,7 +38,7 @@ fn of_etcd() -> PathBuf {
 }
 
 fn restore(file: &BackupFile, config: &Config, options: &Options) -> Result<RestoredIds, Failure> {
-    restore_with(file, LaterChanges::default(), config, options)
+    restore_with(file, None, config, options)
 }
 
 fn temporary() -> TempDir {

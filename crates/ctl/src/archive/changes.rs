@@ -27,6 +27,7 @@
 //! | 2 | `revision` was the source's latest at this time | |
 //! | 3 | a lease attached to a key | its ID and TTL in seconds, 8 bytes each |
 //! | 4 | the end of the file, after `revision` | the earliest and latest record time, 8 bytes each |
+//! | 5 | users, roles and limits; only in a [file of their own](super::users) | redo records |
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -56,6 +57,7 @@ pub enum Kind {
     /// A lease's TTL.
     Lease = 3,
     End = 4,
+    Users = 5,
 }
 
 /// A record, borrowed from the mapped file.
@@ -221,6 +223,7 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
         2 => Kind::Latest,
         3 => Kind::Lease,
         4 => Kind::End,
+        5 => Kind::Users,
         _ => return None,
     };
     let (time_ms, revision) = (number(bytes, 16), number(bytes, 24));
@@ -292,6 +295,11 @@ impl Writer {
         self.append(Kind::Lease, self.extent.last, time_ms, |out| {
             out.extend([id, ttl_s].iter().flat_map(|number| number.to_le_bytes()));
         })
+    }
+
+    /// Records the redo `records` of users that the source had at `revision` and `time_ms`.
+    pub fn users(&mut self, records: &[u8], revision: i64, time_ms: i64) -> Result<(), Failure> {
+        self.append(Kind::Users, revision, time_ms, |out| out.extend(records))
     }
 
     /// Appends the end record and syncs the file.

@@ -4,6 +4,7 @@
 //! N.snapshot       a backup at revision N, as written by `snapshot save`
 //! N.changes        a complete change file starting at revision N
 //! N.changes.open   the change file being written; at most one
+//! M.users          the M-th change to users, roles and limits (first as new.users)
 //! new.snapshot     a backup being saved (first as new.snapshot.part)
 //! lock             locked by the archiver
 //! ```
@@ -18,12 +19,14 @@ use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_wal::disk::direct::FileLock;
 
 use super::changes::{ChangeFile, Writer};
+use super::users::UsersChange;
 use crate::failure::Failure;
 use crate::file::sync_parent;
 
 const SNAPSHOT: &str = ".snapshot";
 const CHANGES: &str = ".changes";
 const OPEN: &str = ".changes.open";
+const USERS: &str = ".users";
 
 /// An archive's files, by ascending revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +37,8 @@ pub struct Files {
     pub changes: Vec<i64>,
     /// The first revision of the change file being written.
     pub open: Option<i64>,
+    /// The numbers of the changes to users.
+    pub users: Vec<i64>,
 }
 
 impl Files {
@@ -50,16 +55,22 @@ impl Files {
                 (Ok(revision), SNAPSHOT) => files.snapshots.push(revision),
                 (Ok(revision), CHANGES) => files.changes.push(revision),
                 (Ok(revision), OPEN) => files.open = Some(revision),
+                (Ok(number), USERS) => files.users.push(number),
                 _ => {}
             }
         }
         files.snapshots.sort_unstable();
         files.changes.sort_unstable();
+        files.users.sort_unstable();
         Ok(files)
     }
 
     pub fn snapshot(&self, revision: i64) -> PathBuf {
         self.path.join(format!("{revision:019}{SNAPSHOT}"))
+    }
+
+    pub fn users_file(&self, number: i64) -> PathBuf {
+        self.path.join(format!("{number:019}{USERS}"))
     }
 
     /// When the snapshot at `revision` was saved, by the clock of its file system.
@@ -131,6 +142,15 @@ impl Directory {
         sync_parent(&path)
     }
 
+    pub fn add_users(&self, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
+        let files = self.files()?;
+        let path = files.users_file(files.users.last().map_or(1, |last| last + 1));
+        let new = self.path.join("new.users");
+        change.write(&new, cluster)?;
+        fs::rename(&new, &path).map_err(Failure::file(&path))?;
+        sync_parent(&path)
+    }
+
     pub fn begin(&self, cluster: u64, first: i64, time_ms: i64) -> Result<Writer, Failure> {
         Writer::create(self.path.join(format!("{first:019}{OPEN}")), cluster, first, time_ms)
     }
@@ -164,6 +184,14 @@ impl Directory {
         // Remove the changes first: a change file without its snapshot would never be cleaned up.
         for pair in files.changes.windows(2).take_while(|pair| pair[1] <= oldest + 1) {
             let path = files.complete(pair[0]);
+            fs::remove_file(&path).map_err(Failure::file(&path))?;
+        }
+        // A restore needs a change that is certain, and the one before that.
+        for three in files.users.windows(3) {
+            if UsersChange::read(&files.users_file(three[2]))?.before.revision >= *oldest {
+                break;
+            }
+            let path = files.users_file(three[0]);
             fs::remove_file(&path).map_err(Failure::file(&path))?;
         }
         for path in removed.iter().map(|revision| files.snapshot(*revision)) {

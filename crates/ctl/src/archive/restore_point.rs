@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use cored_disk::backup::key_value;
+use cored_disk::backup::{Backup, key_value};
 use cored_os::timestamp;
 use cored_store::lease::Table;
 use cored_store::mvcc::VersionRef;
@@ -11,6 +11,7 @@ use cored_store::types::Revision;
 
 use super::changes::{ChangeFile, Extent, Kind, Record};
 use super::directory::Files;
+use super::users::{self, RestoredUsers};
 use crate::failure::Failure;
 
 /// The TTL for a lease that expired before the archiver could look it up.
@@ -33,6 +34,8 @@ pub struct RestorePoint {
     pub revision: i64,
     snapshot_revision: i64,
     changes: Vec<ChangeFile>,
+    files: Files,
+    target: RestoreTarget,
 }
 
 impl RestorePoint {
@@ -74,7 +77,12 @@ impl RestorePoint {
             return Err(Failure::Rejected(text));
         }
         let snapshot = files.snapshot(snapshot_revision);
-        Ok(RestorePoint { snapshot, revision, snapshot_revision, changes })
+        Ok(RestorePoint { snapshot, revision, snapshot_revision, changes, files, target: when })
+    }
+
+    /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
+    pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
+        users::find(&self.files, self.target, snapshot)
     }
 
     pub fn changes_bytes(&self) -> u64 {

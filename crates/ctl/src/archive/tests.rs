@@ -4,12 +4,15 @@ use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
 use cored_client::revisions::Changes;
+use cored_disk::backup::Backup;
 use cored_proto::mvccpb::{Event, KeyValue};
+use cored_store::redo::{Auth, Control};
 use tempfile::TempDir;
 
 use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
 use super::restore_point::{RestorePoint, RestoreTarget};
+use super::users::{Moment, Users, UsersChange};
 use crate::failure::Failure;
 
 fn changes(revision: i64, key: &str) -> Changes {
@@ -139,4 +142,30 @@ fn old_files_are_removed_with_their_snapshots() {
     assert_eq!(kept(150), [3, 5, 7]);
     assert_eq!(kept(1), [5, 7]);
     assert_eq!((files().changes, files().open), (vec![6], Some(8)));
+}
+
+#[test]
+fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
+    let archive = archive("10=2 20=3 30=4 40=5 50=6 60:6");
+    let directory = Directory::open(archive.path()).expect("not locked");
+    let users = |enabled| {
+        let mut backup = Backup::default();
+        backup.control.change(&Control::Auth(Auth { enabled, revision: 3, ..Auth::default() }));
+        Users::of(&backup)
+    };
+    let moment = |second: i64| Moment { revision: 1 + second / 10, time_ms: second * 1000 };
+    for (after, before, enabled) in [(1, 2, false), (19, 22, true), (39, 42, false)] {
+        let (after, before) = (moment(after), moment(before));
+        let change = UsersChange { after, before, users: users(enabled) };
+        directory.add_users(&change, 9).expect("written");
+    }
+    let at = |target| {
+        let point = RestorePoint::find(archive.path(), target).expect("it is archived");
+        let restored = point.users(&Backup::default()).expect("valid files");
+        (restored.users.is_enabled(), restored.warning.is_some())
+    };
+    let found = [18, 21, 23, 41, 43].map(|second| at(RestoreTarget::Time(second * 1000)));
+    assert_eq!(found, [(false, false), (true, true), (true, false), (true, true), (false, false)]);
+    assert_eq!(at(RestoreTarget::Revision(3)), (true, false));
+    assert_eq!(at(RestoreTarget::End), (false, false));
 }
