@@ -114,7 +114,8 @@ fn every_revision_can_be_restored(place: ServerSetup) {
     moments.push(hash(&source));
 
     for (revision, hash_kv) in [moments[0], moments[3], moments[6], moments[7]] {
-        let restored = restore(directory.path(), &[&format!("--revision={revision}")]);
+        let restored = 
+            restore(directory.path(), &[&format!("--revision={revision}"), "--keep-revision"]);
         let restored = restored.expect("restored");
         assert_eq!(hash(&restored), (revision, hash_kv));
         let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
@@ -162,7 +163,9 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
     source.put("a", "5");
     for (revision, value) in [(2, "1"), (6, "5")] {
         let restored = restore(directory.path(), &[&format!("--revision={revision}")]);
-        assert_eq!(restored.expect("restored").get("a").as_deref(), Some(value));
+        let restored = restored.expect("restored");
+        assert_eq!(restored.get("a").as_deref(), Some(value));
+        assert_eq!(restored.put("a", "next"), 1_000_000_000_000 + revision + 1);
     }
     let place = common::directory();
     let rejected = coredctl()

@@ -14,6 +14,7 @@ use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::kv::exactly;
 use crate::print::Outcome;
+use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
 use crate::{Name, restore, save, status, verify};
 
 /// Manages backups.
@@ -78,7 +79,7 @@ impl Snapshot {
                 out.bytes(shown.ok_or_else(|| out.unsupported())?.as_bytes())
             }
             Snapshot::Restore(restore) => {
-                let text = restore.run()?;
+                let text = restore.run(name)?;
                 // etcdutl prints nothing.
                 match name {
                     Name::Coredctl => out.line(text),
@@ -107,6 +108,10 @@ pub struct Restore {
     /// Restore the archive to this revision.
     #[arg(long, requires = "archive", conflicts_with = "at")]
     revision: Option<i64>,
+    /// Keep the revision and the history of an archive, instead of raising the revision. Clients
+    /// that have seen later revisions may then miss changes.
+    #[arg(long, requires = "archive", conflicts_with = "bump_revision")]
+    keep_revision: bool,
     /// The directory to create [default: NAME.etcd].
     #[arg(long)]
     data_dir: Option<String>,
@@ -133,7 +138,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    fn run(self) -> Result<String, Failure> {
+    fn run(mut self, name: Name) -> Result<String, Failure> {
         // Use the server's flag parser, to get the same defaults and errors.
         let flags = [
             ("name", &self.name),
@@ -163,7 +168,21 @@ impl Restore {
         let moment = self.archive.map(|path| RestorePoint::find(&path, target)).transpose()?;
         let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
         let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
+        let options = &mut self.options;
+        if let Some(moment) = moment.as_ref().filter(|_| !self.keep_revision)
+            && options.bump_revision == 0
+        {
+            options.bump_revision = default_bump(moment)?;
+            options.mark_compacted = true;
+        }
         let restored = restore::restore(&file, moment.as_ref(), &config, &self.options)?;
+        // etcdutl does the same silently.
+        if self.options.bump_revision == 0 && name == Name::Coredctl {
+            eprintln!(
+                "Warning: later revisions will be used again: {REUSE_RISK}. Restart such clients, or \
+                 restore with --bump-revision {DEFAULT_BUMP} --mark-compacted."
+            );
+        }
         // Only a warning, because the member often has another limit than this command.
         let needed = cored_disk::sizing::memory_to_write(restored.index_bytes);
         let limit = cored_os::memory_bytes();
@@ -175,9 +194,20 @@ impl Restore {
         }
         let (data_dir, cluster, member) =
             (config.data_dir.display(), restored.cluster, restored.member);
-        let at = moment.map_or(String::new(), |moment| format!("revision {}, ", moment.revision));
+        let at = match (moment, self.options.bump_revision) {
+            (None, _) => String::new(),
+            (Some(moment), 0) => format!("revision {}, ", moment.revision),
+            (Some(moment), bump) => format!("revision {}, raised by {bump}, ", moment.revision),
+        };
         Ok(format!("Restored into {data_dir}: {at}cluster {cluster:x}, member {member:x}"))
     }
+}
+
+/// A bump that takes `point` beyond the archive's end, even if the source was recovered in between.
+/// It does not change while the archive grows, so all members get the same.
+fn default_bump(point: &RestorePoint) -> Result<u64, Failure> {
+    let bumps = 1 + point.archive_end()? / DEFAULT_BUMP - point.revision / DEFAULT_BUMP;
+    Ok(bumps.saturating_mul(DEFAULT_BUMP).cast_unsigned())
 }
 
 fn time_ms(text: &str) -> Result<i64, String> {

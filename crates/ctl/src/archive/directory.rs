@@ -83,6 +83,13 @@ impl Files {
         self.path.join(format!("{first:019}{CHANGES}"))
     }
 
+    /// The last revision in any file, or 0.
+    pub fn end(&self) -> Result<i64, Failure> {
+        let snapshot = self.snapshots.last().copied().unwrap_or(0);
+        let last = self.changes_from(i64::MAX).next_back().transpose()?;
+        Ok(last.map_or(snapshot, |file| file.extent.last.max(snapshot)))
+    }
+
     /// Opens the change files in order, starting with the one that contains revision `from`.
     pub fn changes_from(
         &self,

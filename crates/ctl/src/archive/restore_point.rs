@@ -47,13 +47,9 @@ impl RestorePoint {
             let why = "no archive snapshot found".into();
             return Err(Failure::NotABackup { path: path.to_owned(), why });
         };
-        let latest = *files.snapshots.last().expect("checked above");
         let revision = match when {
             RestoreTarget::Revision(revision) => revision,
-            RestoreTarget::End => {
-                let last = files.changes_from(i64::MAX).next_back().transpose()?;
-                last.map_or(latest, |file| file.extent.last.max(latest))
-            }
+            RestoreTarget::End => files.end()?,
             RestoreTarget::Time(time_ms) => revision_at(files.changes_from(0), time_ms)?,
         };
         let before = files.snapshots.partition_point(|snapshot| *snapshot <= revision);
@@ -83,6 +79,11 @@ impl RestorePoint {
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
     pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
         users::find(&self.files, self.target, snapshot)
+    }
+
+    /// The archive's last revision.
+    pub fn archive_end(&self) -> Result<i64, Failure> {
+        self.files.end()
     }
 
     pub fn changes_bytes(&self) -> u64 {
