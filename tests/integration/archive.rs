@@ -114,7 +114,7 @@ fn every_revision_can_be_restored(place: ServerSetup) {
     moments.push(hash(&source));
 
     for (revision, hash_kv) in [moments[0], moments[3], moments[6], moments[7]] {
-        let restored = 
+        let restored =
             restore(directory.path(), &[&format!("--revision={revision}"), "--keep-revision"]);
         let restored = restored.expect("restored");
         assert_eq!(hash(&restored), (revision, hash_kv));
@@ -178,6 +178,19 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
     let error = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(error.contains("the archive has no revision 3 to 4"), "{error}");
     assert!(!place.path().join("new").exists());
+
+    let inspect =
+        |word| common::ctl::output(coredctl().args(["archive", word]).arg(directory.path()));
+    let listed = inspect("list").expect("a list");
+    for line in ["restores  revisions 1 to 2", "gap       revisions 3 to 4", "revisions 5 to 6"] {
+        assert!(listed.contains(line), "{listed}");
+    }
+    assert!(inspect("verify").expect("it is intact").contains("intact"));
+    let first = directory.path().join(format!("{:019}.changes", 2));
+    let mut bytes = std::fs::read(&first).expect("a complete file");
+    bytes[60] ^= 1;
+    std::fs::write(&first, bytes).expect("written");
+    assert!(inspect("verify").expect_err("a flipped bit").contains("is corrupt"));
 }
 
 /// The new source has the same cluster ID, and the same change at the archive's last revision.
@@ -223,9 +236,12 @@ fn a_restore_has_the_users_and_limits_of_its_time() {
     drop(restore(directory.path(), &[&format!("--revision={open}")]).expect("restored"));
     archiver.kill();
     source.put("key", "secret");
-    for words in
-        ["user add root:pw", "user grant-role root root", "auth enable", "limit set --prefix a/ --keys 7"]
-    {
+    for words in [
+        "user add root:pw",
+        "user grant-role root root",
+        "auth enable",
+        "limit set --prefix a/ --keys 7",
+    ] {
         as_root(source.port(), words);
     }
     let endpoints = format!("--endpoints=127.0.0.1:{}", source.port());

@@ -5,6 +5,7 @@
 //! - this module: tails the source, saves snapshots and applies retention
 //! - `changes`: the change file format
 //! - `directory`: file names and the lock
+//! - `inspect`: `archive list` and `archive verify`
 //! - `merge`: the keys that a restore would have
 //! - `restore_point`: finds the files needed for a restore
 //! - `users`: users, roles and limits
@@ -15,6 +16,7 @@
 
 mod changes;
 mod directory;
+mod inspect;
 mod merge;
 mod restore_point;
 #[cfg(test)]
@@ -76,10 +78,13 @@ const LEASES_KNOWN_MAX: usize = 100_000;
 /// .changes or .users are immutable, so they can be copied elsewhere at any time. Requires the root role if
 /// authentication is enabled.
 #[derive(Args, Debug)]
+#[command(subcommand_negates_reqs = true)]
 pub struct Archive {
+    #[command(subcommand)]
+    inspect: Option<inspect::Inspect>,
     /// The archive directory.
-    #[arg(value_name = "DIR")]
-    path: PathBuf,
+    #[arg(value_name = "DIR", required = true)]
+    path: Option<PathBuf>,
     /// How far back restores must remain possible, such as 7d or 12h [default: keep everything].
     #[arg(long, value_parser = days, value_name = "DURATION")]
     keep: Option<Duration>,
@@ -99,8 +104,11 @@ fn days(text: &str) -> Result<Duration, String> {
 impl Archive {
     /// Archives until the process is interrupted. Fails if the source denies access or was restored
     /// from a backup, or if a file cannot be written.
-    pub async fn run(self, context: Context) -> Outcome {
-        let directory = Directory::open(&self.path)?;
+    pub async fn run(mut self, context: Context) -> Outcome {
+        if let Some(inspect) = self.inspect.take() {
+            return inspect.run(&context.out);
+        }
+        let directory = Directory::open(self.path.as_ref().expect("clap requires it"))?;
         let files = directory.files()?;
         let last_change = files.users.last().map(|it| UsersChange::read(&files.users_file(*it)));
         let client = Rc::new(context.client()?);
@@ -244,7 +252,7 @@ impl Archiver {
         };
         let mut chain = Chain::new(writer, latest.cluster);
         // If no usable snapshot exists (say, the first never completed), a new one is taken.
-        if let Ok(moment) = RestorePoint::find(&self.options.path, RestoreTarget::End) {
+        if let Ok(moment) = RestorePoint::find(self.directory.path(), RestoreTarget::End) {
             chain.first = 0;
             let saved = moment.snapshot.metadata().map_err(Failure::file(&moment.snapshot))?;
             // `elapsed` fails if the clock was set back.
@@ -311,7 +319,7 @@ impl Archiver {
         let ahead = self.directory.files()?.snapshots.into_iter().filter(|it| *it > last);
         for target in ahead.chain([last]).map(RestoreTarget::Revision) {
             // No change can be restored on top of a revision that cannot be restored itself.
-            let Ok(point) = RestorePoint::find(&self.options.path, target) else { continue };
+            let Ok(point) = RestorePoint::find(self.directory.path(), target) else { continue };
             let compared = merge::compare(&Remote::Retrying(&self.client), &point).await?;
             compared.map_err(|error| match error {
                 FollowError::Overtaken(at) => {

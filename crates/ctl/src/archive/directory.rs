@@ -96,9 +96,13 @@ impl Files {
         from: i64,
     ) -> impl DoubleEndedIterator<Item = Result<ChangeFile, Failure>> {
         let begin = self.changes.partition_point(|first| *first <= from).saturating_sub(1);
-        let complete = self.changes[begin..].iter().map(|first| (self.complete(*first), true));
-        let open = self.open.map(|first| (self.path.join(format!("{first:019}{OPEN}")), false));
-        complete.chain(open).map(|(path, is_complete)| ChangeFile::open(&path, is_complete))
+        let open_complete = |first: &i64| ChangeFile::open(&self.complete(*first), true);
+        let open_last = move |first: &i64| {
+            // The archiver may have completed it since it was listed.
+            let opened = ChangeFile::open(&self.path.join(format!("{first:019}{OPEN}")), false);
+            opened.or_else(|error| open_complete(first).or(Err(error)))
+        };
+        self.changes[begin..].iter().map(open_complete).chain(self.open.iter().map(open_last))
     }
 }
 
@@ -129,6 +133,10 @@ impl Directory {
             OsFileSystem.remove_if_exists(&path).map_err(Failure::file(&path))?;
         }
         Ok(directory)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     pub fn files(&self) -> Result<Files, Failure> {

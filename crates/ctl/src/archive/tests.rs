@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
+use super::inspect::restorable;
 use super::restore_point::{RestorePoint, RestoreTarget};
 use super::users::{Moment, Users, UsersChange};
 use crate::failure::Failure;
@@ -91,6 +92,8 @@ fn a_revision_needs_a_snapshot_and_all_changes_since() {
     }
     File::create(Files::list(archive.path()).expect("a list").snapshot(9)).expect("a file");
     assert_eq!(find(RestoreTarget::End).expect("a later snapshot").revision, 10);
+    let spans = restorable(&Files::list(archive.path()).expect("a list")).expect("valid files");
+    assert_eq!(Vec::from_iter(spans.iter().map(|it| (it.first, it.last))), [(1, 5), (9, 10)]);
 }
 
 #[test]

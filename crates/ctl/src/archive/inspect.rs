@@ -1,0 +1,143 @@
+//! `archive list` and `archive verify`. They change nothing, so an archiver may be running.
+
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use cored_os::timestamp;
+
+use super::directory::Files;
+use super::users::UsersChange;
+use super::{RestorePoint, RestoreTarget};
+use crate::failure::Failure;
+use crate::print::{Outcome, Printer};
+use crate::status::status;
+
+#[derive(Subcommand, Debug)]
+pub enum Inspect {
+    /// Shows the revisions and times that an archive can restore, its snapshots, and its users.
+    List {
+        /// The archive directory.
+        #[arg(value_name = "DIR")]
+        path: PathBuf,
+    },
+    /// Verifies every byte of an archive, and that its end can be restored.
+    Verify {
+        /// The archive directory.
+        #[arg(value_name = "DIR")]
+        path: PathBuf,
+    },
+}
+
+impl Inspect {
+    pub fn run(self, out: &Printer) -> Outcome {
+        match self {
+            Inspect::List { path } => list(&path, out),
+            Inspect::Verify { path } => {
+                verify(&path)?;
+                list(&path, out)?;
+                out.line("intact")
+            }
+        }
+    }
+}
+
+/// Consecutive revisions, with the times of their records in milliseconds since the Unix epoch.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Span {
+    pub(super) first: i64,
+    pub(super) last: i64,
+    times_ms: Option<(i64, i64)>,
+}
+
+/// The revisions that can be restored, in order. There is a gap between any two spans.
+pub(super) fn restorable(files: &Files) -> Result<Vec<Span>, Failure> {
+    let mut chains: Vec<Span> = Vec::new();
+    for file in files.changes_from(0) {
+        let file = file?;
+        // A chain can restore the revision before its first change too.
+        let chain = chains.pop_if(|chain| chain.last + 1 == file.first);
+        let first = chain.as_ref().map_or(file.first - 1, |chain| chain.first);
+        let began = chain.and_then(|chain| chain.times_ms);
+        let began_ms = began.map_or(file.extent.earliest_ms, |(began_ms, _)| began_ms);
+        let times_ms = Some((began_ms, file.extent.latest_ms));
+        chains.push(Span { first, last: file.extent.last, times_ms });
+    }
+    let mut spans: Vec<Span> = Vec::new();
+    for &snapshot in &files.snapshots {
+        if spans.last().is_some_and(|span| snapshot <= span.last) {
+            continue;
+        }
+        let chain = chains.iter().find(|chain| (chain.first..=chain.last).contains(&snapshot));
+        let mut span = Span { first: snapshot, last: snapshot, times_ms: None };
+        if let Some(chain) = chain {
+            span.last = chain.last;
+            span.times_ms = chain.times_ms;
+        }
+        if let Some((began_ms, _)) = &mut span.times_ms {
+            *began_ms = first_time_ms(files, snapshot)?.unwrap_or(*began_ms);
+        }
+        spans.push(span);
+    }
+    Ok(spans)
+}
+
+/// When the archive reached `revision`, if it has a record of that.
+fn first_time_ms(files: &Files, revision: i64) -> Result<Option<i64>, Failure> {
+    let Some(file) = files.changes_from(revision).next().transpose()? else { return Ok(None) };
+    Ok(file.records().find(|record| record.revision == revision).map(|record| record.time_ms))
+}
+
+fn list(path: &Path, out: &Printer) -> Outcome {
+    let files = Files::list(path)?;
+    let spans = restorable(&files)?;
+    if spans.is_empty() {
+        let why = "no archive snapshot found".into();
+        return Err(Failure::NotABackup { path: path.to_owned(), why });
+    }
+    let time = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
+    for (number, Span { first, last, times_ms }) in spans.iter().enumerate() {
+        let after_previous = spans[..number].last().map_or(*first, |span| span.last + 1);
+        if after_previous < *first {
+            out.line(format_args!("gap       revisions {after_previous} to {}", first - 1))?;
+        }
+        let times = times_ms.map(|(from, to)| format!(", from {} to {}", time(from), time(to)));
+        out.line(format_args!(
+            "restores  revisions {first} to {last}{}",
+            times.unwrap_or_default()
+        ))?;
+    }
+    for &revision in &files.snapshots {
+        let since_epoch = files.saved_at(revision)?.duration_since(std::time::UNIX_EPOCH);
+        let saved = timestamp(since_epoch.unwrap_or_default().as_micros() as u64);
+        out.line(format_args!("snapshot  revision {revision}, saved at {saved}"))?;
+    }
+    for &number in &files.users {
+        let UsersChange { before, users, .. } = UsersChange::read(&files.users_file(number))?;
+        let state = if users.is_enabled() { "enabled" } else { "disabled" };
+        let (revision, time) = (before.revision, before.time());
+        out.line(format_args!("users     revision {revision}, at {time}, authentication {state}"))?;
+    }
+    Ok(())
+}
+
+fn verify(path: &Path) -> Outcome {
+    let files = Files::list(path)?;
+    for &revision in &files.snapshots {
+        let path = files.snapshot(revision);
+        // Every snapshot of an archive has a checksum, unless it was truncated.
+        if !crate::file::BackupFile::open(&path)?.has_checksum() {
+            return Err(Failure::Corrupt { path, why: "it has no checksum".into() });
+        }
+        status(&path)?;
+    }
+    for file in files.changes_from(0) {
+        file?.check()?;
+    }
+    for pair in files.users.windows(2) {
+        if pair[0] + 1 != pair[1] {
+            let path = files.users_file(pair[0] + 1);
+            return Err(Failure::Corrupt { path, why: "it is missing".into() });
+        }
+    }
+    RestorePoint::find(path, RestoreTarget::End)?.later().map(drop)
+}
