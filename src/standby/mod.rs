@@ -118,6 +118,10 @@ impl Upstream for Source {
         Box::pin(async move { _ = state.wait_for(|state| state.is_lost).await })
     }
 
+    fn is_lost(&self) -> bool {
+        self.contact_is_lost()
+    }
+
     fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>> {
         let ((sender, result), reseeder) = (oneshot::channel(), Arc::clone(&self.reseed));
         // A core must not wait for the disk. If the thread cannot start, the sender is dropped.

@@ -271,3 +271,17 @@ fn an_etcd_whose_client_port_is_blocked_is_not_lost() {
     let text = take_over(&standby, &["--without-source", "--yes"]).expect_err("it runs");
     assert!(text.contains("its client port is blocked"), "{text}");
 }
+
+#[test]
+fn a_standby_is_backed_up_without_its_source() {
+    let mut source = Server::start();
+    let standby = standby(&[source.port()], &[]);
+    let last = source.put("key", "x");
+    wait_for_revision(standby.port(), last);
+    source.process.kill();
+    let directory = common::directory();
+    let file = directory.path().join("backup").display().to_string();
+    wait_until("it is saved", || ctl::run(&[standby.port()], &["snapshot", "save", &file]).is_ok());
+    let shown = ctl::run(&[standby.port()], &["snapshot", "status", &file, "-w", "fields"]);
+    assert!(shown.as_ref().is_ok_and(|it| it.contains(&format!("\"Revision\" : {last}"))), "{shown:?}");
+}

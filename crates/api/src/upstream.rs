@@ -54,6 +54,9 @@ pub trait Upstream: Debug + Send + Sync {
     /// Completes once no endpoint of the source has had a quorum for a while.
     fn lost(&self) -> BoxFuture<'static, ()>;
 
+    /// Whether [`Upstream::lost`] would complete immediately.
+    fn is_lost(&self) -> bool;
+
     /// Restarts this member as part of a new standby with these `members`, given as for
     /// `--initial-cluster`. Its data is deleted.
     fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>>;

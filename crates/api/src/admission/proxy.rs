@@ -100,7 +100,10 @@ impl Api {
     /// Returns the source if this call must be proxied. `request` is empty for a streaming call.
     pub(crate) fn source_for(&self, call: &Call, request: &Bytes) -> Option<&dyn Upstream> {
         let source = self.followed()?;
+        // The source has the better backup, unless this cluster may have the only copy of some data.
+        let is_only_copy = || source.is_lost() || self.standby_state() == State::Diverged;
         let is_own = properties(call.method).place == Place::Local
+            || call.method == Method::Snapshot && is_only_copy()
             || self.settings.follow_reads_locally && self.can_read(call.method, call, request);
         (!is_own).then_some(source)
     }
