@@ -204,6 +204,10 @@ fn a_fenced_cored_renews_no_lease_and_its_successor_has_its_last_ttls_and_limits
             page().to_lowercase().contains("fenced") && !page().contains("CORRUPT")
         });
     }
+    let alarms = ctl::run(&[source.port()], &["alarm", "list"]).expect("a list");
+    assert!(alarms.contains("FENCED") && !alarms.contains("CORRUPT"), "{alarms}");
+    ctl::run(&[source.port()], &["alarm", "disarm"]).expect("the fence is lifted");
+    source.put("key", "y");
 }
 
 #[test]

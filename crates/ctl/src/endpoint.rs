@@ -211,7 +211,7 @@ async fn check(client: &Client) -> Result<(), String> {
         _ if cored_store::standby::is_fence(alarm) => "FENCED ",
         AlarmType::Nospace => "NOSPACE ",
         AlarmType::Corrupt => "CORRUPT ",
-        AlarmType::None => "UNKNOWN ",
+        AlarmType::None | AlarmType::Fenced => "UNKNOWN ",
     };
     let names: String = alarms.iter().map(name).collect();
     Err(format!("Active Alarm(s): {names}"))

@@ -4,6 +4,7 @@
 //! expire while it is active. It is raised for a nonexistent member ID. The upper half of that ID comes
 //! from the successor's cluster ID, so any leader of the successor can recognize it and lift it. The
 //! ID differs for each attempt, so a delayed request to lift one fence cannot lift the next.
+//! A cored lists such an alarm as `FENCED`.
 
 use cored_proto::etcdserverpb as pb;
 pub use cored_store::standby::fence_id as id;
@@ -20,10 +21,12 @@ pub async fn lift(cluster: &impl Remote, id: u64) -> Result<(), Error> {
     change(cluster, AlarmAction::Deactivate, id).await
 }
 
-/// The IDs of the fences that `successor` has raised, or without one, of all `CORRUPT` alarms.
+/// The IDs of the fences that `successor` has raised, or without one, of all fences and `CORRUPT` alarms.
 pub async fn find(cluster: &impl Remote, successor: Option<u64>) -> Result<Vec<u64>, Error> {
     let alarms = cluster.call(&pb::AlarmRequest::default()).await?.alarms.into_iter();
-    let ids = alarms.filter(|it| it.alarm() == pb::AlarmType::Corrupt).map(|it| it.member_id);
+    let stops_writes =
+        |it: &pb::AlarmMember| matches!(it.alarm(), pb::AlarmType::Corrupt | pb::AlarmType::Fenced);
+    let ids = alarms.filter(stops_writes).map(|it| it.member_id);
     Ok(ids.filter(|id| successor.is_none_or(|successor| id >> 32 == successor >> 32)).collect())
 }
 

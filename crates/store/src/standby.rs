@@ -138,14 +138,16 @@ impl SourceRecord {
 }
 
 /// The member ID of a *fence*: a `CORRUPT` alarm with which the cluster `successor` stops this one's
-/// writes, in order to take over. `CORRUPT` is the only alarm with that effect that etcd has.
+/// writes, in order to take over. `CORRUPT` is the only alarm with that effect that etcd and 0.4
+/// have, so that is what is raised and logged. Clients of a cored see it as `FENCED`.
 pub fn fence_id(successor: u64, attempt: u16) -> u64 {
     successor >> 32 << 32 | u64::from(attempt) << 16 | FENCE_MARK
 }
 
 /// Whether this alarm is a fence. One real member in 65,536 has such an ID too.
 pub fn is_fence(alarm: &pb::AlarmMember) -> bool {
-    alarm.alarm == pb::AlarmType::Corrupt as i32 && alarm.member_id & 0xffff == FENCE_MARK
+    let has_type = matches!(alarm.alarm(), pb::AlarmType::Corrupt | pb::AlarmType::Fenced);
+    has_type && alarm.member_id & 0xffff == FENCE_MARK
 }
 
 /// Whether this alarm is a fence that the cluster `successor` has raised.

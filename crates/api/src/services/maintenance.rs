@@ -14,6 +14,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Store;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
 use cored_store::redo::is_internal_alarm;
+use cored_store::standby::is_fence;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
 
@@ -225,8 +226,24 @@ impl Api {
         if is_internal_alarm(request.alarm) {
             return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
         }
-        let Reply { revision, body: alarms } =
+        let wanted = request.alarm();
+        let is_list = request.action() == AlarmAction::Get;
+        let mut request = request;
+        if wanted == pb::AlarmType::Fenced {
+            let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
+            if !is_list && !is_fence(&alarm) {
+                return Err(Status::fixed(Code::InvalidArgument, "this ID is not that of a fence"));
+            }
+            request.set_alarm(pb::AlarmType::Corrupt);
+        }
+        let Reply { revision, body: mut alarms } =
             self.call_checked(call, permit, check, request).await?;
+        for alarm in alarms.iter_mut().filter(|alarm| is_fence(alarm)) {
+            alarm.set_alarm(pb::AlarmType::Fenced);
+        }
+        if is_list && request.alarm() == pb::AlarmType::Corrupt {
+            alarms.retain(|alarm| alarm.alarm() == wanted);
+        }
         Ok(pb::AlarmResponse { header: Some(self.queue.header(revision.0)), alarms })
     }
 }
