@@ -3,7 +3,7 @@
 mod error;
 
 use crate::Method;
-use crate::coredpb::{LimitListRequest, LimitListResponse, LimitSetRequest, LimitSetResponse};
+use crate::coredpb::*;
 use crate::etcdserverpb::*;
 use crate::shape::{self, Shape};
 use crate::v3electionpb::{
@@ -99,6 +99,9 @@ calls! {
     v3electionpb "Election/Resign" ResignRequest => ResignResponse;
     coredpb "Limits/LimitSet" LimitSetRequest => LimitSetResponse;
     coredpb "Limits/LimitList" LimitListRequest => LimitListResponse read;
+    coredpb "Standby/TakeOver" TakeOverRequest => TakeOverResponse;
+    coredpb "Standby/Reseed" ReseedRequest => ReseedResponse;
+    coredpb "Backups/ReportBackup" ReportBackupRequest => ReportBackupResponse;
 }
 
 /// Returns the `Shape` (field descriptions) of the response of the method at `path`.

@@ -142,7 +142,6 @@ pub fn run(config: Config) -> Result<(), Failure> {
 
     let StoredState { data_dir, checkpoints, logs, members, took } =
         StoredState::read(data_dir, &config, io, &peer_tls, &reserve)?;
-    standby::reseed::finish(&config)?;
     banner(&config, data_dir.identity(), &machine);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
@@ -156,8 +155,9 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let uploads = checkpoints.source(Arc::clone(&order));
     let governor = Governor::new(&checkpoints.settings().cache, config.value_cache_bytes);
     let background = start_background(checkpoints, &reserve, &governor, peers, &events, bell())?;
+    let restart = reseeder(&events);
     let (source, requests) =
-        standby::startup::start(&config, data_dir.identity().cluster, reseeder(&events))?;
+        standby::startup::start(&config, data_dir.identity(), Arc::clone(&peer_tls), restart)?;
     let limits = front_limits(&config, &machine, &peer_listeners, &members);
     let shared = Arc::new(Shared {
         has_initial_corrupt_check: has_initial_corrupt_check(&config, &members),
@@ -200,14 +200,14 @@ fn serve_probes(config: &Config) -> Result<StartupServer, Failure> {
         .map_err(system("start the thread that responds to probes"))
 }
 
-/// Converts, empties or seeds the data directory, if it needs that. Returns the settings for it.
+/// Converts, replaces or seeds the data directory, if it needs that. Returns the settings for it.
 fn prepare_directory(mut config: Config) -> Result<Config, Failure> {
     cored_disk::disk_reserve::fit_to_disk(&mut config);
     // So that a wrong certificate changes nothing.
     listen::check_certificates(&config)?;
     conditions::certificates::read(&config);
     convert(&config)?;
-    let config = standby::reseed::prepare(config)?;
+    cored_disk::replacement::install(&config)?;
     standby::startup::copy(&config)?;
     Ok(config)
 }

@@ -3,14 +3,14 @@
 //!
 //! ```text
 //! startup       the steps of a member's startup that only a standby has
-//! reseed        discards the data of a standby that has diverged
+//! reseed        replaces the data by a new copy, on a thread of its own
 //! seed          on first startup, seed the data directory from a snapshot of the source
 //! environment   runs `cored_follow`, which replicates and takes over
 //! proxy         every member proxies client calls to the source
 //! connections   the proxy's connections, one for each client
 //! ```
 //!
-//! All of this runs on one dedicated thread, using [`cored_client`]. The thread has no access
+//! The rest runs on one dedicated thread, using [`cored_client`]. The thread has no access
 //! to the engine: it sends ordinary requests to core 0 ([`serve`]), and the engine checks that each
 //! revision gets the expected number. Standby mode is part of the control state
 //! ([`Standby`](cored_store::standby::Standby)), so it is replicated and survives restarts. Operators
@@ -20,7 +20,7 @@ mod connections;
 mod environment;
 mod error;
 mod proxy;
-pub(crate) mod reseed;
+mod reseed;
 mod seed;
 pub(crate) mod startup;
 
@@ -47,7 +47,7 @@ use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
 use cored_client::{Client, Settings};
-use cored_engine::request::Request;
+use cored_engine::request::{self, Request};
 use cored_net::runtime as executor;
 use cored_store::auth::Permit;
 
@@ -64,7 +64,7 @@ pub struct Source {
     /// Its times count from `began`.
     state: watch::Receiver<SourceState>,
     began: Instant,
-    reseed: Arc<reseed::Reseeder>,
+    reseed: reseed::Handle,
 }
 
 impl Source {
@@ -122,11 +122,8 @@ impl Upstream for Source {
         self.contact_is_lost()
     }
 
-    fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>> {
-        let ((sender, result), reseeder) = (oneshot::channel(), Arc::clone(&self.reseed));
-        // A core must not wait for the disk. If the thread cannot start, the sender is dropped.
-        let _ = thread::Builder::new().spawn(move || sender.send(reseeder.start(&members)));
-        Box::pin(async { result.await.unwrap_or_else(|_| Err("cannot start a thread".into())) })
+    fn reseed(&self) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(self.reseed.request())
     }
 
     fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>> {
@@ -145,9 +142,9 @@ impl Upstream for Source {
 /// A request from the standby thread to the engine.
 type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 
-/// Core 0's end of the standby thread's request channel.
+/// Core 0's end of the channels from the standby's threads.
 #[derive(Debug)]
-pub struct EngineRequests(mpsc::Receiver<EngineRequest>);
+pub struct EngineRequests(mpsc::Receiver<EngineRequest>, mpsc::Receiver<reseed::Inquiry>);
 
 /// Spawns the standby thread. Unnamed temporary files are created in `directory`.
 fn start(
@@ -183,14 +180,20 @@ fn start(
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
+    let (inquire, inquiries) = mpsc::channel(1);
+    let reseed = reseed.start(inquire)?;
     Ok((
-        Arc::new(Source { calls, commands: commands.into(), state, began, reseed: reseed.into() }),
-        EngineRequests(receiver),
+        Arc::new(Source { calls, commands: commands.into(), state, began, reseed }),
+        EngineRequests(receiver, inquiries),
     ))
 }
 
-/// Forwards the standby thread's requests to the engine. Runs on core 0.
-pub async fn serve(queue: Rc<RequestQueue>, EngineRequests(mut requests): EngineRequests) {
+/// Serves the standby's threads. Runs on core 0.
+pub async fn serve(
+    queue: Rc<RequestQueue>,
+    EngineRequests(mut requests, inquiries): EngineRequests,
+) {
+    executor::spawn(describe(Rc::clone(&queue), inquiries));
     while let Some((request, reply)) = requests.recv().await {
         let queue = Rc::clone(&queue);
         executor::spawn(async move {
@@ -200,6 +203,20 @@ pub async fn serve(queue: Rc<RequestQueue>, EngineRequests(mut requests): Engine
             let (users, source) = (view.auth.clone(), view.source_record.clone());
             // The thread may have stopped waiting.
             let _ = reply.send(EngineReply { reply: response, follows, epoch, users, source });
+        });
+    }
+}
+
+async fn describe(queue: Rc<RequestQueue>, mut inquiries: mpsc::Receiver<reseed::Inquiry>) {
+    while let Some(inquiry) = inquiries.recv().await {
+        // Without a response, the thread asks again later.
+        let Ok(status) = queue.call(Permit::MEMBER, request::Status).await else { continue };
+        let view = queue.view();
+        let _ = inquiry.send(reseed::Situation {
+            follows: view.follows,
+            record: Arc::clone(&view.source_record),
+            release: view.version.release,
+            members: status.body.members,
         });
     }
 }

@@ -1,145 +1,343 @@
-//! `coredctl follow reseed`: replaces a standby by a new one, on the same members.
+//! Replaces a standby by a new one, its *successor*, on the same members. Each keeps running with its
+//! old data, and can take over, until its new data is complete.
 //!
 //! ```text
-//! write the marker ─▶ restart ─▶ wait until no other member runs the old cluster ─▶ delete the data
-//!                  ─▶ start as on the first day ─▶ remove the marker
+//! the first member   is asked, or sees that the source has outrun it ─▶ copies the source ─▶ restarts
+//! the others         find a peer in the successor ─▶ copy its checkpoint ─▶ restart
 //! ```
 //!
-//! The marker holds the old cluster ID and the members, so every step can be repeated after a crash.
-//! The new cluster's ID derives from the old one, so a member that missed the command cannot join it.
+//! Only the member whose name sorts first copies the source, so that all start from the same state.
+//! The successor's cluster ID follows from the old ID and the members. A member thus recognizes it
+//! without being told, also if it was down. [`replacement`] swaps the data at startup.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-use std::{fmt, fs, io, thread};
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use cored_client::{Client, Settings};
+use cored_client::{Call, Client, Settings};
+use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_config::Config;
-use cored_disk::Error;
-use cored_disk::data_dir::{self, read_identity};
-use cored_disk::file_system::{FileSystem as _, OsFileSystem};
-use cored_proto::etcdserverpb::{AlarmRequest, AuthUserListRequest};
-use cored_store::standby::is_fence_of;
+use cored_config::tls::Tls;
+use cored_disk::checkpoints::Checkpoints;
+use cored_disk::checkpoints::transfer::Purpose;
+use cored_disk::data_dir::DataDirectory;
+use cored_disk::file_system::OsFileSystem;
+use cored_disk::{initial_cluster, replacement};
+use cored_follow::{Remote, fence, lineage};
+use cored_peer::CheckpointClient;
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::Members;
+use cored_store::format_version::Release;
+use cored_store::mvcc::checkpoint::ValueSettings;
+use cored_store::standby::SourceRecord;
+use cored_store::types::Revision;
+use tokio::sync::oneshot;
 
-use crate::node::{Failure, bootstrap};
+use super::seed;
+use crate::background::worker;
+use crate::node::Failure;
 
-/// The interval at which a member checks whether the others have restarted too.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a member looks for a reason to be seeded again.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Starts the reseeding of a running member.
+/// The pause after a failed attempt doubles up to this, because each may fill the disk.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// What core 0 knows about this standby.
+#[derive(Debug)]
+pub(super) struct Situation {
+    pub(super) follows: bool,
+    pub(super) record: Arc<SourceRecord>,
+    pub(super) release: Release,
+    pub(super) members: Vec<pb::Member>,
+}
+
+/// Asks core 0 for the [`Situation`].
+pub(super) type Inquiry = oneshot::Sender<Situation>;
+
+/// An operator's request, which gets its result once the copy has started.
+type OperatorRequest = oneshot::Sender<Result<(), String>>;
+
+/// The handle to the thread.
+#[derive(Debug)]
+pub(super) struct Handle {
+    requests: SyncSender<OperatorRequest>,
+    is_copying: Arc<AtomicBool>,
+}
+
+impl Handle {
+    pub(super) fn request(&self) -> impl Future<Output = Result<(), String>> + use<> {
+        let (sender, result) = oneshot::channel();
+        if !self.is_copying.load(SeqCst) {
+            // If this fails, the sender is dropped.
+            let _ = self.requests.try_send(sender);
+        }
+        async { result.await.unwrap_or_else(|_| Err("this standby is being reseeded".into())) }
+    }
+}
+
 pub(super) struct Reseeder {
     pub(super) config: Config,
     pub(super) source: Settings,
     pub(super) cluster: u64,
+    pub(super) directory_id: u64,
+    pub(super) peer_tls: Arc<Tls>,
+    /// Stops this member and starts it again.
     pub(super) restart: Box<dyn Fn() + Send + Sync>,
 }
 
-impl fmt::Debug for Reseeder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reseeder").finish_non_exhaustive()
-    }
+/// The cluster that would replace this one.
+struct Successor {
+    /// With its members and its token.
+    config: Config,
+    members: Members,
+    is_first: bool,
+}
+
+enum Origin {
+    /// An operator accepts a source with any history.
+    Source {
+        is_requested: bool,
+    },
+    Peer {
+        lanes: u16,
+    },
 }
 
 impl Reseeder {
-    /// `members` has the form of `--initial-cluster`. Blocks the thread.
-    pub(super) fn start(&self, members: &str) -> Result<(), String> {
-        let text = format!("{:x} {members}", self.cluster);
-        let (_, config) =
-            parse(&text, &self.config).ok_or("the members are invalid, or lack this one")?;
-        cored_disk::initial_cluster::members(&config).map_err(|error| error.to_string())?;
-        self.check_source()?;
-        let path = marker(&config);
-        let written = OsFileSystem.replace(&path, &path.with_extension("new"), text.as_bytes());
-        written.map_err(|error| format!("{}: {error}", path.display()))?;
-        (self.restart)();
-        Ok(())
+    pub(super) fn start(self, core: tokio::sync::mpsc::Sender<Inquiry>) -> io::Result<Handle> {
+        let (requests, received) = mpsc::sync_channel(1);
+        let is_copying = Arc::new(AtomicBool::new(false));
+        let handle = Handle { requests, is_copying: Arc::clone(&is_copying) };
+        let inquire = move || {
+            let (sender, situation) = oneshot::channel();
+            core.blocking_send(sender).ok()?;
+            situation.blocking_recv().ok()
+        };
+        let run = move || self.run(&received, &is_copying, inquire);
+        thread::Builder::new().name("reseed".into()).spawn(run)?;
+        Ok(handle)
     }
 
-    fn check_source(&self) -> Result<(), String> {
+    /// Runs until this member restarts, or its cluster has taken over.
+    fn run(
+        &self,
+        requests: &Receiver<OperatorRequest>,
+        is_copying: &AtomicBool,
+        inquire: impl Fn() -> Option<Situation>,
+    ) {
+        let mut retry_delay = POLL_INTERVAL;
+        let mut failed_at: Option<Instant> = None;
+        loop {
+            let request = match requests.recv_timeout(POLL_INTERVAL) {
+                Ok(request) => Some(request),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            let Some(situation) = inquire() else { continue };
+            if !situation.follows {
+                return of_member().update(Reporter::Reseeder, None);
+            }
+            let has_failed_within = |time| failed_at.is_some_and(|at| at.elapsed() < time);
+            let planned = match request {
+                Some(request) => self.accept(&situation, request),
+                None if has_failed_within(retry_delay) => None,
+                None => self.plan(&situation, has_failed_within(RETRY_DELAY_MAX)),
+            };
+            let Some((successor, origin)) = planned else { continue };
+            is_copying.store(true, SeqCst);
+            let Err(why) = self.replace(&successor, &origin, &situation, &inquire) else {
+                return (self.restart)();
+            };
+            tracing::warn!(error = why, "cannot seed this standby again");
+            let discarded = replacement::discard(&self.config).err();
+            let also = discarded.map(|error| format!("; {error}")).unwrap_or_default();
+            report(format_args!("keeps its old data, because the copy has failed: {why}{also}"));
+            is_copying.store(false, SeqCst);
+            retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
+            failed_at = Some(Instant::now());
+        }
+    }
+
+    /// Responds to an operator.
+    fn accept(
+        &self,
+        situation: &Situation,
+        request: OperatorRequest,
+    ) -> Option<(Successor, Origin)> {
+        let successor = self.successor(situation).and_then(|successor| {
+            if !successor.is_first {
+                return Err("only the member whose name sorts first copies the source".into());
+            }
+            self.check_source(None).map(|()| successor)
+        });
+        // An operator that has disconnected may not expect it any more.
+        request.send(successor.as_ref().map(drop).map_err(String::clone)).ok()?;
+        Some((successor.ok()?, Origin::Source { is_requested: true }))
+    }
+
+    /// Decides whether this member should copy by itself.
+    fn plan(&self, situation: &Situation, keeps_report: bool) -> Option<(Successor, Origin)> {
+        let is_outrun = situation.record.is_outrun();
+        let successor = match self.successor(situation) {
+            Err(why) if is_outrun => {
+                report(format_args!("cannot be reseeded: {why}"));
+                return None;
+            }
+            successor => successor.ok(),
+        };
+        if !keeps_report {
+            of_member().update(Reporter::Reseeder, None);
+        }
+        let successor = successor?;
+        if successor.is_first {
+            return is_outrun.then_some((successor, Origin::Source { is_requested: false }));
+        }
+        let timeouts = crate::timeouts(&self.config);
+        let lanes = successor.members.others().find_map(|peer| {
+            let found = cored_peer::fetch_cluster_info(&peer.peer_ur_ls, &self.peer_tls, timeouts);
+            found.ok().filter(|it| it.cluster_id == successor.members.cluster_id).map(|it| it.lanes)
+        })?;
+        Some((successor, Origin::Peer { lanes }))
+    }
+
+    fn successor(&self, situation: &Situation) -> Result<Successor, String> {
+        // Members of 0.4 would not follow.
+        if situation.release < Release::WITH_SUCCESSORS {
+            return Err("the cluster version must be 0.5 or later".into());
+        }
+        if situation.members.iter().any(|it| it.is_learner || it.name.is_empty()) {
+            return Err("a member is a learner or has not started. Remove it first".into());
+        }
+        let mut entries = Vec::new();
+        for member in &situation.members {
+            entries.extend(member.peer_ur_ls.iter().map(|url| format!("{}={url}", member.name)));
+        }
+        let invalid = "the names of the members are invalid, or not unique";
+        let initial_cluster = Config::parse_cluster(&entries.join(",")).map_err(|_| invalid)?;
+        if initial_cluster.len() != situation.members.len() {
+            return Err(invalid.into());
+        }
+        let own = initial_cluster.iter().find(|(name, _)| *name == self.config.name);
+        let first = situation.members.iter().min_by_key(|it| &it.name).expect("it has this member");
+        let config = Config {
+            advertise_peer_urls: own.ok_or("this member's name is not known yet")?.1.clone(),
+            initial_cluster,
+            // A member that has replaced the first one would copy other data.
+            cluster_token: format!("reseeded-{:x}-{:x}", self.cluster, first.id),
+            ..self.config.clone()
+        };
+        let members = initial_cluster::members(&config).map_err(|error| error.to_string())?;
+        let is_first = first.name == config.name;
+        Ok(Successor { config, members, is_first })
+    }
+
+    /// Builds the new data, and has the next startup use it.
+    fn replace(
+        &self,
+        successor: &Successor,
+        origin: &Origin,
+        situation: &Situation,
+        inquire: impl Fn() -> Option<Situation>,
+    ) -> Result<(), String> {
+        let config = replacement::begin(&successor.config).map_err(|error| error.to_string())?;
+        match *origin {
+            Origin::Source { is_requested } => {
+                report("is copying the source beside its old data");
+                seed::copy_again(&config, self.source.clone())
+                    .map_err(|error| error.to_string())?;
+                self.check_source((!is_requested).then_some(&situation.record))?;
+            }
+            Origin::Peer { lanes } => {
+                report("is copying another member's new data beside its old data");
+                self.copy_peer(&config, &successor.members, lanes)
+                    .map_err(|error| error.to_string())?;
+            }
+        }
+        // Startup checks for a takeover again, so this only saves a restart.
+        let now = inquire().filter(|now| now.follows).ok_or("it is no longer a standby")?;
+        if self.successor(&now)?.members.cluster_id != successor.members.cluster_id {
+            return Err("the members have changed".into());
+        }
+        replacement::complete(&self.config).map_err(|error| error.to_string())
+    }
+
+    /// Creates the data directory of `config` from a checkpoint of one of the other `members`.
+    fn copy_peer(&self, config: &Config, members: &Members, lanes: u16) -> Result<(), Failure> {
+        let mut data_dir =
+            DataDirectory::open(config, || Ok::<_, Failure>((members.clone(), Some(lanes))))?;
+        // The successor accepts only one directory ID from this member, so all attempts must share it.
+        data_dir.set_directory_id(self.directory_id);
+        let settings = ValueSettings::default();
+        let mut checkpoints = Checkpoints::open(
+            Arc::new(OsFileSystem),
+            data_dir.path(),
+            data_dir.identity(),
+            &settings,
+        )?;
+        let members = data_dir.members(config, &Default::default())?;
+        // The new cluster may have no leader yet.
+        let purpose = Purpose::Join { must_lead: false };
+        let peers = CheckpointClient::new(
+            &members,
+            lanes,
+            Arc::clone(&self.peer_tls),
+            crate::timeouts(config),
+        );
+        let mut source = io::Error::other("no member has the new data yet");
+        for peer in members.others() {
+            match worker::copy(&mut checkpoints, &peers, purpose, (peer.id, &peer.peer_ur_ls)) {
+                Ok(Some(_)) => {
+                    data_dir.note_checkpoint();
+                    return Ok(data_dir.write()?);
+                }
+                Ok(None) => {}
+                Err(error) => source = error,
+            }
+        }
+        Err(Failure::System { what: "copy a checkpoint".to_owned(), source })
+    }
+
+    /// Checks that the source can be copied, and that it is the one in `record`, if that is given.
+    fn check_source(&self, record: Option<&SourceRecord>) -> Result<(), String> {
         let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
-        let source = Client::new(self.source.clone());
+        let source = Source(Client::new(self.source.clone()));
         // A snapshot needs the root role, as does listing the users. That the source serves reads,
         // which `coredctl` has checked, does not prove it.
-        if let Err(error) = runtime.block_on(source.call(&AuthUserListRequest {}))
+        if let Err(error) = runtime.block_on(source.0.call(&pb::AuthUserListRequest {}))
             && error.is_rejection()
         {
             return Err(format!("--follow-user needs the root role to copy the source: {error}"));
         }
         // This member may be cut off, and have missed the takeover.
-        let alarms = runtime.block_on(source.call(&AlarmRequest::default()));
-        let alarms =
-            alarms.map_err(|error| format!("the source does not respond: {error}"))?.alarms;
-        if alarms.iter().any(|alarm| is_fence_of(alarm, self.cluster)) {
+        let fences = runtime.block_on(fence::find(&source, Some(self.cluster)));
+        if !fences.map_err(|error| error.to_string())?.is_empty() {
             return Err(
                 "this cluster has stopped the source's writes, and may have taken over".into()
             );
         }
-        Ok(())
+        let Some(record) = record else { return Ok(()) };
+        let checked = runtime.block_on(lineage::check_identity(&source, record));
+        checked.map_err(|error| format!("the source has changed: {error}"))
     }
 }
 
-fn marker(config: &Config) -> PathBuf {
-    config.data_dir.join("reseed")
+fn report(what: impl Display) {
+    let cause = format!("{} {what}", of_member().member());
+    of_member().update(Reporter::Reseeder, [Finding::new(Kind::Reseeding, cause)]);
 }
 
-/// Returns a marker's cluster ID, and the settings for the new cluster.
-fn parse(marker: &str, config: &Config) -> Option<(u64, Config)> {
-    let (cluster, members) = marker.split_once(' ')?;
-    let initial_cluster = Config::parse_cluster(members).ok()?;
-    let (_, own_urls) = initial_cluster.iter().find(|(name, _)| *name == config.name)?;
-    let config = Config {
-        advertise_peer_urls: own_urls.clone(),
-        initial_cluster,
-        cluster_token: format!("reseeded-{cluster}"),
-        discovery: None,
-        joins: false,
-        force_new_cluster: false,
-        ..config.clone()
-    };
-    Some((u64::from_str_radix(cluster, 16).ok()?, config))
-}
+struct Source(Client);
 
-/// If this member is being reseeded, deletes its old data and returns the settings for the new cluster.
-pub(crate) fn prepare(config: Config) -> Result<Config, Failure> {
-    let path = marker(&config);
-    if config.follow.is_none() || !path.exists() {
-        return Ok(config);
+impl Remote for Source {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
+        Ok(self.0.call(request).await?)
     }
-    let text = fs::read_to_string(&path).map_err(Error::directory(&path))?;
-    let (old, config) = parse(&text, &config)
-        .ok_or(io::ErrorKind::InvalidData.into())
-        .map_err(Error::directory(&path))?;
-    let member = config.member_dir();
-    let _lock = data_dir::lock(&member)?;
-    if read_identity(&OsFileSystem, &member)?.is_none_or(|identity| identity.cluster == old) {
-        tracing::warn!("reseeding: this member deletes its data once all others have stopped too");
-        while matches!(bootstrap::begin(&config), Err(bootstrap::Error::OtherCluster(id)) if id == old)
-        {
-            thread::sleep(POLL_INTERVAL);
-        }
-        // A `--wal-dir` of its own may have other files.
-        let is_log = |name: &str| [".wal", ".spare", ".new"].iter().any(|it| name.ends_with(it));
-        remove_in(&config.wal_dir, is_log).map_err(Error::directory(&config.wal_dir))?;
-        let is_data =
-            |name: &str| [cored_disk::checkpoints::DIRECTORY, data_dir::IDENTITY].contains(&name);
-        remove_in(&member, is_data).map_err(Error::directory(&member))?;
-    }
-    Ok(config)
-}
 
-/// Called once this member has data, from which it starts in the future.
-pub(crate) fn finish(config: &Config) -> Result<(), Failure> {
-    if !marker(config).exists() {
-        return Ok(());
+    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, cored_follow::Error> {
+        Ok(self.0.call_without_deadline(&pb::HashKvRequest { revision: at.0 }).await?)
     }
-    let removed = remove_in(&config.data_dir, |name| name == "reseed");
-    Ok(removed.map_err(Error::directory(&marker(config)))?)
-}
-
-/// Durably removes the selected files and directories in `directory`.
-fn remove_in(directory: &Path, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
-    for name in OsFileSystem.list(directory)?.iter().filter(|name| is_selected(name)) {
-        let path = directory.join(name);
-        if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
-    }
-    OsFileSystem.sync_directory(directory)
 }

@@ -1,5 +1,5 @@
-//! Seeds a standby member's data directory from a snapshot of the source on first startup.
-//! Afterwards only users and roles are copied again, when they change.
+//! Seeds a standby member's data directory from a snapshot of the source on first startup,
+//! or when it is reseeded. Otherwise only users and roles are copied again, when they change.
 //!
 //! The snapshot is downloaded to an unnamed file in the data directory, so a crash leaves nothing
 //! behind. If the source compacts past the snapshot's revision in the meantime, replication could
@@ -15,10 +15,11 @@ use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
 use cored_engine::checkpoint_format;
+use cored_proto::etcdserverpb::MemberListRequest;
 use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::checkpoint::Contents;
-use cored_store::standby::StandbyChange;
+use cored_store::standby::{SourceRecord, StandbyChange};
 use cored_store::types::Revision;
 use memmap2::Mmap;
 use tokio::runtime::LocalRuntime;
@@ -27,11 +28,34 @@ use super::Error;
 
 /// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
 pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
+    copy_with(config, &runtime()?, &Client::new(settings), None)
+}
+
+/// Like [`copy`], for a standby that had a source. It must know that source from its first moment,
+/// because it may have to take over before it has reached it again.
+pub(super) fn copy_again(config: &Config, settings: Settings) -> Result<(), Error> {
     let runtime = runtime()?;
     let client = Client::new(settings);
+    let caught_up_ms = cored_os::unix_ms();
+    let listed = runtime.block_on(client.call(&MemberListRequest { linearizable: true }))?;
+    let record = SourceRecord {
+        cluster_id: listed.header.unwrap_or_default().cluster_id,
+        caught_up_ms,
+        members: listed.members,
+        ..SourceRecord::default()
+    };
+    copy_with(config, &runtime, &client, Some(&record))
+}
+
+fn copy_with(
+    config: &Config,
+    runtime: &LocalRuntime,
+    client: &Client,
+    record: Option<&SourceRecord>,
+) -> Result<(), Error> {
     loop {
-        tracing::info!("copying the source; this member starts serving when the copy is complete");
-        let file = snapshot(&runtime, &client, &config.data_dir)?;
+        tracing::info!("copying the source");
+        let file = snapshot(runtime, client, &config.data_dir)?;
         let is_readable = |Revision(revision)| match runtime
             .block_on(client.call(&revisions::read_at(revision)))
         {
@@ -41,11 +65,11 @@ pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
         let result = if checkpoint_format::Snapshot::has_magic(&file) {
             let snapshot = native::Snapshot::open(file.clone())?;
             let fill = |blocks: &mut Blocks| Ok(snapshot.copy_to(blocks)?);
-            create_data_dir(config, snapshot.backup.clone(), is_readable, fill)
+            create_data_dir(config, snapshot.backup.clone(), record, is_readable, fill)
         } else {
             let snapshot = etcd::Snapshot::open(&file)?;
             let fill = |blocks: &mut Blocks| Ok(snapshot.by_key()?.build(blocks)?);
-            create_data_dir(config, snapshot.backup.clone(), is_readable, fill)
+            create_data_dir(config, snapshot.backup.clone(), record, is_readable, fill)
         };
         match result {
             Err(Error::Compacted) => {
@@ -90,6 +114,7 @@ fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result
 fn create_data_dir(
     config: &Config,
     mut backup: Backup,
+    record: Option<&SourceRecord>,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
 ) -> Result<(), Error> {
@@ -102,6 +127,9 @@ fn create_data_dir(
     // The source's alarms refer to its own members.
     control.alarms = Default::default();
     control.standby.apply(&StandbyChange::Start);
+    if let Some(record) = record {
+        control.standby.apply(&StandbyChange::Source(record.clone().into()));
+    }
     restore(config, InitialState::of(&backup, None), |blocks| {
         let contents = fill(blocks)?;
         if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use cored_config::Config;
-use cored_disk::data_dir::read_identity;
+use cored_config::tls::Tls;
+use cored_disk::data_dir::{Identity, read_identity};
 use cored_disk::file_system::OsFileSystem;
 use cored_follow::Options;
 use cored_store::limits::Limits;
@@ -55,7 +56,8 @@ pub(crate) fn needs_checkpoint(config: &Config, has_data: bool) -> bool {
 /// Starts the standby thread if `--follow` is set. `restart` must stop this member and start it again.
 pub(crate) fn start(
     config: &Config,
-    cluster: u64,
+    &Identity { cluster, directory_id, .. }: &Identity,
+    peer_tls: Arc<Tls>,
     restart: impl Fn() + Send + Sync + 'static,
 ) -> Result<(Option<Arc<Source>>, Option<EngineRequests>), Failure> {
     let Some(service) = &config.follow else { return Ok((None, None)) };
@@ -71,8 +73,14 @@ pub(crate) fn start(
     let (endpoints, quota_bytes) = (service.endpoints.clone(), config.quota_bytes);
     let options = Options { endpoints, cluster_id: cluster, quota_bytes, limits: Limits::SERVER };
     let (source, restart) = (discovery::settings(service)?, Box::new(restart));
-    let reseed =
-        reseed::Reseeder { config: config.clone(), source: source.clone(), cluster, restart };
+    let reseed = reseed::Reseeder {
+        config: config.clone(),
+        source: source.clone(),
+        cluster,
+        directory_id,
+        peer_tls,
+        restart,
+    };
     let started = super::start(source, options, config.data_dir.clone(), reseed)
         .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;
     Ok((Some(started.0), Some(started.1)))

@@ -94,11 +94,14 @@ fn take_over_without_source(standby: &Server) -> Value {
     let (_, login) =
         standby.call("/v3/auth/authenticate", &json!({ "name": "root", "password": "pw" }));
     let (mut http, token) = (standby.http(), login["token"].as_str().unwrap_or_default());
+    let body = json!({ "without_source": true }).to_string();
     let head = format!(
-        "POST /debug/take-over?without-source HTTP/1.1\r\nhost: localhost\r\nauthorization: {token}\r\n\r\n"
+        "POST /v3/standby/takeover HTTP/1.1\r\nhost: localhost\r\nauthorization: {token}\r\n\
+         content-length: {}\r\n\r\n{body}",
+        body.len()
     );
     http.stream.get_mut().write_all(head.as_bytes()).expect("sent");
-    http.response().expect("a response").json()
+    crate::follow::takeover_report(&http.response().expect("a response").json())
 }
 
 #[test]

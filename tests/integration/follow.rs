@@ -37,13 +37,28 @@ pub fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())
 }
 
-/// Sends an HTTP request to the standby's members until one is the leader. Returns its response.
-fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
+/// Requests a takeover with these `options` from the standby's leader. Returns its report.
+fn take_over(cluster: &Cluster, options: &Value) -> Value {
+    report_of_leader(cluster, |mut http| {
+        takeover_report(&http.call("/v3/standby/takeover", options).expect("a response").1)
+    })
+}
+
+/// Null if the call has failed.
+pub fn takeover_report(response: &Value) -> Value {
+    response["report"].as_str().map_or(Value::Null, |text| text.parse().expect("JSON"))
+}
+
+fn status(cluster: &Cluster) -> Value {
+    let page = |mut http: Http| http.request("GET", "/debug/follow", b"").expect("a page").json();
+    report_of_leader(cluster, page)
+}
+
+/// Calls `request` for the standby's members until one is the leader. Returns its report.
+fn report_of_leader(cluster: &Cluster, request: impl Fn(Http) -> Value) -> Value {
     let mut report = json!({});
     wait_until("a member leads and follows", || {
-        let request =
-            |port| Http::connect(port).request(verb, path, b"").expect("a response").json();
-        let reports = cluster.ports().into_iter().map(request);
+        let reports = cluster.ports().into_iter().map(Http::connect).map(&request);
         report = reports.into_iter().find(|it| it["leads"] == true).unwrap_or_default();
         report.is_object()
     });
@@ -52,7 +67,7 @@ fn command(cluster: &Cluster, verb: &str, path: &str) -> Value {
 
 fn wait_until_ready_to_take_over(cluster: &Cluster) {
     wait_until("nothing prevents a takeover", || {
-        command(cluster, "GET", "/debug/follow?check")["refusals"] == json!([])
+        take_over(cluster, &json!({ "dry_run": true }))["refusals"] == json!([])
     });
 }
 
@@ -138,7 +153,7 @@ fn takes_over(source: &Server, count: usize) {
     wait_until_ready_to_take_over(&cluster);
     writers.measure();
     let began = Stopwatch::start();
-    let report = command(&cluster, "POST", "/debug/take-over");
+    let report = take_over(&cluster, &json!({}));
     println!("{count} members took over in {:?}: {report}", began.read());
     assert_eq!((&report["refusals"], &report["follows"]), (&json!([]), &json!(false)));
     let last = report["revision"].as_i64().expect("a revision");
@@ -193,7 +208,7 @@ fn three_members_take_over_from_a_running_etcd() {
 fn replication_survives_a_pause_while_the_source_compacts() {
     let source = Server::start();
     let cluster = start_standby(&source, 1, &[]);
-    let is_here = |revision: i64| command(&cluster, "GET", "/debug/follow")["revision"] == revision;
+    let is_here = |revision: i64| status(&cluster)["revision"] == revision;
     let first = source.put("a", "first");
     wait_until("the revision is here", || is_here(first));
     let process = &cluster.members[0].process;
@@ -269,7 +284,7 @@ fn takes_over_users(source: &Server, enables_later: bool) {
     check();
     // Without a token, nobody may take over.
     let rejected =
-        Http::connect(port).request("POST", "/debug/take-over", b"").expect("a response");
+        Http::connect(port).request("POST", "/v3/standby/takeover", b"").expect("a response");
     assert_eq!(rejected.status, 400, "{}", rejected.text());
     // The source cancelled the watch when authentication was enabled.
     wait_until("it follows again", || {
@@ -361,7 +376,7 @@ fn has_no_permissions_without_a_token(member: &Server) {
     assert_eq!((status, &error["message"]), (400, &json!("etcdserver: user name is empty")));
     let status = |verb, path| member.http().request(verb, path, b"").expect("a response").status;
     assert_eq!(status("PUT", "/v3/kv/raw/secret"), 400);
-    assert_eq!(status("POST", "/debug/take-over"), 400);
+    assert_eq!(status("POST", "/v3/standby/takeover"), 400);
     assert_eq!(status("GET", "/health"), 200);
     let create = json!({ "create_request": { "key": b64("secret") } });
     let first = member.http().stream("/v3/watch", &create).and_then(|mut watch| watch.next());
@@ -404,9 +419,9 @@ fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     let stops = Arc::new(AtomicBool::new(false));
     let watched = watch(standby.ports()[0], second, &stops);
     let latest = source.put("w/a", "3");
-    let state = || command(&standby, "GET", "/debug/follow");
+    let state = || status(&standby);
     wait_until("the standby has all revisions", || state()["revision"] == latest);
-    let rejected = command(&standby, "POST", "/debug/take-over?without-source");
+    let rejected = take_over(&standby, &json!({ "without_source": true }));
     assert_eq!(rejected["refusals"].as_array().map(Vec::len), Some(1), "{rejected}");
     source.process.kill();
     let read = |at: usize, serializable: bool| {
@@ -428,7 +443,7 @@ fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     assert_eq!(txn(0), 200);
     assert_ne!(txn(-1), 200, "it is not read at one revision, so it could see half of an import");
     wait_until("the leader notices it", || state()["refusals"] != json!([]));
-    let report = command(&standby, "POST", "/debug/take-over?without-source");
+    let report = take_over(&standby, &json!({ "without_source": true }));
     assert_eq!((&report["revision"], &report["follows"]), (&json!(latest), &json!(false)));
     for at in 0..3 {
         wait_until("the member serves", || read(at, false).as_deref() == Some("3"));
@@ -460,13 +475,9 @@ fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
     put(source.place.client, b'a');
     let mut cluster = start_standby(&source, 3, &[]);
     let last = put(source.place.client, b'b');
-    wait_until("it has caught up", || {
-        command(&cluster, "GET", "/debug/follow")["revision"] == last
-    });
+    wait_until("it has caught up", || status(&cluster)["revision"] == last);
     assert_has(cluster.ports()[0], b'b');
-    wait_until("it takes over", || {
-        command(&cluster, "POST", "/debug/take-over")["follows"] == false
-    });
+    wait_until("it takes over", || take_over(&cluster, &json!({}))["follows"] == false);
     cluster.members[0].process.kill();
     cluster.restart(0);
     cluster.wait_ready(0);

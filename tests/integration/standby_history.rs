@@ -11,6 +11,8 @@ use crate::follow::{etcd, start_standby};
 use crate::standby_faults::{metric, standby, take_over};
 use std::time::Duration;
 
+const REPLACED: &str = "replaced this standby's data";
+
 fn status(port: u16) -> Result<String, String> {
     ctl::run(&[port], &["follow", "status"])
 }
@@ -91,7 +93,7 @@ fn a_source_with_another_history_is_never_followed_until_the_standby_is_seeded_a
 }
 
 #[test]
-fn a_reseeding_that_could_not_complete_deletes_nothing() {
+fn a_reseeding_needs_the_first_member_but_no_other() {
     let source = Server::start();
     let mut standby = start_standby(&source, 3, &[]);
     let ports = standby.ports();
@@ -106,12 +108,18 @@ fn a_reseeding_that_could_not_complete_deletes_nothing() {
     standby.restart(0);
     standby.wait_ready(0);
 
-    // A second reseeding of the others would leave the last member two clusters behind.
+    // A member that was down follows by itself.
+    let old = standby.status(2)["header"]["cluster_id"].clone();
     standby.members[2].process.kill();
-    wait_until("they are reseeded, but only once", || {
-        let text = ctl::run(&ports[..2], &["follow", "reseed", "--yes"]).expect_err("one is down");
-        text.contains("with only its endpoint")
-    });
+    let from = standby.members[1].process.output.text().len();
+    wait_until("it is accepted", || ctl::run(&ports[..2], &["follow", "reseed", "--yes"]).is_ok());
+    assert!(standby.members[1].process.output.wait_for(REPLACED, from));
+    standby.restart(2);
+    assert!(standby.members[2].process.output.wait_for(REPLACED, 0));
+    wait_for_revision(ports[2], source.put("key", "x"));
+    assert_ne!(standby.status(2)["header"]["cluster_id"], old);
+    let name = std::fs::read_to_string(format!("/proc/{}/comm", standby.members[2].process.child.id()));
+    assert_eq!(name.expect("it runs"), "cored\n", "a restart keeps the name");
 }
 
 #[test]
@@ -136,21 +144,57 @@ fn a_standby_that_may_not_copy_its_source_is_not_reseeded() {
 }
 
 #[test]
-fn a_standby_diverges_if_its_source_is_replaced_or_compacts_past_it() {
-    for is_replaced in [true, false] {
+fn a_standby_copies_a_source_that_has_compacted_past_it() {
+    let source = Server::start();
+    source.put("kept", "x");
+    source.put("deleted", "x");
+    let mut standby = start_standby(&source, 3, &["--follow-reads=local"]);
+    let ports = standby.ports();
+    let last = source.put("changed", "x");
+    ports.iter().for_each(|port| wait_for_revision(*port, last));
+    standby.members.iter_mut().for_each(|member| member.process.kill());
+    assert_eq!(source.call("/v3/kv/deleterange", &json!({ "key": b64("deleted") })).0, 200);
+    source.put("changed", "y");
+    let last = source.put("new", "x");
+    assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": last })).0, 200);
+    (0..3).for_each(|at| standby.restart(at));
+    for (member, port) in standby.members.iter().zip(&ports) {
+        assert!(member.process.output.wait_for(REPLACED, 0), "{}", member.process.output.text());
+        wait_for_revision(*port, last);
+    }
+    wait_until("it takes over", || ctl::run(&ports, &["follow", "take-over"]).is_ok());
+    assert_eq!(local_value(ports[2], "changed"), b64("y"));
+}
+
+/// The source accepts the connection for a snapshot, but cannot create one.
+#[test]
+fn a_standby_keeps_its_data_if_the_source_is_lost_while_it_is_copied() {
+    let mut source = Server::start();
+    let standby = standby(&[source.port()], &[]);
+    wait_for_revision(standby.port(), source.put("key", "x"));
+    let checkpoints = source.place.member().join("checkpoint");
+    std::fs::remove_dir_all(&checkpoints).expect("removed");
+    std::fs::write(&checkpoints, "").expect("a file in its place");
+    ctl::run(&[standby.port()], &["follow", "reseed", "--yes"]).expect("it starts");
+    assert!(standby.process.output.wait_for("this standby is being seeded again", 0));
+    source.process.kill();
+    take_over(&standby, &["--without-source", "--yes"]).expect("it takes over");
+    assert_eq!(standby.get("key").as_deref(), Some("x"));
+}
+
+/// A source that has lost its directory keeps its cluster ID, unless it gets another token.
+#[test]
+fn a_standby_diverges_if_its_source_is_replaced_even_if_that_has_compacted_past_it() {
+    for token in ["other", "etcd-cluster"] {
         let mut source = Server::start();
         let mut standby = standby(&[source.port()], &[]);
         wait_for_revision(standby.port(), source.put("key", "x"));
         standby.process.kill();
-        if is_replaced {
-            source.stop();
-            std::fs::remove_dir_all(source.place.data()).expect("removed");
-            source.restart_with(|command| _ = command.arg("--initial-cluster-token=other"));
-        }
-        let last = (0..3).map(|_| source.put("key", "x")).max();
-        if !is_replaced {
-            assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": last })).0, 200);
-        }
+        source.stop();
+        std::fs::remove_dir_all(source.place.data()).expect("removed");
+        source.restart_with(|command| _ = command.arg(format!("--initial-cluster-token={token}")));
+        let last = (0..3).map(|_| source.put("another key", "x")).max();
+        assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": last })).0, 200);
         let follow = format!("--follow=http://127.0.0.1:{}", source.port());
         standby.restart_with(|command| _ = command.arg(&follow));
         assert_diverged(standby.port());

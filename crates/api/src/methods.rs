@@ -49,6 +49,8 @@ pub enum Access {
     User,
     /// Users with the root role, which the leader must confirm.
     Root,
+    /// Like `Root`, but the source of a standby decides, also after a divergence.
+    Repair,
 }
 
 /// A method's largest request, after decompression.
@@ -245,4 +247,8 @@ table! {
 
     LimitSet:             Root    Names Admin Local     unary!(limit_set), "limit/set";
     LimitList:            Root    Small Admin Local     listing!(limit_list), "limit/list";
+
+    TakeOver:             Root    Small Admin Local     waits!(take_over), "standby/takeover";
+    Reseed:               Repair  Small Admin Local     waits!(reseed), "standby/reseed";
+    ReportBackup:         Root    Small Write Local     unary!(report_backup), "backup/report";
 }

@@ -57,9 +57,8 @@ pub trait Upstream: Debug + Send + Sync {
     /// Whether [`Upstream::lost`] would complete immediately.
     fn is_lost(&self) -> bool;
 
-    /// Restarts this member as part of a new standby with these `members`, given as for
-    /// `--initial-cluster`. Its data is deleted.
-    fn reseed(&self, members: String) -> BoxFuture<'static, Result<(), String>>;
+    /// Starts copying the source again, or says why that is not possible.
+    fn reseed(&self) -> BoxFuture<'static, Result<(), String>>;
 
     /// Runs an operator's command. Returns `None` if too many are queued.
     fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>>;

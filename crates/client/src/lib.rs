@@ -296,15 +296,10 @@ impl Client {
 
     /// Fetches `path` from the first endpoint over HTTP/1. Returns the headers and body.
     pub async fn page(&self, path: &str) -> Result<String, Error> {
-        self.page_as("GET", path, None).await
+        self.page_as(path, None).await
     }
 
-    async fn page_as(
-        &self,
-        verb: &str,
-        path: &str,
-        token: Option<String>,
-    ) -> Result<String, Error> {
+    async fn page_as(&self, path: &str, token: Option<String>) -> Result<String, Error> {
         let mut endpoint = self.endpoint(&self.settings.endpoints[0])?;
         if let Some(config) = &mut endpoint.tls {
             config.alpn_protocols.clear();
@@ -312,7 +307,7 @@ impl Client {
         let token = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
         let get = async {
             let mut socket = endpoint.dial().await?;
-            let head = format!("{verb} {path} HTTP/1.0\r\n{token}Content-Length: 0\r\n\r\n");
+            let head = format!("GET {path} HTTP/1.0\r\n{token}\r\n");
             socket.write_all(head.as_bytes()).await?;
             let mut page = Vec::new();
             socket.read_to_end(&mut page).await?;
@@ -323,16 +318,11 @@ impl Client {
 
     /// Fetches a JSON document from the first endpoint, authenticated as this client's user.
     pub async fn json(&self, path: &str) -> Result<serde_json::Value, Error> {
-        self.json_by("GET", path).await
-    }
-
-    /// Like [`Client::json`], with the given HTTP method.
-    pub async fn json_by(&self, verb: &str, path: &str) -> Result<serde_json::Value, Error> {
         let token = match &self.settings.credentials {
             Some(_) => self.connect(0).await?.1,
             None => self.settings.token.clone(),
         };
-        let page = self.page_as(verb, path, token).await?;
+        let page = self.page_as(path, token).await?;
         let (head, body) = page.split_once("\r\n\r\n").unwrap_or_default();
         let status = head.split(' ').nth(1).unwrap_or_default();
         let json: Option<serde_json::Value> = serde_json::from_str(body).ok();

@@ -170,6 +170,11 @@ kinds! {
         next: "Run `coredctl follow status`.",
         page: "../standby.md"
     }
+    SourceAcceptsWrites "source_accepts_writes" Impaired {
+        set: "the former source accepts writes", cleared: "the former source no longer accepts writes",
+        next: "Stop its members. Writes that clients have made there are missing here.",
+        page: "../standby.md#failover"
+    }
     UnknownAlarm "unknown_alarm" Impaired {
         set: "an alarm of an unknown type is raised", cleared: "the unknown alarm is gone",
         next: "Find the client that raised it, and run `coredctl alarm disarm`.",
@@ -179,6 +184,11 @@ kinds! {
         set: "another cluster has this one's name", cleared: "no other cluster with this name connects",
         next: "Decide which data to keep, stop the members of the other, and add them again with empty data directories.",
         page: "cluster.md#recover-from-quorum-loss"
+    }
+    Reseeding "reseeding" Warning {
+        set: "this standby is being seeded again", cleared: "this standby is no longer being seeded",
+        next: "Wait. The member keeps its data until the new copy is complete, so it needs room for both.",
+        page: "../standby.md#after-a-divergence"
     }
     PeerRejected "peer_rejected" Warning {
         set: "a connection between members is rejected", cleared: "the connection is no longer rejected",

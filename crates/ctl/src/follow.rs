@@ -7,6 +7,7 @@ use cored_client::Down;
 use cored_conditions::Kind;
 use cored_follow::fence;
 use cored_follow::survey::{ProbeResult, Prober as _, Seen, survey};
+use cored_proto::coredpb::{ReseedRequest, TakeOverRequest};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use cored_store::standby::State;
 use futures_lite::future::zip;
@@ -48,9 +49,9 @@ pub enum Follow {
         #[arg(long)]
         yes: bool,
     },
-    /// Deletes the data of all members, and copies the source again.
+    /// Copies the source again, and replaces the data of all members once the copy is complete.
     Reseed {
-        /// Do not ask before deleting the data.
+        /// Do not ask before replacing the data.
         #[arg(long)]
         yes: bool,
     },
@@ -58,30 +59,31 @@ pub enum Follow {
 
 impl Follow {
     pub async fn run(self, context: Context) -> Outcome {
-        let (verb, path) = match self {
-            Follow::Status => ("GET", STATUS_PATH),
+        let takeover = match self {
+            Follow::Status => None,
             Follow::Reseed { yes } => return reseed(&context, yes).await,
-            Follow::TakeOver { dry_run: true, .. } => ("GET", "/debug/follow?check"),
-            Follow::TakeOver { without_source: true, yes, .. } => {
-                confirm_loss(&context, yes).await?;
-                ("POST", "/debug/take-over?without-source")
+            Follow::TakeOver { dry_run, without_source, yes } => {
+                if without_source {
+                    confirm_loss(&context, yes).await?;
+                }
+                Some(TakeOverRequest { dry_run, without_source })
             }
-            Follow::TakeOver { .. } => ("POST", "/debug/take-over"),
         };
-        let report = request(&context, verb, path).await?;
+        let is_change = takeover.is_some_and(|it| !it.dry_run);
+        let report = request(&context, takeover).await?;
         if context.out.format() == Format::Json {
             context.out.json(&report)?;
         } else {
-            show(&context, &report, verb == "POST")?;
+            show(&context, &report, is_change)?;
         }
-        if let Some(fence) = report["fence"].as_str().filter(|_| verb == "POST") {
+        if let Some(fence) = report["fence"].as_str().filter(|_| is_change) {
             lift_fence(&context, &report, fence).await?;
         }
         let rejections = report["refusals"].as_array().map_or(0, Vec::len);
-        if rejections > 0 && !matches!(self, Follow::Status) {
+        if rejections > 0 && takeover.is_some() {
             return Err(Failure::new(Code::Error, "the cluster is not ready to take over"));
         }
-        if let Some(state) = state(&report).filter(|it| !it.is_healthy() && path == STATUS_PATH) {
+        if let Some(state) = state(&report).filter(|it| !it.is_healthy() && takeover.is_none()) {
             return Err(Failure::new(
                 Code::Error,
                 format!("the standby's state is {}", state.name()),
@@ -107,7 +109,7 @@ fn state(report: &Value) -> Option<State> {
 /// Looks at the source from this machine, which may reach more of it than the standby does, and asks
 /// the operator. The standby then does the same.
 async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
-    let (client, report) = (context.client()?, request(context, "GET", STATUS_PATH).await?);
+    let (client, report) = (context.client()?, request(context, None).await?);
     if report["follows"] == false {
         return Ok(());
     }
@@ -148,83 +150,48 @@ async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
     }
 }
 
-/// Tells every member to restart without its data. Members that have already done so are left alone,
-/// so it can be run again for one that was down.
+/// Tells the member whose name sorts first to copy the source. The others follow by themselves.
 async fn reseed(context: &Context, has_yes: bool) -> Outcome {
-    let (client, report) = (context.client()?, request(context, "GET", STATUS_PATH).await?);
+    let (client, report) = (context.client()?, request(context, None).await?);
     if report["follows"] == false {
         return Err(Failure::new(Code::Error, "the cluster is not a standby"));
     }
-    let listed = client.call(&MemberListRequest::default()).await?;
-    let clients = reach_members(&client, &listed.members).await?;
+    let members = client.call(&MemberListRequest::default()).await?.members;
+    let first = reach_first(&client, &members).await?;
     show(context, &report, true)?;
     context.out.flush()?;
     if report["source_serves"] != true {
         let text = "the standby cannot read its source, so it may have the only copy of the data";
         return Err(Failure::new(Code::Error, text));
     }
-    let question = "This deletes the standby's data, which may have writes that the source has lost. Continue?";
+    let question = "This replaces the standby's data, which may have writes that the source has lost. Continue?";
     terminal::confirm(has_yes, question)?;
-    let urls = |it: &Member| {
-        it.peer_ur_ls.iter().map(|url| format!("{}={url}", it.name)).collect::<Vec<_>>()
-    };
-    let members = listed.members.iter().flat_map(urls).collect::<Vec<_>>().join(",");
-    let members: String = members.bytes().map(|byte| format!("%{byte:02x}")).collect();
-    let header = listed.header.unwrap_or_default();
-    let path = format!("/debug/reseed?cluster={}&members={members}", header.cluster_id);
-    let post = async |client: &Client| {
-        client.json_by("POST", &path).await.map_err(|error| error.to_string())
-    };
-    let mut outcome = Ok(());
-    for (member, result) in
-        listed.members.iter().zip(cored_follow::all(clients.iter().map(&post)).await)
-    {
-        match result {
-            Ok(_) => {
-                context.out.line(format_args!("{} restarts without its data.", member.name))?
-            }
-            Err(error) if error.ends_with("belongs to another cluster now") => {
-                context.out.line(format_args!("{} has been reseeded already.", member.name))?;
-            }
-            Err(error) => {
-                eprintln!("{} was not reseeded: {error}", member.name);
-                let text = "run this command again at each member that still has the old data";
-                outcome = Err(Failure::new(Code::Error, text));
-            }
-        }
-    }
-    outcome
+    first.call(&ReseedRequest {}).await?;
+    context.out.line(
+        "The standby is copying its source, and keeps its data until that is complete. Then each \
+         member restarts. See `coredctl follow status`.",
+    )
 }
 
-/// Returns a client for each member. Fails if reseeding them would leave no working standby.
-async fn reach_members(client: &Client, members: &[Member]) -> Result<Vec<Client>, Failure> {
-    if let Some(other) = members.iter().find(|it| it.is_learner || it.client_ur_ls.is_empty()) {
-        return Err(Failure::Rejected(format!(
-            "{} is a learner or has not started in this cluster. If it missed a reseeding, run this \
-             command with only its endpoint. Otherwise remove it first",
-            label(other)
-        )));
-    }
-    let (endpoints, list) = (&client.settings().endpoints, MemberListRequest::default());
+/// Returns a client for the member that copies the source.
+async fn reach_first(client: &Client, members: &[Member]) -> Result<Client, Failure> {
+    let named = members.iter().filter(|it| !it.client_ur_ls.is_empty());
+    let Some(first) = named.min_by_key(|it| &it.name) else {
+        return Err(Failure::Rejected("no member has started".into()));
+    };
+    let list = MemberListRequest::default();
+    // The endpoints reach a member also if its advertised URL does not.
+    let urls = [&client.settings().endpoints[..], &first.client_ur_ls].concat();
     let identify =
         async |url: &String| Some(client.only(url).probe(&list).await.ok()?.header?.member_id);
-    let ids = cored_follow::all(endpoints.iter().map(&identify)).await;
-    // The endpoints reach a member also if its advertised URL does not.
-    let reach = |member: &Member| match ids.iter().position(|id| *id == Some(member.id)) {
-        Some(at) => client.only(&endpoints[at]),
-        None => client.only(&member.client_ur_ls[0]),
-    };
-    // Without a quorum, the first member may be waiting for the others after an earlier run.
-    if let Some(first) = members.iter().min_by_key(|it| &it.name)
-        && let Err(down) = reach(first).probe(&list).await
-        && client.call(&MemberListRequest { linearizable: true }).await.is_ok()
-    {
-        return Err(Failure::Rejected(format!(
-            "{} must copy the source for the others, but it {down}. Start it, or remove it first",
-            first.name
-        )));
+    let ids = cored_follow::all(urls.iter().map(&identify)).await;
+    match ids.iter().position(|id| *id == Some(first.id)) {
+        Some(at) => Ok(client.only(&urls[at])),
+        None => Err(Failure::Rejected(format!(
+            "{} must copy the source for the others, but does not respond. Start it, or remove it first",
+            label(first)
+        ))),
     }
-    Ok(members.iter().map(reach).collect())
 }
 
 /// Clears the alarm of a failed takeover, which the standby could not clear itself.
@@ -238,8 +205,16 @@ async fn lift_fence(context: &Context, report: &Value, fence: &str) -> Outcome {
     Ok(())
 }
 
-/// Returns a status from any member, and any other report from the leader.
-async fn request(context: &Context, verb: &str, path: &str) -> Result<Value, Failure> {
+async fn request_at(
+    member: &Client,
+    takeover: Option<TakeOverRequest>,
+) -> Result<Value, crate::client::Error> {
+    let Some(takeover) = takeover else { return member.json(STATUS_PATH).await };
+    Ok(member.call(&takeover).await?.report.parse().unwrap_or_default())
+}
+
+/// Returns a status from any member, or the report of a `takeover` from the leader.
+async fn request(context: &Context, takeover: Option<TakeOverRequest>) -> Result<Value, Failure> {
     let client = context.client()?;
     let mut patient = client.settings().clone();
     if !context.has_command_timeout() {
@@ -253,17 +228,20 @@ async fn request(context: &Context, verb: &str, path: &str) -> Result<Value, Fai
         let member = client.only(&url);
         let (version, conditions) = zip(member.json("/version"), probe::conditions(&member)).await;
         let report = match version {
-            Ok(_) => patient.only(&url).json_by(verb, path).await,
+            Ok(_) => request_at(&patient.only(&url), takeover).await,
             Err(error) => Err(error),
         };
-        let starting =
-            conditions.into_iter().flatten().find(|it| it["name"] == Kind::Starting.name());
-        if let (Err(_), Some(starting)) = (&report, starting) {
-            failures.push(starting["cause"].as_str().unwrap_or_default().to_owned());
+        let cause_of = |kind: Kind| {
+            let found = conditions.iter().flatten().find(|it| it["name"] == kind.name());
+            found.and_then(|it| it["cause"].as_str())
+        };
+        if let (Err(_), Some(starting)) = (&report, cause_of(Kind::Starting)) {
+            failures.push(starting.to_owned());
             continue;
         }
         match report {
-            Ok(report) if report["follows"] == false || state(&report).is_some() => {
+            Ok(mut report) if report["follows"] == false || state(&report).is_some() => {
+                report["reseeding"] = cause_of(Kind::Reseeding).into();
                 return Ok(report);
             }
             Ok(_) => {
@@ -342,7 +320,9 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     for rejection in &rejections {
         out.line(format_args!("blocked   {rejection}"))?;
     }
-    if state(report) == Some(State::Diverged) {
+    if let Some(progress) = report["reseeding"].as_str() {
+        out.line(format_args!("reseeding {progress}"))?;
+    } else if state(report) == Some(State::Diverged) {
         out.line("next      coredctl follow reseed")?;
     } else if let Some(reason) = report["reason"].as_str().filter(|it| !rejections.contains(it)) {
         out.line(format_args!("blocked   {reason}"))?;

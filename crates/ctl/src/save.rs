@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use cored_client::snapshot::{self, Error, Format};
+use cored_proto::coredpb::ReportBackupRequest;
 
 use super::client::Client;
 use super::failure::Failure;
@@ -28,10 +29,10 @@ pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String
     Ok(version)
 }
 
-/// Tells the endpoints' metrics that a backup or an archive is up to date. etcd has no such page, and
-/// the backup is good without it, so errors are ignored.
+/// Tells the endpoints' metrics that a backup or an archive is up to date. etcd has no such method,
+/// and the backup is good without it, so errors are ignored.
 pub async fn report_backup(client: &Client) {
     for endpoint in &client.settings().endpoints {
-        let _ = client.only(endpoint).json_by("POST", "/debug/archived").await;
+        let _ = client.only(endpoint).call(&ReportBackupRequest {}).await;
     }
 }

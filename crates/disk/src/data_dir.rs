@@ -265,6 +265,12 @@ impl DataDirectory {
         write(&OsFileSystem, &self.path, &self.identity).map_err(failed)
     }
 
+    /// Sets [`Identity::directory_id`] of a directory without data, without writing the file.
+    pub fn set_directory_id(&mut self, directory_id: u64) {
+        assert!(!self.has_data(), "a member that has voted keeps its directory ID");
+        self.identity.directory_id = directory_id;
+    }
+
     /// Sets [`Identity::checkpoint`], without writing the file.
     pub fn note_checkpoint(&mut self) {
         self.identity.checkpoint = true;

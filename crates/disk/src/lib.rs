@@ -17,6 +17,7 @@
 //! verify, dump     check and print the directory of a stopped member
 //! error            errors and their exit codes     file_system  real or simulated files
 //! pacing           divides a disk that limits its operations
+//! replacement      a standby's new data, beside the old
 //! owner            gives the files of a tool to the directory's owner
 //! ```
 
@@ -33,6 +34,7 @@ pub mod initial_cluster;
 pub mod logs;
 mod owner;
 pub mod pacing;
+pub mod replacement;
 pub mod restore;
 pub mod sizing;
 pub mod survivor;

@@ -32,6 +32,8 @@ use cored_config::Config;
 use cored_engine::checkpoint_format::last_version;
 use cored_engine::lane::LogRecord;
 use cored_store::format_version::ClusterVersion;
+use cored_store::redo::{Control, Reader, Record, RecordRef};
+use cored_store::standby::StandbyChange;
 use cored_wal::Options;
 use cored_wal::disk::direct::IoBackend;
 
@@ -97,18 +99,48 @@ pub(crate) fn cluster_version(
     identity: &Identity,
     path: &Path,
 ) -> Result<Option<ClusterVersion>, Error> {
-    // The first log has lane 0, and so all control records.
-    let Some(log) = identity.logs.clone().next() else { return Ok(None) };
+    let mut last = None;
+    visit_controls(identity, path, |records| last = last_version(records).or(last))?;
+    Ok(last)
+}
+
+/// Whether the logs in `path` end with the record of a takeover, committed or not. A later record
+/// of the standby shows that a new leader has discarded it. Modifies nothing.
+pub(crate) fn has_promotion(identity: &Identity, path: &Path) -> Result<bool, Error> {
+    let mut is_found = false;
+    visit_controls(identity, path, |records| {
+        if let Some(last) = standby_changes(records).last() {
+            is_found = last == StandbyChange::Promote;
+        }
+    })?;
+    Ok(is_found)
+}
+
+/// The changes to a standby's state in these redo records.
+pub(crate) fn standby_changes(records: &[u8]) -> impl Iterator<Item = StandbyChange> {
+    let mut reader = Reader::new(records);
+    std::iter::from_fn(move || reader.record().ok()?).filter_map(|record| match record {
+        RecordRef::Other(Record::Control { control: Control::Standby(change), .. }) => Some(change),
+        _ => None,
+    })
+}
+
+/// Calls `visit` with the redo records of each entry in the log that has the control records.
+fn visit_controls(
+    identity: &Identity,
+    path: &Path,
+    mut visit: impl FnMut(&[u8]),
+) -> Result<(), Error> {
+    // The first log has lane 0.
+    let Some(log) = identity.logs.clone().next() else { return Ok(()) };
     let directory = WalDirectory::open(path, IoBackend::Threads)?;
     startup::check_generation(&directory, identity)?;
-    let mut last = None;
     let read = directory.verify(log, identity.owner(), |record| {
         if let Ok(record) = LogRecord::decode(record.kind, record.payload) {
-            last = last_version(&record.body).or(last);
+            visit(&record.body);
         }
     });
-    read.map_err(|source| Error::Log { log, source })?;
-    Ok(last)
+    read.map(drop).map_err(|source| Error::Log { log, source })
 }
 
 /// A random value that is mixed into the checksums of new segments, so that a client cannot write a

@@ -4,6 +4,7 @@
 //! monitor      every member probes each endpoint of the source with linearizable reads
 //! replicator   the leader watches all source keys and imports each revision under the same number
 //! verify       after each reconnection, it checks that the source still has the same history
+//! lineage      whether a source that has compacted past the standby may be copied again
 //! leases       it polls leases, limits and compactions, which a watch does not report
 //! users        it copies users and roles again when they change
 //! takeover     stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
@@ -21,6 +22,7 @@
 
 pub mod fence;
 mod leases;
+pub mod lineage;
 mod monitor;
 mod replicator;
 pub mod survey;
@@ -39,7 +41,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_proto::history::{self, Step};
 use cored_store::auth::Store;
 use cored_store::limits::Limits;
-use cored_store::standby::SourceRecord;
+use cored_store::standby::{OUTRUN, SourceRecord};
 use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use futures_lite::future::or;
@@ -153,6 +155,12 @@ pub enum Error {
     /// The source does not continue the history that was copied from it, and never will.
     #[error("{0}")]
     Diverged(String),
+    /// The source has compacted revisions that the copy needs, as the text says.
+    #[error("{0}")]
+    Compacted(String),
+    /// Likewise, and it is known to continue the copy's history.
+    #[error("{OUTRUN}")]
+    Outrun,
     /// The source has compacted this revision before it could be compared. Its watch may still have
     /// all later ones.
     #[error("the source compacted revision {0} while it was being compared")]
@@ -169,9 +177,8 @@ impl From<history::Error> for Error {
         use history::Error::{Call, Compacted, Differs, WentBack};
         match error {
             Call(error) => Error::Source(error),
-            Compacted { .. } | WentBack { .. } | Differs { .. } => {
-                Error::Diverged(error.to_string())
-            }
+            Compacted { .. } => Error::Compacted(error.to_string()),
+            WentBack { .. } | Differs { .. } => Error::Diverged(error.to_string()),
             error => Error::Revisions(error),
         }
     }

@@ -28,7 +28,7 @@ use super::monitor::Source;
 use super::verify::{Replica, verify};
 use super::{
     Command, EngineReply, Environment, Error, Feed, OperatorRequest, Options, PendingUsers,
-    Remote as _, until,
+    Remote as _, lineage, until,
 };
 
 /// Limits on one import batch. The byte limit is soft.
@@ -117,6 +117,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
             if !self.follows {
                 break;
             }
+            let error = self.classify(error).await;
             let (text, delay) = match &error {
                 Error::Own(request::Error::NoLeader) => (String::new(), LEADER_POLL_INTERVAL),
                 error => (error.to_string(), POLL_INTERVAL),
@@ -135,12 +136,28 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.record.state(self.follows, self.environment.unix_ms())
     }
 
+    /// Finds out whether a source that has compacted past this standby is only further ahead.
+    async fn classify(&mut self, error: Error) -> Error {
+        let Error::Compacted(text) = error else { return error };
+        let (source, at) = (self.source, self.revision);
+        let mut checked = lineage::check_identity(source, &self.record).await;
+        if checked.is_ok() && !self.record.is_outrun() {
+            checked = lineage::check_keys(source, self, at).await;
+        }
+        match checked {
+            Ok(()) => Error::Outrun,
+            Err(Error::Diverged(why)) => Error::Diverged(format!("{text}, and {why}")),
+            Err(error) => error,
+        }
+    }
+
     /// Tells all members that replication has diverged, or has failed more than once.
     async fn record_failure(&mut self, error: &Error) {
         self.failures += 1;
         let progress = match error {
             Error::Diverged(reason) => Progress::Diverged(reason.clone()),
             Error::Own(_) => return self.failures = 0,
+            Error::Outrun => Progress::Failing(error.to_string()),
             _ if self.failures == 1 => return,
             error => Progress::Failing(error.to_string()),
         };
@@ -281,7 +298,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
     }
 
     pub(super) async fn list_source_members(&mut self) -> Result<(), Error> {
-        let urls = |pb::Member { peer_ur_ls, client_ur_ls, .. }| pb::Member {
+        let urls = |pb::Member { id, peer_ur_ls, client_ur_ls, .. }| pb::Member {
+            id,
             peer_ur_ls,
             client_ur_ls,
             ..<_>::default()
@@ -372,7 +390,7 @@ impl<'a, E: Environment> Replicator<'a, E> {
             self.verify().await.map_err(|error| match error {
                 // Nothing unverified may be imported, so there is no later revision to compare.
                 Error::Overtaken(at) => {
-                    Error::Diverged(format!("the source has compacted past revision {at}"))
+                    Error::Compacted(format!("the source has compacted past revision {at}"))
                 }
                 error => error,
             })?;

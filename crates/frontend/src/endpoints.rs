@@ -27,9 +27,6 @@ const HTML: &str = "text/html; charset=utf-8";
 const JSON: &str = "application/json; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
-/// These endpoints have side effects, so they require a POST that is not cross-site.
-const CHANGING_PATHS: [&str; 3] = ["/debug/take-over", "/debug/reseed", "/debug/archived"];
-
 pub(super) const INDEX_HTML: &str = include_str!("page.html");
 
 /// The page's content security policy: only its own script and styles, and connections only to this
@@ -73,13 +70,6 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
 ) -> Response<Body> {
     // No endpoint has a use for the body, but only its end shows that the request is well-formed.
     discard(request.body_mut()).await;
-    let changes = CHANGING_PATHS.contains(&path);
-    if changes
-        && (request.method() != Verb::POST
-            || cross_site::is_cross_site(request.headers(), request.uri()))
-    {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-    }
     // A connection's credit is checked once per poll, and nothing else here need wait. One poll could
     // therefore render a page for each of many pipelined requests.
     yield_now().await;
@@ -103,7 +93,7 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
     };
     match page {
         None => not_found(),
-        Some(_) if request.method() != Verb::GET && path != "/metrics" && !changes => {
+        Some(_) if request.method() != Verb::GET && path != "/metrics" => {
             let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
             response

@@ -244,9 +244,13 @@ impl Source {
             }
             Method::LimitList => Vec::new(),
             Method::MemberList => {
-                let member =
-                    |url: &str| pb::Member { client_ur_ls: vec![url.to_owned()], ..<_>::default() };
-                pb::MemberListResponse { header, members: URLS.map(member).into() }.encode_to_vec()
+                let member = |(id, url): (u64, &str)| pb::Member {
+                    id,
+                    client_ur_ls: vec![url.to_owned()],
+                    ..<_>::default()
+                };
+                let members = (1..).zip(URLS).map(member).collect();
+                pb::MemberListResponse { header, members }.encode_to_vec()
             }
             other => unreachable!("a replicator does not call {other:?}"),
         })

@@ -52,6 +52,9 @@ impl Release {
     /// supported.
     pub const OLDEST: Release = V0_4;
 
+    /// The first release whose standby members follow a peer that was reseeded.
+    pub const WITH_SUCCESSORS: Release = V0_5;
+
     /// All releases that can be in a cluster, oldest first.
     const ALL: &'static [Release] = &[V0_4, V0_5];
 

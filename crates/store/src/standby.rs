@@ -8,6 +8,10 @@ use cored_proto::etcdserverpb as pb;
 /// A standby that has not been caught up for this long is stalled.
 const STALLED_MS: u64 = 10_000;
 
+/// The reason for which replication fails, if the members should copy the source again by themselves.
+pub const OUTRUN: &str = "the source has compacted revisions that this standby lacks, so the member \
+    whose name sorts first copies it again";
+
 /// The lower 16 bits of every fence's member ID.
 const FENCE_MARK: u64 = 0xfe2c;
 
@@ -61,7 +65,7 @@ pub struct SourceRecord {
     /// The standby has everything that the source had at this Unix time. 0 if it never had.
     pub caught_up_ms: u64,
     pub progress: Progress,
-    /// The source's members as last seen, with their URLs only.
+    /// The source's members as last seen, with their IDs and URLs only. 0.4 records no IDs.
     pub members: Vec<pb::Member>,
 }
 
@@ -130,6 +134,11 @@ impl SourceRecord {
             Progress::Failing(reason) | Progress::Diverged(reason) => Some(reason),
             Progress::Replicating | Progress::TakingOver => None,
         }
+    }
+
+    /// Whether the source continues the standby's history, but no longer has its next revision.
+    pub fn is_outrun(&self) -> bool {
+        matches!(&self.progress, Progress::Failing(reason) if reason == OUTRUN)
     }
 
     pub fn has_diverged(&self) -> bool {

@@ -21,7 +21,7 @@ use crate::common::{TIMEOUT, grpc};
 pub const KEY: &str = "secret";
 
 /// The routes that are not in the table of methods. Those of a standby are 404 elsewhere.
-const PAGES: [(&str, &str); 10] = [
+const PAGES: [(&str, &str); 7] = [
     ("GET", "/v3/kv/raw/secret"),
     ("PUT", "/v3/kv/raw/secret"),
     ("DELETE", "/v3/kv/raw/secret"),
@@ -29,9 +29,6 @@ const PAGES: [(&str, &str); 10] = [
     ("GET", "/debug/slow"),
     ("GET", "/debug/pprof/profile?seconds=1"),
     ("GET", "/debug/follow"),
-    ("POST", "/debug/archived"),
-    ("POST", "/debug/take-over"),
-    ("POST", "/debug/reseed"),
 ];
 
 /// Any other outcome, even an error such as "member not found", shows that a call was let through.

@@ -168,6 +168,7 @@ impl Api {
             Access::Checked => Ok(Some(self.queue.auth()?.permit())),
             Access::User => Box::pin(self.authorize_user(call, who)).await.map(Some),
             Access::Root => Box::pin(self.authorize_root(call, who)).await.map(Some),
+            Access::Repair => Box::pin(self.authorize_repair(call, who)).await.map(Some),
         }
     }
 
@@ -203,7 +204,7 @@ impl Api {
         self.confirm_root(caller, permitted?).await
     }
 
-    /// Like [`Api::authorize_root`], for the pages that diagnose and reseed a standby. They must work
+    /// Like [`Api::authorize_root`], to diagnose and reseed a standby. That must work
     /// after a divergence and without a quorum, as long as the source responds.
     pub(crate) async fn authorize_repair(
         &self,

@@ -3,9 +3,7 @@
 //! - `/debug/hot`: the most requested keys, as JSON.
 //! - `/debug/slow`: the slowest requests, as JSON.
 //! - `/debug/pprof/profile`: a CPU profile.
-//! - `/debug/follow` and `/debug/take-over`: see [`Command`].
-//! - `/debug/reseed?cluster=ID&members=LIST`: restarts a member of this standby without its data.
-//! - `/debug/archived`: tells the metrics that an archive or a native backup is up to date.
+//! - `/debug/follow`: the state of a standby, as JSON.
 //!
 //! Keys and addresses are sensitive, so these require the root role if auth is enabled.
 
@@ -36,51 +34,27 @@ impl Api {
         caller: &Caller,
     ) -> Option<Page> {
         let profile = self.settings.profile.filter(|_| name == "pprof/profile");
-        let command = self.settings.source.as_ref().and_then(|_| follow_command(name, query));
-        if profile.is_none()
-            && command.is_none()
-            && !matches!(name, "hot" | "slow" | "reseed" | "archived")
-        {
+        let source = self.settings.source.as_ref().filter(|_| name == "follow");
+        if profile.is_none() && source.is_none() && !matches!(name, "hot" | "slow") {
             return None;
         }
         let (status, body) = match self.check_operator(name, caller).await {
             Ok(()) if name == "hot" => (200, self.hot_page(query)),
             Ok(()) if name == "slow" => (200, self.slow_page(query)),
-            Ok(()) if name == "archived" => {
-                self.note_backup();
-                (200, json!({}))
-            }
-            Ok(()) if name == "reseed" => match self.reseed(query).await {
-                Ok(()) => (200, json!({})),
-                Err(message) => {
-                    rejection(&Status { code: Code::FailedPrecondition, message: message.into() })
-                }
-            },
-            Ok(()) => match (command, &self.settings.source) {
-                (Some(command), Some(source)) => match source.command(command).await {
+            Ok(()) => match source {
+                Some(source) => match source.command(Command::Status).await {
                     Some(report) => (200, report),
                     None => rejection(&Status::TOO_MANY_REQUESTS),
                 },
-                _ => return Some(profile_page(profile?, query).await),
+                None => return Some(profile_page(profile?, query).await),
             },
             Err(status) => rejection(&status),
         };
         Some(Page { status, content_type: JSON, body: body.to_string().into() })
     }
 
-    async fn reseed(&self, query: &str) -> Result<(), String> {
-        let source = self.followed().ok_or("this cluster is not a standby")?;
-        // The other members may have been reseeded by an earlier run of the command.
-        if values(query, "cluster").next() != Some(self.queue.identity().cluster_id.to_string()) {
-            return Err("this member belongs to another cluster now".into());
-        }
-        source.reseed(values(query, "members").next().unwrap_or_default()).await
-    }
-
     /// Checks that the caller has the root role. Unlike the JSON gateway, this accepts client
     /// certificates, because root may have no password.
-    ///
-    /// A takeover and a reseeding are always audited. The other endpoints are polled.
     async fn check_operator(&self, name: &str, caller: &Caller) -> Result<(), Status> {
         // Tools poll these pages on all members, and should not have to wait for a lost quorum.
         let is_polled = matches!(name, "hot" | "slow");
@@ -94,15 +68,10 @@ impl Api {
         let mut operator = Caller { json: false, ..caller.clone() }.into();
         let who = self.identify_first(&mut operator, false).await;
         let checked = match name {
-            "follow" | "reseed" => self.authorize_repair(&operator, &who).await.map(drop),
+            "follow" => self.authorize_repair(&operator, &who).await.map(drop),
             _ => self.authorize_root(&operator, &who).await.map(drop),
         };
-        let (method, is_admin) = match name {
-            "take-over" => ("/debug/take-over", true),
-            "reseed" => ("/debug/reseed", true),
-            _ => ("/debug", false),
-        };
-        if let Some(mut entry) = self.audit_action(method, caller, who.user(), is_admin) {
+        if let Some(mut entry) = self.audit_action("/debug", caller, who.user(), false) {
             entry.finish_stream(&checked);
         }
         checked
@@ -145,18 +114,6 @@ impl Api {
             found.truncate(limit);
         }
         json!({ "requests": found.iter().map(request).collect::<Vec<_>>() })
-    }
-}
-
-/// Parses a `follow` or `take-over` request. The frontend accepts the latter only as a POST.
-fn follow_command(name: &str, query: &str) -> Option<Command> {
-    let has = |name| values(query, name).next().is_some();
-    match name {
-        "follow" if has("check") => Some(Command::Check),
-        "follow" => Some(Command::Status),
-        "take-over" if has("without-source") => Some(Command::WithoutSource),
-        "take-over" => Some(Command::TakeOver),
-        _ => None,
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use cored_conditions::Kind;
 use cored_engine::request::{self, CheckpointResult, Request};
 use cored_proto::backup::Format;
-use cored_proto::etcdserverpb as pb;
+use cored_proto::{coredpb, etcdserverpb as pb};
 use sha2::{Digest, Sha256};
 
 use crate::call::Call;
@@ -40,8 +40,17 @@ pub trait Backup {
 
 impl Api {
     /// Notes that a backup or an archive has all data up to now.
-    pub(crate) fn note_backup(&self) {
+    fn note_backup(&self) {
         self.metrics.backup_s.set(cored_os::unix_ms() / 1000);
+    }
+
+    pub(crate) async fn report_backup(
+        &self,
+        _: &Call,
+        _: coredpb::ReportBackupRequest,
+    ) -> Result<coredpb::ReportBackupResponse, Status> {
+        self.note_backup();
+        Ok(coredpb::ReportBackupResponse { header: Some(self.queue.header(0)) })
     }
 
     /// Takes a checkpoint and streams it at the client's pace.

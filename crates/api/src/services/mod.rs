@@ -16,4 +16,5 @@ mod limits;
 mod lock;
 pub(crate) mod maintenance;
 mod quota;
+mod standby;
 mod watch;

@@ -134,7 +134,7 @@ impl World {
             let (follows, epoch, users) =
                 (core.engine.follows(), core.engine.term(), core.engine.auth().cloned());
             let source = Arc::clone(&core.engine.control().standby.source);
-            if source.has_diverged() && !following.source.borrow().is_lost {
+            if (source.has_diverged() || source.is_outrun()) && !following.source.borrow().is_lost {
                 following.has_false_divergence |= !following.source.borrow().is_broken();
                 // The operator gives the source up, and takes over without it.
                 following.source.borrow_mut().apply_break(Break::Lost);
