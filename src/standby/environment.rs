@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use cored_client::revisions::{self, KnownRevision, Revisions, Step};
 use cored_client::{Call, Client, Down, Error, Settings, probe_peer};
+use cored_conditions::{Finding, Kind, of_member};
 use cored_engine::request::Request;
 use cored_follow::survey::Prober;
 use cored_follow::{EngineReply, Environment, Feed, PendingUsers, Remote, SourceState};
@@ -118,6 +119,10 @@ impl Environment for Network {
         }
         self.term.send_if_modified(|term| std::mem::replace(term, state.term) != state.term);
         self.state.send_replace(state.clone());
+    }
+
+    fn report_return(&self, cause: String) {
+        of_member().note(Finding::new(Kind::SourceIsBack, cause));
     }
 }
 

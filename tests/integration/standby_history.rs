@@ -118,7 +118,8 @@ fn a_reseeding_needs_the_first_member_but_no_other() {
     assert!(standby.members[2].process.output.wait_for(REPLACED, 0));
     wait_for_revision(ports[2], source.put("key", "x"));
     assert_ne!(standby.status(2)["header"]["cluster_id"], old);
-    let name = std::fs::read_to_string(format!("/proc/{}/comm", standby.members[2].process.child.id()));
+    let name =
+        std::fs::read_to_string(format!("/proc/{}/comm", standby.members[2].process.child.id()));
     assert_eq!(name.expect("it runs"), "cored\n", "a restart keeps the name");
 }
 
@@ -331,5 +332,37 @@ fn a_standby_is_backed_up_without_its_source() {
     let file = directory.path().join("backup").display().to_string();
     wait_until("it is saved", || ctl::run(&[standby.port()], &["snapshot", "save", &file]).is_ok());
     let shown = ctl::run(&[standby.port()], &["snapshot", "status", &file, "-w", "fields"]);
-    assert!(shown.as_ref().is_ok_and(|it| it.contains(&format!("\"Revision\" : {last}"))), "{shown:?}");
+    assert!(
+        shown.as_ref().is_ok_and(|it| it.contains(&format!("\"Revision\" : {last}"))),
+        "{shown:?}"
+    );
+}
+
+#[test]
+fn a_lost_source_is_fenced_when_it_comes_back_but_a_successor_in_its_place_is_not() {
+    let mut source = Server::start();
+    let mut standby = standby(&[source.port()], &[]);
+    wait_for_revision(standby.port(), source.put("key", "x"));
+    source.process.kill();
+    take_over(&standby, &["--without-source", "--yes"]).expect("it takes over");
+    standby.process.kill();
+    let follow = format!("--follow=http://127.0.0.1:{}", source.port());
+    standby.restart_with(|command| _ = command.arg(&follow));
+    source.restart();
+    assert!(standby.process.output.wait_for("is fenced now", 0));
+    assert!(source.http().put("key", "lost").expect("a response").is_err());
+
+    // The old machine becomes the next standby, with its old cluster ID, and takes over in turn.
+    standby.process.kill();
+    source.process.kill();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    standby.restart_with(|command| _ = command.arg(&follow));
+    let back = format!("--follow=http://127.0.0.1:{}", standby.port());
+    source.restart_with(|command| _ = command.arg(&back));
+    wait_for_revision(source.port(), standby.put("key", "y"));
+    standby.process.kill();
+    take_over(&source, &["--without-source", "--yes"]).expect("it takes over");
+    standby.restart_with(|command| _ = command.arg(&follow));
+    assert!(source.process.output.wait_for("is fenced now", 0));
+    source.put("key", "z");
 }

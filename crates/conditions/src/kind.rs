@@ -170,9 +170,9 @@ kinds! {
         next: "Run `coredctl follow status`.",
         page: "../standby.md"
     }
-    SourceAcceptsWrites "source_accepts_writes" Impaired {
-        set: "the former source accepts writes", cleared: "the former source no longer accepts writes",
-        next: "Stop its members. Writes that clients have made there are missing here.",
+    SourceIsBack "source_is_back" Impaired {
+        set: "the source that was lost is running again", cleared: "the former source is gone",
+        next: "Save the writes that only it has, and then stop its members.",
         page: "../standby.md#failover"
     }
     UnknownAlarm "unknown_alarm" Impaired {

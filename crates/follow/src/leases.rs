@@ -27,7 +27,7 @@ pub const RECHECKED_AT_TAKEOVER: usize = 4096;
 const LOOKUPS_MAX: usize = 64;
 
 /// How often the former source is checked for renewals. The shortest TTL is four times as long.
-const GUARD_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const GUARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A lease whose remaining time has been below a second for this long has expired.
 const EXPIRED_AFTER: Duration = Duration::from_secs(2);
@@ -116,19 +116,10 @@ impl<E: Environment> Replicator<'_, E> {
 
     /// After the takeover, renews here what the former source renews. A fenced etcd keeps doing that
     /// for clients that have not moved, and they would otherwise lose their locks without knowing.
-    /// Every member does this, so it needs no leader. Completes once the source has no live lease.
-    pub(super) async fn guard_leases(&mut self) {
-        let mut alive_at = BTreeMap::new();
-        while self.record.cluster_id != 0
-            && !matches!(self.renew_as_source(&mut alive_at).await, Ok(0))
-        {
-            self.environment.sleep_until(self.environment.now() + GUARD_INTERVAL).await;
-        }
-    }
-
+    ///
     /// Returns how many of this cluster's leases the source may still renew. `alive_at` has the time at
     /// which each was last seen with a second or more left there.
-    async fn renew_as_source(
+    pub(super) async fn renew_as_source(
         &mut self,
         alive_at: &mut BTreeMap<LeaseId, Duration>,
     ) -> Result<usize, Error> {

@@ -8,6 +8,7 @@
 //! leases       it polls leases, limits and compactions, which a watch does not report
 //! users        it copies users and roles again when they change
 //! takeover     stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
+//! aftermath    fences a lost source that comes back, and renews the leases that it renews
 //! fence        the alarm that stops those writes
 //! survey       whether any member of a cluster that seems lost still runs
 //! ```
@@ -20,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+mod aftermath;
 pub mod fence;
 mod leases;
 pub mod lineage;
@@ -91,6 +93,9 @@ pub trait Environment: Remote + survey::Prober {
     fn copy_users(&self) -> PendingUsers;
 
     fn publish(&self, state: &SourceState);
+
+    /// Tells the operator that the source is running, after a takeover without it.
+    fn report_return(&self, cause: String);
 }
 
 /// The source's revisions, in order and without gaps. Each connection starts with [`Step::Opened`].
@@ -184,7 +189,7 @@ impl From<history::Error> for Error {
     }
 }
 
-/// Runs one member's part. After the takeover, it only guards the leases and responds to `commands`.
+/// Runs one member's part. After the takeover, it only watches the source and responds to `commands`.
 pub async fn run(
     environment: impl Environment,
     options: Options,
@@ -196,7 +201,7 @@ pub async fn run(
     or(source.monitor(), replicator.run(&mut commands)).await;
     let reports = replicator::report_until_exit(replicator.revision, &mut commands);
     let guard = async {
-        or(source.monitor(), replicator.guard_leases()).await;
+        or(source.monitor(), replicator.guard()).await;
         std::future::pending().await
     };
     or(reports, guard).await;

@@ -34,12 +34,15 @@ pub async fn check_identity(source: &impl Remote, record: &SourceRecord) -> Resu
     if record.members.iter().filter(is_left).count() < record.members.len().min(2) {
         return diverged("it has lost its members");
     }
-    let status = source.call(&pb::StatusRequest {}).await?;
-    let writes = status.header.unwrap_or_default().revision - Revision::FIRST.0;
-    if status.cored_version.is_empty() && status.raft_index < writes.cast_unsigned() {
+    if is_restored_etcd(&source.call(&pb::StatusRequest {}).await?) {
         return diverged("it was restored at some time");
     }
     Ok(())
+}
+
+pub(super) fn is_restored_etcd(status: &pb::StatusResponse) -> bool {
+    let writes = status.header.unwrap_or_default().revision - Revision::FIRST.0;
+    status.cored_version.is_empty() && status.raft_index.cast_signed() < writes
 }
 
 /// Fails with [`Error::Diverged`] unless each key that the source had by `at`, and still has, is one
@@ -64,7 +67,8 @@ pub(super) async fn check_keys(
             ..<_>::default()
         };
         // Later values can have any size, and prove nothing.
-        let changed = pb::RangeRequest { min_mod_revision: at.0 + 1, keys_only: true, ..old.clone() };
+        let changed =
+            pb::RangeRequest { min_mod_revision: at.0 + 1, keys_only: true, ..old.clone() };
         let unchanged = pb::RangeRequest { max_mod_revision: at.0, ..old };
         for range in [unchanged, changed] {
             let theirs = source.call(&range).await?.kvs;
@@ -89,5 +93,6 @@ fn continues(theirs: &KeyValue, own: &[KeyValue], at: Revision) -> bool {
     }
     // Each later version has taken a later revision.
     let possible = 1..=theirs.mod_revision - at.0;
-    theirs.create_revision == own.create_revision && possible.contains(&(theirs.version - own.version))
+    theirs.create_revision == own.create_revision
+        && possible.contains(&(theirs.version - own.version))
 }

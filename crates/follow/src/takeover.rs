@@ -267,7 +267,7 @@ impl<E: Environment> Replicator<'_, E> {
         self.send(Import { is_last: true, ..self.next_import() }).await
     }
 
-    fn new_fence(&self) -> u64 {
+    pub(super) fn new_fence(&self) -> u64 {
         fence::id(self.options.cluster_id, self.environment.random() as u16)
     }
 
@@ -318,6 +318,11 @@ impl<E: Environment> Replicator<'_, E> {
             return Err(abandoned());
         }
         self.read_position().await?;
+        if self.record.progress == Progress::TakingOver {
+            // That would tell the members that the source is fenced.
+            let progress = Progress::Failing("the source is lost".to_owned());
+            self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await?;
+        }
         self.serve().await?;
         let seen: Vec<String> = seen.iter().map(ProbeResult::to_string).collect();
         tracing::warn!(

@@ -215,6 +215,10 @@ impl Environment for Simulated {
         unreachable!("the source has no users")
     }
 
+    fn report_return(&self, cause: String) {
+        unreachable!("a lost source does not come back, but {cause}")
+    }
+
     fn publish(&self, state: &SourceState) {
         if state.avoided[self.0.endpoint.get()]
             && let Some(other) = state.avoided.iter().position(|it| !it)

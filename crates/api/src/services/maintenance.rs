@@ -178,6 +178,7 @@ impl Api {
             cored_version: VERSION.to_owned(),
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
+            cored_followed_ms: self.queue.view().source_record.caught_up_ms,
         })
     }
 
