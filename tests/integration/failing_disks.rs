@@ -72,6 +72,7 @@ fn check_stalled_leader(cluster: &Cluster, stall: impl FnOnce(), end: impl FnOnc
     assert!(status == 503 && text.starts_with("[-]disk_write failed: a disk write"), "{text}");
     assert_eq!(page(cluster, 0, "/health").0, 503);
     assert_eq!(page(cluster, 0, "/livez").0, 200);
+    crate::conditions::wait_for_condition(cluster.ports()[0], "disk_stalled");
     let put = Http::connect(cluster.members[0].place.client).put("waits", "for the disk");
     put.expect("a response").expect_err("this member cannot apply it");
     wait_until("the page of slow requests blames the disk", || {
