@@ -433,6 +433,10 @@ impl<E: Environment> Replica for Replicator<'_, E> {
         is_current.then_some((hash, compact_revision)).ok_or(request::Error::NoLeader.into())
     }
 
+    async fn is_etcd(&mut self) -> Result<bool, Error> {
+        Ok(false)
+    }
+
     async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
         let slice = Slice {
             request: Arc::default(),

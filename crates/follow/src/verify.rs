@@ -21,6 +21,8 @@ pub trait Replica {
     /// `HashKV` at the latest revision, and the compaction revision.
     async fn hash(&mut self) -> Result<(u32, i64), Error>;
 
+    async fn is_etcd(&mut self) -> Result<bool, Error>;
+
     /// The keys from `first` up to the returned key, which is `None` at the end.
     async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error>;
 }
@@ -45,10 +47,11 @@ pub async fn verify(
             if own == hash {
                 return Ok(());
             }
-            // `etcdutl snapshot restore --bump-revision` compacts, and leaves an entry without a key
-            // that etcd hashes forever.
+            // A bump of the revision compacts, and leaves an entry without a key in etcd's format,
+            // which etcd hashes forever.
             let status = source.call(&pb::StatusRequest {}).await?;
-            if compacted <= 0 || !status.cored_version.is_empty() {
+            let has_etcd = status.cored_version.is_empty() || copy.is_etcd().await?;
+            if compacted <= 0 || !has_etcd {
                 return Err(differs(at));
             }
         }

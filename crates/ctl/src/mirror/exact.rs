@@ -30,7 +30,7 @@ use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{
     AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
 };
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::types::Revision;
@@ -464,6 +464,11 @@ impl Replica for Mirror {
     async fn hash(&mut self) -> Result<(u32, i64), FollowError> {
         let response = Remote::Retrying(&self.options.copy).hash(Revision::ZERO).await?;
         Ok((response.hash, response.compact_revision))
+    }
+
+    async fn is_etcd(&mut self) -> Result<bool, FollowError> {
+        let status = Remote::Retrying(&self.options.copy).call(&StatusRequest {}).await?;
+        Ok(status.cored_version.is_empty())
     }
 
     async fn page(&mut self, key: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), FollowError> {
