@@ -205,7 +205,7 @@ async fn live(
         background,
         memory: (core == CoreId(0)).then(|| shared.memory.clone()),
         reserve: LogReserve::new(reserve, yield_descriptors),
-        conditions: (core == CoreId(0)).then(|| CoordinatorWatch::new(shared.source.clone())),
+        conditions: (core == CoreId(0)).then(|| CoordinatorWatch::new(shared)),
         clock: shared.clock,
         shutdown: Arc::clone(&shared.shutdown),
         barrier: Arc::clone(&shared.barrier),

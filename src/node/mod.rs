@@ -184,12 +184,12 @@ pub fn run(config: Config) -> Result<(), Failure> {
     });
 
     let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
-    let (acceptor, incoming) = start_acceptor(&shared, probes.finish(), tls)?;
+    let (clients, incoming) = Clients::start(&shared, probes, tls)?;
     start_governor(governor, &shared, &incoming, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
     start_cores(&shared, logs, connections, (background, requests, reserve), events)?;
-    supervise(&shared, acceptor, &received)
+    supervise(&shared, clients, &received)
 }
 
 /// Opens the client listeners, on which only probes get a response until the member has started.
@@ -297,16 +297,43 @@ fn start_links(
     .map_err(system("start the peer connection threads"))
 }
 
-fn start_acceptor(
-    shared: &Shared,
-    listeners: Vec<cored_frontend::Listener>,
-    tls: Option<Server>,
-) -> Result<(Acceptor, Vec<Incoming>), Failure> {
-    let cores = usize::from(shared.config.cores);
-    let keys = Arc::clone(&shared.order.activity().core_with_keys);
-    let is_deferred = shared.has_initial_corrupt_check;
-    Acceptor::start(listeners, tls, cores, keys, &shared.limits, is_deferred)
-        .map_err(system("start a thread that accepts connections"))
+/// The threads that accept client connections.
+struct Clients {
+    acceptor: Acceptor,
+    /// Has the listeners until the initial corruption check has passed.
+    probes: Option<StartupServer>,
+}
+
+impl Clients {
+    fn start(
+        shared: &Shared,
+        probes: StartupServer,
+        tls: Option<Server>,
+    ) -> Result<(Clients, Vec<Incoming>), Failure> {
+        let cores = usize::from(shared.config.cores);
+        let keys = Arc::clone(&shared.order.activity().core_with_keys);
+        let (acceptor, incoming) = Acceptor::start(tls, cores, keys, &shared.limits)
+            .map_err(system("start the threads for TLS handshakes"))?;
+        let mut clients = Clients { acceptor, probes: Some(probes) };
+        if shared.has_initial_corrupt_check {
+            conditions::set_startup_step("comparing its data with that of the other members");
+        } else {
+            clients.accept()?;
+        }
+        Ok((clients, incoming))
+    }
+
+    /// Passes the listeners to the cores, unless the member is stopping.
+    fn accept(&mut self) -> Result<(), Failure> {
+        let listeners = self.probes.take().map(StartupServer::finish).unwrap_or_default();
+        let accepts = self.acceptor.accept_from(listeners);
+        accepts.map_err(system("start a thread that accepts connections"))
+    }
+
+    fn stop(&mut self) {
+        self.probes = None;
+        self.acceptor.stop();
+    }
 }
 
 /// Starts one thread per core and hands each its share of the recovered state.
@@ -406,7 +433,7 @@ fn greet(config: &Config, io: IoMethods) {
 /// immediately.
 fn supervise(
     shared: &Shared,
-    mut acceptor: Acceptor,
+    mut clients: Clients,
     received: &Receiver<Event>,
 ) -> Result<(), Failure> {
     let (mut serving, mut running) = (0, shared.config.cores);
@@ -422,7 +449,8 @@ fn supervise(
             Ok(Event::Failed(failure) | Event::Compared(Err(failure))) => return Err(failure),
             Ok(event @ (Event::Serves | Event::Compared(Ok(())))) => {
                 if let Event::Compared(_) = event {
-                    acceptor.begin();
+                    clients.accept()?;
+                    conditions::end_startup();
                 }
                 serving += 1;
                 if serving == expected {
@@ -436,7 +464,7 @@ fn supervise(
             ) if !shared.shutdown.is_requested() => {
                 restarts = matches!(event, Event::Replaced | Event::Reseeding);
                 deadline = StopDeadline::Until(Instant::now() + GRACE + DRAIN_TIMEOUT);
-                acceptor.stop();
+                clients.stop();
                 begin_shutdown(shared, &event);
             }
             Ok(Event::Removed | Event::Replaced | Event::Reseeding) => {}

@@ -10,7 +10,7 @@ use super::conditions;
 use crate::standby;
 
 pub(super) fn page(path: &str) -> Page {
-    // No other thread does this yet.
+    // No other thread may be doing this yet.
     of_member().tick();
     let cause = of_member().get(Kind::Starting).map(|it| it.cause).unwrap_or_default();
     let (status, content_type, body) = match path.split('/').nth(1) {

@@ -101,6 +101,21 @@ fn a_member_responds_to_probes_while_it_waits_for_its_data() {
 }
 
 #[test]
+fn a_member_responds_to_probes_while_it_compares_its_data() {
+    let flags = ["--feature-gates=InitialCorruptCheck=true"];
+    let mut cluster = Cluster::start_with("http", |_| flags.map(str::to_owned).to_vec());
+    let port = cluster.ports()[0];
+    cluster.members.iter().for_each(|member| member.process.signal(libc::SIGSTOP));
+    cluster.members[0].process.signal(libc::SIGKILL);
+    cluster.members[0].process.end();
+    cluster.restart(0);
+    wait_until("it says why", || wait_for_condition(port, "starting").contains("comparing"));
+    assert_eq!(page(port, "/livez").expect("a response").0, 200);
+    cluster.members[1..].iter().for_each(|member| member.process.signal(libc::SIGCONT));
+    wait_until_clear(port);
+}
+
+#[test]
 fn a_fence_is_a_condition_of_its_own() {
     let server = Server::start();
     let member = cored_store::standby::fence_id(7 << 32, 0).to_string();

@@ -9,7 +9,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -39,9 +39,6 @@ pub struct Acceptor {
 }
 
 struct Shared {
-    /// True until accepting may start.
-    is_deferred: Mutex<bool>,
-    opened: Condvar,
     stopping: AtomicBool,
     cores: Vec<Handoff>,
     placement: Placement,
@@ -68,22 +65,15 @@ pub struct Connection {
 }
 
 impl Acceptor {
-    /// Starts accepting from `listeners`, and returns an [`Incoming`] per core. With `is_deferred`,
-    /// connections stay in the listen backlog until [`Acceptor::begin`]. The caller keeps `keys`
+    /// Returns an acceptor without listeners, and an [`Incoming`] per core. The caller keeps `keys`
     /// at the number of the core that has all keys, and above all cores while they are spread.
-    ///
-    /// If a listener uses TLS but `tls` is `None`, its thread panics on the first connection.
     pub fn start(
-        listeners: Vec<Listener>,
         tls: Option<tls::Server>,
         cores: usize,
         keys: Arc<AtomicUsize>,
         limits: &FrontLimits,
-        is_deferred: bool,
     ) -> io::Result<(Acceptor, Vec<Incoming>)> {
         let shared = Arc::new(Shared {
-            is_deferred: Mutex::new(is_deferred),
-            opened: Condvar::new(),
             stopping: AtomicBool::new(false),
             cores: (0..cores).map(|_| Handoff::default()).collect(),
             placement: Placement::new(cores, keys),
@@ -105,33 +95,33 @@ impl Acceptor {
         let timeout = limits.handshake_timeout;
         let start = |server| Handshakes::start(server, timeout, max);
         let handshakes = tls.map(start).transpose()?.map(Arc::new);
-        let mut acceptor = Acceptor { shared, threads: Vec::new(), handshakes };
+        Ok((Acceptor { shared, threads: Vec::new(), handshakes }, incoming))
+    }
+
+    /// Starts a thread that accepts from each listener. Fails if a thread cannot be started.
+    ///
+    /// If a listener uses TLS but the acceptor has none, its thread panics on the first connection.
+    pub fn accept_from(&mut self, listeners: Vec<Listener>) -> io::Result<()> {
         for listener in listeners {
             let listener = Arc::new(listener);
-            let (socket, shared) = (Arc::clone(&listener), Arc::clone(&acceptor.shared));
-            let handshakes = acceptor.handshakes.clone();
+            let socket = Arc::clone(&listener);
+            let shared = Arc::clone(&self.shared);
+            let handshakes = self.handshakes.clone();
             let thread = std::thread::Builder::new()
                 .name("accept".into())
                 .spawn(move || shared.accept(&socket, handshakes.as_deref()))?;
-            acceptor.threads.push((listener, thread));
+            self.threads.push((listener, thread));
         }
-        Ok((acceptor, incoming))
+        Ok(())
     }
 
     pub fn open(&self) -> usize {
         self.shared.open.count()
     }
 
-    /// Starts accepting, if that was deferred.
-    pub fn begin(&self) {
-        *self.shared.is_deferred.lock().expect("never poisoned") = false;
-        self.shared.opened.notify_all();
-    }
-
     /// Stops accepting. Each [`Incoming`] finishes once its queue is drained.
     pub fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::SeqCst);
-        self.begin();
         for (listener, thread) in self.threads.drain(..) {
             listener.stop();
             thread.join().expect("an accepting thread has panicked");
@@ -152,12 +142,6 @@ impl Drop for Acceptor {
 
 impl Shared {
     fn accept(self: &Arc<Self>, listener: &Listener, handshakes: Option<&Handshakes>) {
-        let is_deferred = self.is_deferred.lock().expect("never poisoned");
-        drop(
-            self.opened
-                .wait_while(is_deferred, |is_deferred| *is_deferred)
-                .expect("never poisoned"),
-        );
         while !self.stopping.load(Ordering::SeqCst) {
             match listener.accept() {
                 Ok(stream) => self.admit(stream, listener, handshakes),

@@ -9,6 +9,7 @@ use cored_engine::{Effects, Engine};
 use cored_peer::Links;
 use cored_store::standby::{SourceRecord, State};
 
+use crate::node::executor::Shared;
 use crate::standby::Source;
 
 /// A source whose quorum has confirmed nothing for this long counts as lost.
@@ -20,12 +21,17 @@ pub(in crate::node) struct CoordinatorWatch {
     source: Option<Arc<Source>>,
     /// The leader, and whether the cluster was a standby, at the last update.
     seen: (Option<u64>, bool),
-    has_started: bool,
+    /// Whether the next update ends the startup. Otherwise the initial corruption check does.
+    ends_startup: bool,
 }
 
 impl CoordinatorWatch {
-    pub(in crate::node) fn new(source: Option<Arc<Source>>) -> CoordinatorWatch {
-        CoordinatorWatch { source, ..CoordinatorWatch::default() }
+    pub(in crate::node) fn new(shared: &Shared) -> CoordinatorWatch {
+        CoordinatorWatch {
+            source: shared.source.clone(),
+            ends_startup: !shared.has_initial_corrupt_check,
+            ..CoordinatorWatch::default()
+        }
     }
 
     /// Whether the turn with these effects may have changed a condition. Each tick may too.
@@ -48,8 +54,8 @@ impl CoordinatorWatch {
             found.extend(self.of_source().filter(|_| !record.has_diverged()));
         }
         of_member().update(Reporter::Coordinator, found);
-        if !std::mem::replace(&mut self.has_started, true) {
-            of_member().update(Reporter::Startup, None);
+        if std::mem::take(&mut self.ends_startup) {
+            super::end_startup();
         }
     }
 

@@ -29,6 +29,10 @@ pub(crate) fn set_startup_step(step: &str) {
     of_member().update(Reporter::Startup, [Finding::new(Kind::Starting, cause)]);
 }
 
+pub(super) fn end_startup() {
+    of_member().update(Reporter::Startup, None);
+}
+
 /// Starts the threads, which run until the process exits.
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let watch = cores::CoresWatch::new(Arc::clone(&shared.metrics), shared.config.election);

@@ -157,8 +157,8 @@ pub(super) fn accept(
     let address = socket.local_addr().expect("bound");
     let security = if tls.is_some() { Security::Tls } else { Security::Plain };
     let listener = Listener::tcp(socket, Protocols::All, security).expect("it listens");
-    let (acceptor, incoming) =
-        Acceptor::start(vec![listener], tls, cores, keys, limits, false).expect("threads");
+    let (mut acceptor, incoming) = Acceptor::start(tls, cores, keys, limits).expect("threads");
+    acceptor.accept_from(vec![listener]).expect("a thread");
     (address, acceptor, incoming)
 }
 
