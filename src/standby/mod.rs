@@ -157,6 +157,7 @@ fn start(
     let (commands, command_receiver) = futures_channel::mpsc::channel(COMMANDS_MAX);
     let (began, (published, state)) = (Instant::now(), watch::channel(SourceState::default()));
     let (requests, receiver) = mpsc::channel(1);
+    let own_data = requests.clone();
     let run = move || {
         let runtime = match cored_client::runtime() {
             Ok(runtime) => runtime,
@@ -181,7 +182,7 @@ fn start(
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
     let (inquire, inquiries) = mpsc::channel(1);
-    let reseed = reseed.start(inquire)?;
+    let reseed = reseed.start(reseed::Core { inquiries: inquire, requests: own_data })?;
     Ok((
         Arc::new(Source { calls, commands: commands.into(), state, began, reseed }),
         EngineRequests(receiver, inquiries),
@@ -216,6 +217,7 @@ async fn describe(queue: Rc<RequestQueue>, mut inquiries: mpsc::Receiver<reseed:
             follows: view.follows,
             record: Arc::clone(&view.source_record),
             release: view.version.release,
+            revision: status.revision,
             members: status.body.members,
         });
     }

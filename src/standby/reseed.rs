@@ -26,6 +26,7 @@ use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::DataDirectory;
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::{initial_cluster, replacement};
+use cored_engine::request::{self, Reply, Request};
 use cored_follow::{Remote, fence, lineage};
 use cored_peer::CheckpointClient;
 use cored_proto::etcdserverpb as pb;
@@ -36,7 +37,7 @@ use cored_store::standby::SourceRecord;
 use cored_store::types::Revision;
 use tokio::sync::oneshot;
 
-use super::seed;
+use super::{EngineRequest, seed};
 use crate::background::worker;
 use crate::node::Failure;
 
@@ -52,11 +53,32 @@ pub(super) struct Situation {
     pub(super) follows: bool,
     pub(super) record: Arc<SourceRecord>,
     pub(super) release: Release,
+    pub(super) revision: Revision,
     pub(super) members: Vec<pb::Member>,
 }
 
 /// Asks core 0 for the [`Situation`].
 pub(super) type Inquiry = oneshot::Sender<Situation>;
+
+/// The thread's channels to core 0.
+pub(super) struct Core {
+    pub(super) inquiries: tokio::sync::mpsc::Sender<Inquiry>,
+    pub(super) requests: tokio::sync::mpsc::Sender<EngineRequest>,
+}
+
+impl Core {
+    fn inquire(&self) -> Option<Situation> {
+        let (sender, situation) = oneshot::channel();
+        self.inquiries.blocking_send(sender).ok()?;
+        situation.blocking_recv().ok()
+    }
+
+    async fn request(&self, request: Request) -> Result<Reply, cored_follow::Error> {
+        let (sender, replied) = oneshot::channel();
+        self.requests.send((request, sender)).await.map_err(|_| request::Error::Stopped)?;
+        Ok(replied.await.map_err(|_| request::Error::Stopped)?.reply?)
+    }
+}
 
 /// An operator's request, which gets its result once the copy has started.
 type OperatorRequest = oneshot::Sender<Result<(), String>>;
@@ -108,27 +130,17 @@ enum Origin {
 }
 
 impl Reseeder {
-    pub(super) fn start(self, core: tokio::sync::mpsc::Sender<Inquiry>) -> io::Result<Handle> {
+    pub(super) fn start(self, core: Core) -> io::Result<Handle> {
         let (requests, received) = mpsc::sync_channel(1);
         let is_copying = Arc::new(AtomicBool::new(false));
         let handle = Handle { requests, is_copying: Arc::clone(&is_copying) };
-        let inquire = move || {
-            let (sender, situation) = oneshot::channel();
-            core.blocking_send(sender).ok()?;
-            situation.blocking_recv().ok()
-        };
-        let run = move || self.run(&received, &is_copying, inquire);
+        let run = move || self.run(&received, &is_copying, &core);
         thread::Builder::new().name("reseed".into()).spawn(run)?;
         Ok(handle)
     }
 
     /// Runs until this member restarts, or its cluster has taken over.
-    fn run(
-        &self,
-        requests: &Receiver<OperatorRequest>,
-        is_copying: &AtomicBool,
-        inquire: impl Fn() -> Option<Situation>,
-    ) {
+    fn run(&self, requests: &Receiver<OperatorRequest>, is_copying: &AtomicBool, core: &Core) {
         let mut retry_delay = POLL_INTERVAL;
         let mut failed_at: Option<Instant> = None;
         loop {
@@ -137,7 +149,7 @@ impl Reseeder {
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
-            let Some(situation) = inquire() else { continue };
+            let Some(situation) = core.inquire() else { continue };
             if !situation.follows {
                 return of_member().update(Reporter::Reseeder, None);
             }
@@ -149,7 +161,7 @@ impl Reseeder {
             };
             let Some((successor, origin)) = planned else { continue };
             is_copying.store(true, SeqCst);
-            let Err(why) = self.replace(&successor, &origin, &situation, &inquire) else {
+            let Err(why) = self.replace(&successor, &origin, core) else {
                 return (self.restart)();
             };
             tracing::warn!(error = why, "cannot seed this standby again");
@@ -172,7 +184,7 @@ impl Reseeder {
             if !successor.is_first {
                 return Err("only the member whose name sorts first copies the source".into());
             }
-            self.check_source(None).map(|()| successor)
+            self.check_source().map(|()| successor)
         });
         // An operator that has disconnected may not expect it any more.
         request.send(successor.as_ref().map(drop).map_err(String::clone)).ok()?;
@@ -236,20 +248,21 @@ impl Reseeder {
     }
 
     /// Builds the new data, and has the next startup use it.
-    fn replace(
-        &self,
-        successor: &Successor,
-        origin: &Origin,
-        situation: &Situation,
-        inquire: impl Fn() -> Option<Situation>,
-    ) -> Result<(), String> {
+    fn replace(&self, successor: &Successor, origin: &Origin, core: &Core) -> Result<(), String> {
         let config = replacement::begin(&successor.config).map_err(|error| error.to_string())?;
         match *origin {
             Origin::Source { is_requested } => {
+                // Before the copy, this only saves its cost.
+                if !is_requested {
+                    self.check_lineage(core)?;
+                }
                 report("is copying the source beside its old data");
                 seed::copy_again(&config, self.source.clone())
                     .map_err(|error| error.to_string())?;
-                self.check_source((!is_requested).then_some(&situation.record))?;
+                self.check_source()?;
+                if !is_requested {
+                    self.check_lineage(core)?;
+                }
             }
             Origin::Peer { lanes } => {
                 report("is copying another member's new data beside its old data");
@@ -258,7 +271,7 @@ impl Reseeder {
             }
         }
         // Startup checks for a takeover again, so this only saves a restart.
-        let now = inquire().filter(|now| now.follows).ok_or("it is no longer a standby")?;
+        let now = core.inquire().filter(|now| now.follows).ok_or("it is no longer a standby")?;
         if self.successor(&now)?.members.cluster_id != successor.members.cluster_id {
             return Err("the members have changed".into());
         }
@@ -301,8 +314,8 @@ impl Reseeder {
         Err(Failure::System { what: "copy a checkpoint".to_owned(), source })
     }
 
-    /// Checks that the source can be copied, and that it is the one in `record`, if that is given.
-    fn check_source(&self, record: Option<&SourceRecord>) -> Result<(), String> {
+    /// Checks that the source can be copied.
+    fn check_source(&self) -> Result<(), String> {
         let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
         let source = Source(Client::new(self.source.clone()));
         // A snapshot needs the root role, as does listing the users. That the source serves reads,
@@ -319,9 +332,21 @@ impl Reseeder {
                 "this cluster has stopped the source's writes, and may have taken over".into()
             );
         }
-        let Some(record) = record else { return Ok(()) };
-        let checked = runtime.block_on(lineage::check_identity(&source, record));
-        checked.map_err(|error| format!("the source has changed: {error}"))
+        Ok(())
+    }
+
+    /// Checks that the source continues this member's data. It may have been replaced since the leader
+    /// found that, even during the copy.
+    fn check_lineage(&self, core: &Core) -> Result<(), String> {
+        let own = core.inquire().ok_or("this member has no status")?;
+        if own.record.has_diverged() {
+            return Err("this standby has diverged".into());
+        }
+        let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
+        let source = Source(Client::new(self.source.clone()));
+        let engine = async |request| core.request(request).await;
+        let checked = runtime.block_on(lineage::check(&source, &own.record, own.revision, engine));
+        checked.map_err(|error| format!("the source may have another history: {error}"))
     }
 }
 

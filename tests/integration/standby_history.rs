@@ -209,6 +209,65 @@ fn a_standby_diverges_if_its_source_is_replaced_even_if_that_has_compacted_past_
     }
 }
 
+/// Starts a standby of `source` with three keys, and stops it while `change` runs.
+fn standby_that_misses(source: &mut Server, change: impl FnOnce(&mut Server)) -> Server {
+    let mut standby = standby(&[source.port()], &[]);
+    let last = ["first", "second", "third"].map(|key| source.put(key, "x"))[2];
+    wait_for_revision(standby.port(), last);
+    standby.process.kill();
+    change(source);
+    let follow = format!("--follow=http://127.0.0.1:{}", source.port());
+    standby.restart_with(|command| _ = command.arg(&follow));
+    standby
+}
+
+fn compact_past_the_standby(source: &Server) {
+    let last = (0..5).map(|_| source.put("busy", "x")).max();
+    assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": last })).0, 200);
+}
+
+fn wipe(source: &mut Server) {
+    source.stop();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    source.restart_with(|_| ());
+}
+
+#[test]
+fn a_wiped_source_is_not_copied_because_it_has_the_same_first_key() {
+    let mut source = Server::start();
+    let standby = standby_that_misses(&mut source, |source| {
+        wipe(source);
+        source.put("first", "x");
+        compact_past_the_standby(source);
+    });
+    assert_diverged(standby.port());
+}
+
+#[test]
+fn a_source_that_is_wiped_after_it_has_outrun_the_standby_is_not_copied() {
+    let mut source = Server::start();
+    let mut standby = standby_that_misses(&mut source, |source| {
+        compact_past_the_standby(source);
+        // So that it cannot be copied yet.
+        let checkpoints = source.place.member().join("checkpoint");
+        std::fs::remove_dir_all(&checkpoints).expect("removed");
+        std::fs::write(&checkpoints, "").expect("a file in its place");
+    });
+    assert!(standby.process.output.wait_for("this standby is being seeded again", 0));
+    standby.process.kill();
+    source.process.kill();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    source.restart_with(|_| ());
+    compact_past_the_standby(&source);
+    let follow = format!("--follow=http://127.0.0.1:{}", source.port());
+    standby.restart_with(|command| _ = command.arg(&follow));
+    let output = &standby.process.output;
+    assert!(output.wait_for("the source may have another history", 0), "{}", output.text());
+    source.process.kill();
+    take_over(&standby, &["--without-source", "--yes"]).expect("it takes over");
+    assert_eq!(standby.get("third").as_deref(), Some("x"));
+}
+
 fn lease(server: &Server, call: &str, body: Value) -> Value {
     server.call(&format!("/v3/lease/{call}"), &body).1
 }

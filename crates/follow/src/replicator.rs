@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_engine::request::{self, HashReply, Import, Request, Slice, SliceOutput};
+use cored_engine::request::{self, HashReply, Import, Request};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::history::{self, Changes, Step};
 use cored_proto::mvccpb::event::EventType;
@@ -16,11 +16,10 @@ use cored_store::auth::Store;
 use cored_store::redo::{Change, Chunks, Write};
 use cored_store::standby::{Progress, SourceRecord, State};
 use cored_store::txn::TxnError;
-use cored_store::types::{KeyRange, LeaseId, Revision};
+use cored_store::types::{LeaseId, Revision};
 use futures_channel::mpsc::Receiver;
 use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
-use prost::Message as _;
 use serde_json::json;
 
 use super::leases::RECHECKED_PER_POLL;
@@ -140,10 +139,13 @@ impl<'a, E: Environment> Replicator<'a, E> {
     async fn classify(&mut self, error: Error) -> Error {
         let Error::Compacted(text) = error else { return error };
         let (source, at) = (self.source, self.revision);
-        let mut checked = lineage::check_identity(source, &self.record).await;
-        if checked.is_ok() && !self.record.is_outrun() {
-            checked = lineage::check_keys(source, self, at).await;
-        }
+        let record = Arc::clone(&self.record);
+        // This runs every second. The member that copies the source compares the keys again.
+        let checked = if record.is_outrun() {
+            lineage::check_identity(source, &record, at).await
+        } else {
+            lineage::check(source, &record, at, async |it| self.request_engine(it).await).await
+        };
         match checked {
             Ok(()) => Error::Outrun,
             Err(Error::Diverged(why)) => Error::Diverged(format!("{text}, and {why}")),
@@ -438,18 +440,8 @@ impl<E: Environment> Replica for Replicator<'_, E> {
     }
 
     async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
-        let slice = Slice {
-            request: Arc::default(),
-            at: self.revision,
-            keys: KeyRange { start: first.into(), end: None },
-            rows_max: usize::MAX,
-            output: SliceOutput::Encoded,
-            allows_large_rows: true,
-        };
-        let reply = self.request_engine(Request::Slice(slice.into())).await?;
-        let slice: request::SliceReply = reply.typed().body;
-        let rows = pb::RangeResponse::decode(slice.kvs).expect("the engine has encoded them");
-        Ok((rows.kvs, slice.next.map(Bytes::from)))
+        let request = lineage::page_request(first, self.revision);
+        Ok(lineage::rows(self.request_engine(request).await?))
     }
 }
 
