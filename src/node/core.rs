@@ -4,6 +4,8 @@
 //! cores and peers, requests), calls [`Engine::step`] for each, and executes the [`Effects`].
 //! Between turns the loop waits in [`DriveLoop::arrived`]. It never interprets requests or records.
 
+mod disk_timeout;
+
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -37,6 +39,7 @@ use super::metrics_sampler::{MetricsSampler, count_done};
 use super::shutdown::Shutdown;
 use crate::background::readers::Readers;
 use crate::background::worker::Background;
+use disk_timeout::DiskTimeout;
 
 /// A turn stops taking requests after this long, so that with the remaining work it lasts about a
 /// millisecond. Messages from other cores are always taken: watchers may be sent a revision only
@@ -108,6 +111,7 @@ struct DriveLoop<D> {
     backlog: Backlog,
     readers: Readers,
     writes: LogWrites,
+    disk_timeout: DiskTimeout,
     load: LoadTracker,
     sampler: MetricsSampler,
     /// Signals completed log writes. Without it, the loop polls the log.
@@ -136,6 +140,7 @@ impl<D: Disk> DriveLoop<D> {
             effects: Effects::default(),
             backlog: Backlog::default(),
             writes,
+            disk_timeout: DiskTimeout::default(),
             load: LoadTracker::default(),
             sampler: MetricsSampler::default(),
             log_event,
@@ -221,32 +226,22 @@ impl<D: Disk> DriveLoop<D> {
         }
         let is_tick_due = now_ms >= self.tick_due_ms();
         let mut may_be_changed = is_tick_due;
-        let Parts { engine, log, metrics, queue, reserve, background, links, .. } = &mut self.parts;
-        let fx = &mut self.effects;
+        let Parts { engine, reserve, background, .. } = &mut self.parts;
         if background.is_some()
             && let Some(is_full) = reserve.take_change()
         {
-            engine.step(Input::Full(is_full), now_ms, fx);
+            engine.step(Input::Full(is_full), now_ms, &mut self.effects);
             may_be_changed = true;
         }
         if is_tick_due {
-            self.ticked_ms = Some(now_ms);
-            let logged = log.stats().bytes;
-            let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
-            let busy_us = self.busy.take(began).as_micros() as u64;
-            engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
-            self.load.adapt(metrics, now_ms);
-            let stats = engine.stats();
-            self.sampler.tick(engine, &stats, metrics, now_ms);
-            reserve.set_store_bytes(stats.allocated_bytes as u64);
-            reserve.set_new_recovery_bytes(stats.recovery_bytes);
-            links.tick();
-            metrics.foreign_handshakes.set(links.foreign_handshakes());
-            *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
+            self.tick(began, now_ms);
         }
-        let inbox = queue.take(self.backlog.watch.is_empty());
+        let Parts { engine, metrics, queue, links, .. } = &mut self.parts;
+        let fx = &mut self.effects;
+        let mut inbox = queue.take(self.backlog.watch.is_empty());
         links.send_tokens(&inbox.issued_tokens);
         if !inbox.is_empty() {
+            self.disk_timeout.reject_new(queue, &mut inbox);
             self.backlog.add(inbox);
         }
         let mut taken = 0;
@@ -267,6 +262,25 @@ impl<D: Disk> DriveLoop<D> {
         self.parts.engine.flush(now_ms, &mut self.effects);
         self.report_conditions(may_be_changed, now_ms);
         self.carry_out(now_ms)
+    }
+
+    fn tick(&mut self, began: Instant, now_ms: u64) {
+        let Parts { engine, log, metrics, queue, reserve, links, .. } = &mut self.parts;
+        let fx = &mut self.effects;
+        self.ticked_ms = Some(now_ms);
+        let logged = log.stats().bytes;
+        let logged_bytes = logged - std::mem::replace(&mut self.logged_bytes, logged);
+        let busy_us = self.busy.take(began).as_micros() as u64;
+        engine.step(Input::Tick { logged_bytes, busy_us }, now_ms, fx);
+        self.load.adapt(metrics, now_ms);
+        let stats = engine.stats();
+        self.sampler.tick(engine, &stats, metrics, now_ms);
+        reserve.set_store_bytes(stats.allocated_bytes as u64);
+        reserve.set_new_recovery_bytes(stats.recovery_bytes);
+        self.disk_timeout.tick(engine, queue, now_ms);
+        links.tick();
+        metrics.foreign_handshakes.set(links.foreign_handshakes());
+        *metrics.peers.lock().unwrap_or_else(PoisonError::into_inner) = links.counts();
     }
 
     fn report_conditions(&mut self, may_be_changed: bool, now_ms: u64) {

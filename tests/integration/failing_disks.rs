@@ -102,6 +102,25 @@ fn leadership_moves_when_the_leaders_disk_stalls() {
 }
 
 #[test]
+fn calls_to_a_single_member_fail_while_its_disk_is_stalled() {
+    let mut server = common::Server::start();
+    server.stop();
+    let data = server.place.data();
+    let mut disk = None;
+    server.restart_with(|command| disk = Some(Disk::of(command, &data)));
+    let disk = disk.expect("just created");
+    disk.set(Health::Stalled);
+    let put = json!({ "key": b64("key") });
+    let (_, response) = server.call("/v3/kv/put", &put);
+    assert_eq!(response["message"], "etcdserver: request timed out");
+    let (_, response) = server.call("/v3/maintenance/defragment", &json!({}));
+    assert!(response.to_string().contains("has been stalled for"), "{response}");
+    assert_eq!(server.get("other"), None, "reads work");
+    disk.set(Health::Healthy);
+    wait_until("it accepts writes", || server.call("/v3/kv/put", &put).0 == 200);
+}
+
+#[test]
 fn leadership_moves_when_the_leaders_disk_is_slow() {
     let mut cluster = Cluster::start();
     let disk = restart_with_failing_disk(&mut cluster, 0);

@@ -432,6 +432,11 @@ impl RequestQueue {
         slot.state = State::Replied(reply);
     }
 
+    /// An ID that no request so far exceeds, and every later one does.
+    pub fn last_request(&self) -> RequestId {
+        RequestId::of_member(self.next.get() - 1)
+    }
+
     /// For the drive loop: fails all in-flight requests up to and including `upto`.
     pub fn fail(&self, upto: RequestId, error: Error) {
         let mut waiting: Vec<u64> = self.slots.borrow().keys().copied().collect();

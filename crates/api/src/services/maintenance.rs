@@ -197,6 +197,11 @@ impl Api {
         loop {
             match self.call_as_root(call, request.clone()).await {
                 Err(status) if status == Status::LEADER_CHANGED => {}
+                Err(status) if status == Status::TIMEOUT => {
+                    let stall = self.settings.conditions.get(Kind::DiskStalled);
+                    let message = stall.map_or(status.message, |stall| stall.cause.into());
+                    return Err(Status { message, ..status });
+                }
                 reply => return reply,
             }
         }

@@ -386,6 +386,10 @@ impl Engine {
         if self.core.is_coordinator() { all.collect() } else { Vec::new() }
     }
 
+    pub fn timeouts(&self) -> &Timeouts {
+        &self.core.timeouts
+    }
+
     /// The revision state shared by all cores of this member.
     pub fn order(&self) -> &Order {
         &self.core.order

@@ -115,6 +115,24 @@ impl Request {
         }
     }
 
+    /// Whether its reply can depend on a write to this member's disk. A lease renewal does not.
+    pub fn writes_to_disk(&self) -> bool {
+        match self {
+            Request::Alarm(alarm) => alarm.action() != pb::alarm_request::AlarmAction::Get,
+            Request::Compact { .. }
+            | Request::LeaseRevoke { .. }
+            | Request::Auth { .. }
+            | Request::Limits(_)
+            | Request::Checkpoint
+            | Request::Defragment
+            | Request::Publish(_)
+            | Request::Downgrade { .. }
+            | Request::Members(_)
+            | Request::Import(_) => true,
+            _ => self.responder() == Responder::LeaderWriting,
+        }
+    }
+
     /// The leases to which a write may attach keys.
     pub fn attached_leases(&self) -> Vec<LeaseId> {
         match self {
