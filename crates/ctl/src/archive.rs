@@ -352,7 +352,7 @@ impl Archiver {
         chain.writer.sync()?;
         if self.is_connected {
             self.record_lease_ttls(chain).await?;
-            self.poll_users(chain).await;
+            self.poll_users(chain).await?;
             if chain.written.elapsed() >= IDLE_RECORD_INTERVAL {
                 let (time_ms, last) = (now_ms(), chain.writer.extent.last);
                 if latest_revision(&self.client).await.is_ok_and(|header| header.revision == last) {
@@ -407,20 +407,26 @@ impl Archiver {
         Ok(())
     }
 
-    async fn poll_users(&mut self, chain: &Chain) {
+    async fn poll_users(&mut self, chain: &Chain) -> Outcome {
         if self.have_users_changed {
-            return;
+            return Ok(());
         }
         let now = chain.now();
-        let are_current = match &self.users {
-            Some(users) => users.are_current(&self.client).await,
-            None => Some(false),
+        let Some(users) = &self.users else {
+            self.have_users_changed = true;
+            return Ok(());
         };
-        match are_current {
+        match users.are_current(&self.client).await {
             Some(true) => self.users_confirmed = Some(now),
-            Some(false) => self.have_users_changed = true,
+            Some(false) => {
+                let after = self.users_confirmed.expect("it is set with the chain");
+                let change = UsersChange { after, before: now, users: users.clone() };
+                self.directory.note_users_unsaved(&change, chain.cluster)?;
+                self.have_users_changed = true;
+            }
             None => {}
         }
+        Ok(())
     }
 
     /// Starts a snapshot if one is due, or registers one that has finished downloading.
@@ -467,6 +473,7 @@ impl Archiver {
             self.users = Some(change.users);
             self.out.line_now(format_args!("Users saved at revision {}", before.revision))?;
         }
+        self.directory.note_users_saved()?;
         if download.is_kept {
             return self.keep(chain, &saved);
         }

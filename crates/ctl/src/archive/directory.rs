@@ -5,6 +5,7 @@
 //! N.changes        a complete change file starting at revision N
 //! N.changes.open   the change file being written; at most one
 //! M.users          the M-th change to users, roles and limits (first as new.users)
+//! new.unsaved      the last saved users, while the source is known to have others
 //! new.snapshot     a backup being saved (first as new.snapshot.part)
 //! lock             locked by the archiver
 //! ```
@@ -71,6 +72,10 @@ impl Files {
 
     pub fn users_file(&self, number: i64) -> PathBuf {
         self.path.join(format!("{number:019}{USERS}"))
+    }
+
+    pub fn unsaved_users(&self) -> PathBuf {
+        self.path.join("new.unsaved")
     }
 
     /// When the snapshot at `revision` was saved, by the clock of its file system.
@@ -160,10 +165,26 @@ impl Directory {
     pub fn add_users(&self, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
         let files = self.files()?;
         let path = files.users_file(files.users.last().map_or(1, |last| last + 1));
+        self.write_users(&path, change, cluster)
+    }
+
+    /// Records that the source has changed the users in `change`, until [`Directory::note_users_saved`].
+    /// Copying the new ones needs a snapshot, which can take long or be denied.
+    pub fn note_users_unsaved(&self, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
+        self.write_users(&self.files()?.unsaved_users(), change, cluster)
+    }
+
+    pub fn note_users_saved(&self) -> Result<(), Failure> {
+        let path = self.files()?.unsaved_users();
+        OsFileSystem.remove_if_exists(&path).map_err(Failure::file(&path))?;
+        sync_parent(&path)
+    }
+
+    fn write_users(&self, path: &Path, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
         let new = self.path.join("new.users");
         change.write(&new, cluster)?;
-        fs::rename(&new, &path).map_err(Failure::file(&path))?;
-        sync_parent(&path)
+        fs::rename(&new, path).map_err(Failure::file(path))?;
+        sync_parent(path)
     }
 
     pub fn begin(&self, cluster: u64, first: i64, time_ms: i64) -> Result<Writer, Failure> {

@@ -171,4 +171,11 @@ fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
     assert_eq!(found, [(false, false), (true, true), (true, false), (true, true), (false, false)]);
     assert_eq!(at(RestoreTarget::Revision(3)), (true, false));
     assert_eq!(at(RestoreTarget::End), (false, false));
+
+    let change = UsersChange { after: moment(55), before: moment(56), users: users(false) };
+    directory.note_users_unsaved(&change, 9).expect("written");
+    assert_eq!(at(RestoreTarget::Time(54_000)), (false, false));
+    assert_eq!(at(RestoreTarget::End), (false, true));
+    directory.note_users_saved().expect("removed");
+    assert_eq!(at(RestoreTarget::End), (false, false));
 }

@@ -70,7 +70,11 @@ impl Users {
 
     /// Whether the source has these now. `None` if it does not respond, or is etcd 3.4.
     pub async fn are_current(&self, source: &Client) -> Option<bool> {
-        let status = source.call(&AuthStatusRequest {}).await.ok()?;
+        let status = match source.call(&AuthStatusRequest {}).await {
+            // Authentication was enabled, or the archiver's user has lost its role.
+            Err(error) if error.is_rejection() && !error.is_unimplemented() => return Some(false),
+            status => status.ok()?,
+        };
         if status.enabled != self.is_enabled() || status.auth_revision != self.0.auth.revision() {
             return Some(false);
         }
@@ -127,6 +131,29 @@ pub struct RestoredUsers {
 
 /// Finds the users at `target`. `snapshot` is the one from which that point is restored.
 pub fn find(
+    files: &Files,
+    target: RestoreTarget,
+    snapshot: &Backup,
+) -> Result<RestoredUsers, Failure> {
+    let mut restored = find_saved(files, target, snapshot)?;
+    let path = files.unsaved_users();
+    // A running archiver may remove the file at any time.
+    match UsersChange::read(&path) {
+        Ok(UsersChange { after, .. }) if after.is_reached_by(target) => {
+            let state = if restored.users.is_enabled() { "enabled" } else { "disabled" };
+            restored.warning = Some(format!(
+                "users, roles or limits changed after {}, but the archive has only the earlier \
+                 ones, with authentication {state}",
+                after.time()
+            ));
+        }
+        Err(failure) if path.exists() => return Err(failure),
+        _ => {}
+    }
+    Ok(restored)
+}
+
+fn find_saved(
     files: &Files,
     target: RestoreTarget,
     snapshot: &Backup,
