@@ -122,6 +122,9 @@ fn changed(
     options: &Options,
 ) -> Result<Backup, Failure> {
     if let Some(point) = point {
+        if let Err(failure) = point.check_end() {
+            eprintln!("Warning: {failure}.");
+        }
         let restored = point.users(&backup)?;
         restored.users.apply_to(&mut backup);
         if let Some(warning) = restored.warning {

@@ -180,6 +180,20 @@ impl ChangeFile {
         Err(Failure::Corrupt { path: self.path.clone(), why })
     }
 
+    /// Fails with [`Failure::Corrupt`] if the open file has valid records after an invalid one. A crash
+    /// rarely leaves that, but the file is used only up to there in any case.
+    pub fn check_tail(&self) -> Result<(), Failure> {
+        let tail = &self.map[self.valid_bytes as usize..];
+        if !(1..tail.len()).any(|at| record(&tail[at..]).is_some()) {
+            return Ok(());
+        }
+        let why = format!(
+            "the record at {} is corrupt, so the revisions after {} are lost",
+            self.valid_bytes, self.extent.last
+        );
+        Err(Failure::Corrupt { path: self.path.clone(), why })
+    }
+
     pub fn last_changes(&self) -> Option<Changes> {
         let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
         let (mut content, mut events) = (record.content, Vec::new());
@@ -215,9 +229,6 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
     let content_bytes = number_32(bytes.get(..RECORD_BYTES)?, 4) as usize;
     let len = RECORD_BYTES + content_bytes;
     let bytes = bytes.get(..len)?;
-    if number_32(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
-        return None;
-    }
     let kind = match number_32(bytes, 8) {
         1 => Kind::Changes,
         2 => Kind::Latest,
@@ -226,6 +237,9 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
         5 => Kind::Users,
         _ => return None,
     };
+    if number_32(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
+        return None;
+    }
     let (time_ms, revision) = (number(bytes, 16), number(bytes, 24));
     Some((Record { kind, time_ms, revision, content: &bytes[RECORD_BYTES..] }, len))
 }

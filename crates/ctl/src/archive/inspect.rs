@@ -131,7 +131,9 @@ fn verify(path: &Path) -> Outcome {
         status(&path)?;
     }
     for file in files.changes_from(0) {
-        file?.check()?;
+        let file = file?;
+        file.check()?;
+        file.check_tail()?;
     }
     for pair in files.users.windows(2) {
         if pair[0] + 1 != pair[1] {

@@ -81,6 +81,14 @@ impl RestorePoint {
         users::find(&self.files, self.target, snapshot)
     }
 
+    /// Fails if this point is the archive's end only because a later record is corrupt.
+    pub fn check_end(&self) -> Result<(), Failure> {
+        match self.files.changes_from(i64::MAX).next_back().transpose()? {
+            Some(file) if file.extent.last <= self.revision => file.check_tail(),
+            _ => Ok(()),
+        }
+    }
+
     /// The archive's last revision.
     pub fn archive_end(&self) -> Result<i64, Failure> {
         self.files.end()

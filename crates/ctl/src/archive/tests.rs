@@ -111,6 +111,7 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
         .expect("a shorter file");
     let torn = ChangeFile::open(&open.path, false).expect("a header");
     assert_eq!(torn.extent.last, 4);
+    torn.check_tail().expect("a crash leaves this");
     let mut writer = Writer::resume(&torn).expect("an open file");
     writer.changes(&changes(5, "b"), 14_000).expect("written");
     writer.sync().expect("written");
@@ -122,6 +123,12 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     let moment = RestorePoint::find(archive.path(), RestoreTarget::Revision(3))
         .expect("the end record is intact");
     assert!(matches!(moment.later(), Err(Failure::Corrupt { .. })));
+
+    let mut bytes = fs::read(&open.path).expect("a file");
+    bytes[70] ^= 1;
+    fs::write(&open.path, bytes).expect("a file");
+    let end = RestorePoint::find(archive.path(), RestoreTarget::End).expect("an earlier end");
+    assert!(matches!(end.check_end(), Err(Failure::Corrupt { .. })));
 }
 
 #[test]
