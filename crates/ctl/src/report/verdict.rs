@@ -151,7 +151,8 @@ fn silent(members: &[Facts]) -> Vec<String> {
         let Facts { name, endpoint, id, down, responds_to_peers, samples, .. } = member;
         let witness = witnesses.iter().find(|(_, sample)| sample.hears(id));
         found.extend(match down {
-            None if samples.is_some() => None,
+            // Without a leader it may serve no call, and its conditions say why.
+            None | Some(Down::Silent { .. }) if samples.is_some() => None,
             None => Some(format!("{name} has no metrics at {endpoint}, so little is known about it.")),
             Some(Down::Silent { why, .. }) => {
                 let advice = if let Some((other, _)) = witness {
