@@ -156,7 +156,7 @@ kinds! {
         page: "../security.md"
     }
     CertificateExpired "certificate_expired" Impaired {
-        set: "a certificate has expired", cleared: "the certificate is valid again",
+        set: "a certificate has expired, or is not valid yet", cleared: "the certificate is valid again",
         next: "Replace the file. The member reloads it.",
         page: "../security.md"
     }

@@ -2,6 +2,7 @@
 //! files are read again and again, because they can be replaced at any time.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
@@ -20,8 +21,8 @@ pub(in crate::node) fn expiries() -> Vec<(String, i64)> {
     EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Reads the files. A core must not wait for that.
-pub(in crate::node) fn read(config: &Config) {
+/// Reads the files, and returns when each is valid. A core must not wait for that.
+pub(in crate::node) fn read(config: &Config) -> Vec<(String, Range<i64>)> {
     let own = [&config.client_tls, &config.peer_tls];
     let follow = config.follow.as_deref();
     let pairs =
@@ -31,18 +32,22 @@ pub(in crate::node) fn read(config: &Config) {
     let mut files: BTreeMap<PathBuf, bool> =
         bundles.flatten().map(|path| (path.clone(), true)).collect();
     files.extend(pairs.flatten().map(|pair| (pair.cert_file.clone(), false)));
-    let expiry = |(path, is_bundle): (&PathBuf, &bool)| {
-        Some((path.display().to_string(), cored_net::tls::expiry_s(path, *is_bundle)?))
+    let validity = |(path, is_bundle): (&PathBuf, &bool)| {
+        Some((path.display().to_string(), cored_net::tls::validity_s(path, *is_bundle)?))
     };
-    let found = files.iter().filter_map(expiry).collect();
-    *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) = found;
+    let found: Vec<_> = files.iter().filter_map(validity).collect();
+    let expiries = found.iter().map(|(file, valid_s)| (file.clone(), valid_s.end)).collect();
+    *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) = expiries;
+    found
 }
 
 pub(super) fn look(config: &Config) -> Vec<Finding> {
-    read(config);
+    let files = read(config);
     let now_s = (cored_os::unix_ms() / 1000).cast_signed();
-    let mut found: Vec<Finding> =
-        expiries().into_iter().filter_map(|(file, at_s)| of_expiry(&file, at_s - now_s)).collect();
+    let mut found: Vec<Finding> = files
+        .into_iter()
+        .filter_map(|(file, valid_s)| of_validity(&file, valid_s, now_s))
+        .collect();
     if let Err(failure) = listen::check_certificates(config) {
         let cause = format!("{} cannot load its certificates: {failure}", of_member().member());
         found.push(Finding::new(Kind::CertificateUnusable, cause));
@@ -50,8 +55,13 @@ pub(super) fn look(config: &Config) -> Vec<Finding> {
     found
 }
 
-fn of_expiry(file: &str, left_s: i64) -> Option<Finding> {
+fn of_validity(file: &str, valid_s: Range<i64>, now_s: i64) -> Option<Finding> {
+    let left_s = valid_s.end - now_s;
     let (kind, when) = match left_s {
+        _ if now_s < valid_s.start => {
+            let minutes = (valid_s.start - now_s) / 60 + 1;
+            (Kind::CertificateExpired, format!("is not valid for another {minutes} minutes"))
+        }
         ..0 => (Kind::CertificateExpired, "has expired".to_owned()),
         0..DAY_S => (Kind::CertificateExpires, format!("expires in {} minutes", left_s / 60)),
         DAY_S..WARNED_S => {
@@ -72,8 +82,14 @@ mod tests {
 
     #[test]
     fn a_certificate_is_reported_two_weeks_before_it_expires() {
-        let kinds =
-            [WARNED_S, WARNED_S - 1, -1].map(|left_s| of_expiry("a", left_s).map(|it| it.kind));
+        let kinds = [WARNED_S, WARNED_S - 1, -1]
+            .map(|left_s| of_validity("a", -9..left_s, 0).map(|it| it.kind));
         assert_eq!(kinds, [None, Some(Kind::CertificateExpires), Some(Kind::CertificateExpired)]);
+    }
+
+    #[test]
+    fn a_certificate_that_is_not_valid_yet_is_reported() {
+        let found = of_validity("a", 100..2 * WARNED_S, 0).expect("a finding");
+        assert!(found.cause.ends_with("is not valid for another 2 minutes"), "{}", found.cause);
     }
 }

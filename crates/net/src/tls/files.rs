@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -79,13 +80,14 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
-/// When the certificates in a file stop working, in Unix seconds: a chain with the first that
-/// expires, and with `is_bundle` a bundle of CAs with the last. `None` if it has none that is valid.
-pub fn expiry_s(path: &Path, is_bundle: bool) -> Option<i64> {
+/// When the certificates in a file work, in Unix seconds: a chain while all do, and with `is_bundle`
+/// a bundle of CAs from the first to the last. `None` if the file has no certificate.
+pub fn validity_s(path: &Path, is_bundle: bool) -> Option<Range<i64>> {
     let all = certificates(path, &read(path).ok()?).ok()?;
-    let parsed = all.iter().filter_map(|der| Certificate::parse(der).ok());
-    let times = parsed.map(|it| it.x509.validity().not_after.timestamp());
-    if is_bundle { times.max() } else { times.min() }
+    let parsed: Vec<_> = all.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
+    let starts = parsed.iter().map(|it| it.x509.validity().not_before.timestamp());
+    let ends = parsed.iter().map(|it| it.x509.validity().not_after.timestamp());
+    if is_bundle { Some(starts.min()?..ends.max()?) } else { Some(starts.max()?..ends.min()?) }
 }
 
 /// Loads the trusted CAs from `path`, or from the system trust store.
