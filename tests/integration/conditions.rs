@@ -129,3 +129,15 @@ fn a_fence_is_a_condition_of_its_own() {
     change("DEACTIVATE");
     wait_until_clear(server.port());
 }
+
+#[test]
+fn a_standby_reports_that_its_source_rejects_writes() {
+    let source = Server::start();
+    let standby = crate::standby_faults::standby(&[source.port()], &[]);
+    let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "1" });
+    assert_eq!(source.call("/v3/maintenance/alarm", &alarm).0, 200);
+    wait_until("it says so", || {
+        assert_ne!(standby.call("/v3/kv/put", &json!({ "key": "YQ==" })).0, 200);
+        conditions(standby.port()).iter().any(|it| it["name"] == "source_rejects_writes")
+    });
+}

@@ -105,6 +105,11 @@ kinds! {
         next: "Run `coredctl follow status`. If the source will not return, take over without it.",
         page: "../standby.md#failover"
     }
+    SourceRejectsWrites "source_rejects_writes" WritesFail {
+        set: "the source of this standby rejects writes", cleared: "the source no longer rejects writes",
+        next: "Run `coredctl alarm list` at the source. If another cluster took over, move the clients there.",
+        page: "../standby.md#failover"
+    }
     Starting "starting" RequestsFail {
         set: "this member is starting", cleared: "this member has started",
         next: "Wait. If it makes no progress, its log says what it is waiting for.",

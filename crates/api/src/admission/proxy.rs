@@ -16,6 +16,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cored_conditions::{Finding, Kind};
 use cored_engine::request::{Error, ReadLimits};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_store::auth::{AuthError, Permit};
@@ -41,6 +42,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Maximum attempts for a write that the source rejects during a takeover, after which the client
 /// gets the error. A takeover completes in less time than these attempts take.
 const ATTEMPTS_MAX: usize = 2400;
+
+/// A fence that has rejected a write this often is reported, unless it is this cluster's own.
+const REPORTED_ATTEMPTS: usize = 200;
 
 /// What a stream can hold while its client does not read: the window, and a message in each of the
 /// two queues and the task between them.
@@ -146,7 +150,7 @@ impl Api {
         let held = caller.memory.reserve(bytes + copies_bytes).await;
         let is_read_txn = method == Method::Txn && self.is_txn(request, cost::is_read_only);
         let is_read = row.effect == Effect::Read || is_read_txn;
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 0..ATTEMPTS_MAX {
             let response = async {
                 Some(match method {
                     Method::Authenticate => ask(source, method, caller, request.clone()).await,
@@ -163,10 +167,17 @@ impl Api {
             let response = or(pin!(response), pin!(taken_over)).await?;
             match response {
                 Err(status) if is_fenced(&status) => {
+                    if attempt >= REPORTED_ATTEMPTS && self.standby_state() != State::TakingOver {
+                        self.note_rejected_write(&status);
+                    }
                     or(self.queue.taken_over(), (self.settings.sleep)(RETRY_DELAY)).await;
                     if !self.queue.view().follows {
                         return None;
                     }
+                }
+                Err(status) if status.message == Status::NO_SPACE.message => {
+                    self.note_rejected_write(&status);
+                    return Some(Err(status));
                 }
                 Err(status) if method == Method::Authenticate && self.logs_in_here(&status) => {
                     return None;
@@ -190,6 +201,13 @@ impl Api {
             }
         }
         Some(Err(Status::CORRUPT))
+    }
+
+    fn note_rejected_write(&self, status: &Status) {
+        let conditions = &self.settings.conditions;
+        let cause =
+            format!("the source rejects {}'s writes: {}", conditions.member(), status.message);
+        conditions.note(Finding::new(Kind::SourceRejectsWrites, cause));
     }
 
     /// Whether a login that has failed at the source is checked here instead. Operators must be able
