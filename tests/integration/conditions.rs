@@ -141,3 +141,12 @@ fn a_standby_reports_that_its_source_rejects_writes() {
         conditions(standby.port()).iter().any(|it| it["name"] == "source_rejects_writes")
     });
 }
+
+#[test]
+fn a_member_reports_that_its_directory_was_removed() {
+    let server = Server::start();
+    std::fs::rename(server.place.member(), server.place.data().join("moved")).expect("moved");
+    wait_until("it says so", || {
+        conditions(server.port()).iter().any(|it| it["cause"].to_string().contains("is gone"))
+    });
+}

@@ -40,6 +40,7 @@ fn look(shared: &Shared) -> Vec<Finding> {
         nearly(Kind::IndexNearlyFull, index_bytes, index_bytes_max, "the memory for its index"),
         nearly(Kind::FilesNearlyUsedUp, open_fds, max_fds, "its limit on open files"),
         of_disk(&config.data_dir, store_bytes).or_else(|| of_disk(&config.wal_dir, store_bytes)),
+        of_removal(&config.member_dir()).or_else(|| of_removal(&config.wal_dir)),
     ];
     found.into_iter().flatten().collect()
 }
@@ -52,6 +53,16 @@ fn nearly(kind: Kind, used: u64, limit: u64, what: &str) -> Option<Finding> {
         return None;
     }
     Some(Finding::new(kind, format!("{} uses {percent} % of {what}", of_member().member())))
+}
+
+/// The open logs of a removed directory still accept writes, which a restart would lose.
+fn of_removal(directory: &Path) -> Option<Finding> {
+    if directory.exists() {
+        return None;
+    }
+    let path = directory.display().to_string();
+    let cause = format!("{}'s directory {path} is gone", of_member().member());
+    Some(Finding::about(Kind::CheckpointsFail, path, cause))
 }
 
 fn of_disk(directory: &Path, store_bytes: u64) -> Option<Finding> {
