@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::Config;
+use cored_net::tls;
 
 use crate::node::listen;
 
@@ -24,18 +25,27 @@ pub(in crate::node) fn expiries() -> Vec<(String, i64)> {
 /// Reads the files, and returns when each is valid. A core must not wait for that.
 pub(in crate::node) fn read(config: &Config) -> Vec<(String, Range<i64>)> {
     let own = [&config.client_tls, &config.peer_tls];
-    let follow = config.follow.as_deref();
-    let pairs =
-        own.iter().flat_map(|it| [&it.pair, &it.client_pair]).chain(follow.map(|it| &it.pair));
-    let bundles =
-        own.iter().map(|it| &it.trusted_ca_file).chain(follow.map(|it| &it.trusted_ca_file));
-    let mut files: BTreeMap<PathBuf, bool> =
-        bundles.flatten().map(|path| (path.clone(), true)).collect();
-    files.extend(pairs.flatten().map(|pair| (pair.cert_file.clone(), false)));
-    let validity = |(path, is_bundle): (&PathBuf, &bool)| {
-        Some((path.display().to_string(), cored_net::tls::validity_s(path, *is_bundle)?))
+    let mut uses: Vec<_> = own.iter().map(|it| (&it.pair, &it.trusted_ca_file)).collect();
+    let presented = own.iter().filter(|it| it.client_pair.is_some());
+    uses.extend(presented.map(|it| (&it.client_pair, &it.trusted_ca_file)));
+    uses.extend(config.follow.as_deref().map(|it| (&it.pair, &it.trusted_ca_file)));
+    let mut files: BTreeMap<String, Range<i64>> = BTreeMap::new();
+    let mut add = |path: &Path, valid_s: Option<Range<i64>>| {
+        let Some(valid_s) = valid_s else { return };
+        // One bundle can have several uses, and must be valid for each.
+        let known = files.entry(path.display().to_string()).or_insert(valid_s.clone());
+        *known = known.start.max(valid_s.start)..known.end.min(valid_s.end);
     };
-    let found: Vec<_> = files.iter().filter_map(validity).collect();
+    for (pair, bundle) in uses {
+        let chain = pair.as_ref().map(|pair| pair.cert_file.as_path());
+        if let Some(chain) = chain {
+            add(chain, tls::chain_validity_s(chain));
+        }
+        if let Some(bundle) = bundle {
+            add(bundle, tls::bundle_validity_s(bundle, chain));
+        }
+    }
+    let found: Vec<_> = files.into_iter().collect();
     let expiries = found.iter().map(|(file, valid_s)| (file.clone(), valid_s.end)).collect();
     *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) = expiries;
     found

@@ -80,14 +80,38 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
-/// When the certificates in a file work, in Unix seconds: a chain while all do, and with `is_bundle`
-/// a bundle of CAs from the first to the last. `None` if the file has no certificate.
-pub fn validity_s(path: &Path, is_bundle: bool) -> Option<Range<i64>> {
+/// When all certificates of the chain at `path` are valid, in Unix seconds. `None` if it has none.
+pub fn chain_validity_s(path: &Path) -> Option<Range<i64>> {
     let all = certificates(path, &read(path).ok()?).ok()?;
-    let parsed: Vec<_> = all.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
-    let starts = parsed.iter().map(|it| it.x509.validity().not_before.timestamp());
-    let ends = parsed.iter().map(|it| it.x509.validity().not_after.timestamp());
-    if is_bundle { Some(starts.min()?..ends.max()?) } else { Some(starts.max()?..ends.min()?) }
+    let periods = parse_all(&all).into_iter().map(|it| validity_s(&it));
+    periods.reduce(|a, b| a.start.max(b.start)..a.end.min(b.end))
+}
+
+/// When some CA of the bundle at `path` is valid, in Unix seconds. `None` if it has none.
+///
+/// If CAs of the bundle have issued the chain at `own`, only they count. The others may belong to a
+/// rotation that has not begun, or has ended.
+pub fn bundle_validity_s(path: &Path, own: Option<&Path>) -> Option<Range<i64>> {
+    let all = certificates(path, &read(path).ok()?).ok()?;
+    let own = own.and_then(|own| certificates(own, &read(own).ok()?).ok()).unwrap_or_default();
+    let own = parse_all(&own);
+    let is_used = |ca: &Certificate<'_>| {
+        own.iter().any(|it| it.x509.issuer().as_raw() == ca.x509.subject().as_raw())
+    };
+    let mut authorities = parse_all(&all);
+    if authorities.iter().any(is_used) {
+        authorities.retain(is_used);
+    }
+    authorities.iter().map(validity_s).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+}
+
+fn parse_all<'a>(all: &'a [CertificateDer<'_>]) -> Vec<Certificate<'a>> {
+    all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+}
+
+fn validity_s(certificate: &Certificate<'_>) -> Range<i64> {
+    let validity = certificate.x509.validity();
+    validity.not_before.timestamp()..validity.not_after.timestamp()
 }
 
 /// Loads the trusted CAs from `path`, or from the system trust store.

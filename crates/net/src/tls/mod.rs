@@ -44,7 +44,7 @@ use rustls::SupportedProtocolVersion;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
 pub use client::{Files, Trust, client, connect, member};
-pub use files::validity_s;
+pub use files::{bundle_validity_s, chain_validity_s};
 pub use handshake::{HandshakeCallback, Handshakes, Priority};
 pub use reader::Reader;
 pub use self_signed::make_self_signed;
