@@ -266,8 +266,13 @@ impl Reseeder {
             }
             Origin::Peer { lanes } => {
                 report("is copying another member's new data beside its old data");
-                self.copy_peer(&config, &successor.members, lanes)
-                    .map_err(|error| error.to_string())?;
+                let copied = self.copy_peer(&config, &successor.members, lanes);
+                let copied = copied.map_err(|error| error.to_string())?;
+                // The old cluster may have replicated more meanwhile, which only the source has too.
+                let own = core.inquire().ok_or("this member has no status")?;
+                if copied < own.revision {
+                    self.check_source()?;
+                }
             }
         }
         // Startup checks for a takeover again, so this only saves a restart.
@@ -278,8 +283,14 @@ impl Reseeder {
         replacement::complete(&self.config).map_err(|error| error.to_string())
     }
 
-    /// Creates the data directory of `config` from a checkpoint of one of the other `members`.
-    fn copy_peer(&self, config: &Config, members: &Members, lanes: u16) -> Result<(), Failure> {
+    /// Creates the data directory of `config` from a checkpoint of one of the other `members`, and
+    /// returns its revision.
+    fn copy_peer(
+        &self,
+        config: &Config,
+        members: &Members,
+        lanes: u16,
+    ) -> Result<Revision, Failure> {
         let mut data_dir =
             DataDirectory::open(config, || Ok::<_, Failure>((members.clone(), Some(lanes))))?;
         // The successor accepts only one directory ID from this member, so all attempts must share it.
@@ -303,9 +314,10 @@ impl Reseeder {
         let mut source = io::Error::other("no member has the new data yet");
         for peer in members.others() {
             match worker::copy(&mut checkpoints, &peers, purpose, (peer.id, &peer.peer_ur_ls)) {
-                Ok(Some(_)) => {
+                Ok(Some(revision)) => {
                     data_dir.note_checkpoint();
-                    return Ok(data_dir.write()?);
+                    data_dir.write()?;
+                    return Ok(revision);
                 }
                 Ok(None) => {}
                 Err(error) => source = error,
