@@ -50,9 +50,16 @@ impl EngineConditions {
             ));
         }
         let stalled_ms = self.stalled_ms(health, now_ms);
-        if stalled_ms >= STALLED_ELECTIONS * health.election_ms {
-            let cause =
-                format!("the leader {own} has committed no write for {} s", stalled_ms / 1000);
+        if let Some(leader) = health.leader
+            && stalled_ms >= STALLED_ELECTIONS * health.election_ms
+        {
+            let leader = health.name(leader);
+            let seconds = stalled_ms / 1000;
+            let cause = if health.is_epoch_pending {
+                format!("{own} has waited for {seconds} s for {leader} to lead all lanes")
+            } else {
+                format!("the leader {leader} has committed no write for {seconds} s")
+            };
             found.push(Finding::new(Kind::CommitsStalled, cause));
         }
         if let Some(corruption) = health.corruption {
@@ -71,7 +78,11 @@ impl EngineConditions {
     }
 
     fn stalled_ms(&mut self, health: &Health, now_ms: u64) -> u64 {
-        let passed_ms = now_ms.saturating_sub(self.looked_ms).min(LOOK_INTERVAL_MS_MAX);
+        let mut passed_ms = now_ms.saturating_sub(self.looked_ms).min(LOOK_INTERVAL_MS_MAX);
+        // That time has its own condition.
+        if health.leader.is_none() {
+            passed_ms = 0;
+        }
         self.looked_ms = now_ms;
         self.stalled = match (self.stalled, health.awaited_watermark) {
             (Some((before, ms)), Some(now)) if before == now => Some((now, ms + passed_ms)),
@@ -183,6 +194,20 @@ mod tests {
         let kinds: Vec<&str> = found.iter().map(|it| it.kind.name()).collect();
         assert_eq!(kinds, ["fenced", "corrupt_alarm", "no_space", "no_space", "unknown_alarm"]);
         assert_eq!(found[3].alarm, Some(AlarmMember { member_id: 3, alarm: 1 }));
+    }
+
+    #[test]
+    fn commits_stall_while_one_leader_after_another_cannot_begin_its_epoch() {
+        let awaited_watermark = Some(Position::default());
+        let mut conditions = EngineConditions::default();
+        let mut found = Vec::new();
+        for (second, leader) in (0..).zip([Some(2), Some(2), None, Some(3), Some(3)]) {
+            let health =
+                Health { leader, awaited_watermark, is_epoch_pending: true, ..leader_of(3) };
+            found = conditions.find(&health, &BTreeSet::new(), 1000 * second);
+        }
+        let cause = "m1 has waited for 3 s for m3 to lead all lanes".to_owned();
+        assert_eq!(found, [Finding::new(Kind::CommitsStalled, cause)]);
     }
 
     #[test]

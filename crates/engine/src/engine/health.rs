@@ -18,8 +18,11 @@ pub struct Health {
     pub why_leader_lost: Option<&'static str>,
     /// Whether the core has the data to serve clients.
     pub is_open: bool,
-    /// On the leader, the watermark while writes are waiting for it to advance.
+    /// The watermark while it should advance: on the leader for its writes, and on any member for the
+    /// start of an epoch.
     pub awaited_watermark: Option<Position>,
+    /// Whether lane 0 has a later term than the last epoch that this member has applied (R6).
+    pub is_epoch_pending: bool,
     pub election_ms: u64,
     /// As logged, including internal kinds.
     pub alarms: Vec<pb::AlarmMember>,
@@ -45,7 +48,8 @@ impl Engine {
         let coordinator = self.coordinator.as_ref()?;
         let core = &self.core;
         let watermark = core.order.position();
-        let is_awaited = core.is_leading() && core.order.counter() > watermark;
+        let is_epoch_pending = core.is_open() && core.term() > core.control.epoch.number;
+        let is_awaited = is_epoch_pending || core.is_leading() && core.order.counter() > watermark;
         let alarms = core.control.alarms.logged();
         Some(Health {
             id: core.members.id,
@@ -55,6 +59,7 @@ impl Engine {
             why_leader_lost: coordinator.leader_events.why_lost(),
             is_open: core.is_open(),
             awaited_watermark: is_awaited.then_some(watermark),
+            is_epoch_pending,
             election_ms: core.timeouts.election_ms,
             alarms: alarms.map(|(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect(),
             is_disk_full: coordinator.own.space.is_disk_full,
