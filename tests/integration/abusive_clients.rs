@@ -225,7 +225,7 @@ fn idle_connections_leave_descriptors_to_the_log() {
         writer.put("filler", &value).expect("a response").expect("accepted");
     }
     server.assert_serves();
-    assert_eq!(server.process.output.text().matches("too many connections").count(), 1);
+    assert_eq!(server.process.output.text().matches("too many connections: closing").count(), 1);
     drop(idle);
 }
 
