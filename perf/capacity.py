@@ -210,7 +210,7 @@ def main():
     binaries = {server: binary for server, binary in binaries.items() if binary}
     results, margins, problems = {}, {}, []
     with bench.scratch_directory():
-        for setup in (Setup(members, iops) for members in options.members for iops in options.iops):
+        for setup in (Setup(members, iops) for iops in options.iops for members in options.members):
             servers = results[setup] = {server: [] for server in binaries}
             # The servers take turns, so that a change in the machine affects all of them.
             with bench.noting(problems, str(setup)):
