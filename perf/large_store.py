@@ -9,6 +9,7 @@ size on disk. The report is rewritten after each server.
 
 import concurrent.futures
 import contextlib
+import functools
 import os
 import pathlib
 import re
@@ -184,7 +185,9 @@ def join(options, keys):
         stack.enter_context(leader.updating("--rate 1000"))
         stack.callback(subprocess.run, ["rm", "-rf", "new.data"], check=True)
         stack.callback(Process([*new_wrapper, options.cored, *flags], "new.log").kill_and_wait)
-        took_s = seconds(lambda: until("a promotion", lambda: call(leader.clients[0], "/v3/cluster/member/promote", member), 1800))
+        # The response waits until the member votes. A call that timed out could have promoted it, and all later ones would fail.
+        promote = functools.partial(call, leader.clients[0], "/v3/cluster/member/promote", member, timeout=600)
+        took_s = seconds(lambda: until("a promotion", promote, 1800))
         return took_s, disk_mib("new.data") * 2**20 / 1e9
 
 
