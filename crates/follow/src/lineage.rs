@@ -1,6 +1,6 @@
 //! Whether a source that has compacted past a standby is only further ahead, or has another history.
 //!
-//! Their common revision is gone, so no hash can tell. But every way to lose writes leaves a trace:
+//! Their common revision is gone, so no hash can tell. But losing writes usually leaves a trace:
 //!
 //! ```text
 //! a restored cored       has another cluster ID
