@@ -272,6 +272,7 @@ impl World {
     fn fire_timers(&mut self) {
         let slot = self.scheduler.slot as usize;
         self.network.release(self.now_ms);
+        self.watch_outage();
         for member in self.present() {
             self.run_threads(member);
             self.fire_triggers((member, 0));
