@@ -45,6 +45,11 @@ pub(in crate::node) fn read(config: &Config) -> Vec<(String, Range<i64>)> {
             add(bundle, tls::bundle_validity_s(bundle, chain));
         }
     }
+    // A client may trust this file. That of `--peer-auto-tls` is never verified.
+    if config.client_tls.auto && config.client_tls.pair.is_none() {
+        let generated = listen::own_certificates(config).join("cert.pem");
+        add(&generated, tls::chain_validity_s(&generated));
+    }
     let found: Vec<_> = files.into_iter().collect();
     let expiries = found.iter().map(|(file, valid_s)| (file.clone(), valid_s.end)).collect();
     *EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner) = expiries;
