@@ -170,9 +170,7 @@ pub(super) fn own_certificates(config: &Config) -> PathBuf {
 /// Builds the client listeners' TLS settings, or `None` if none uses TLS. With `--auto-tls` the
 /// certificate is generated on first startup.
 pub(super) fn tls(config: &Config) -> Result<Option<Server>, Failure> {
-    let lists =
-        [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
-    let urls = || lists.into_iter().flatten();
+    let urls = || client_urls(config);
     if !urls().any(Url::is_secure) {
         return Ok(None);
     }
@@ -183,4 +181,18 @@ pub(super) fn tls(config: &Config) -> Result<Option<Server>, Failure> {
         tls.pair = Some(tls::make_self_signed(&own_certificates(config), &hosts, tls.auto_years)?);
     }
     Ok(Some(Server::open(tls)?))
+}
+
+/// The same for probes during startup. A generated certificate would need the data directory.
+pub(super) fn startup_tls(config: &Config) -> Result<Option<Server>, Failure> {
+    if config.client_tls.pair.is_none() || !client_urls(config).any(Url::is_secure) {
+        return Ok(None);
+    }
+    Ok(Some(Server::open_for_http1(config.client_tls.clone())?))
+}
+
+fn client_urls(config: &Config) -> impl Iterator<Item = &Url> {
+    let lists =
+        [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+    lists.into_iter().flatten()
 }

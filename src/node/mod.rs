@@ -196,8 +196,12 @@ pub fn run(config: Config) -> Result<(), Failure> {
 fn serve_probes(config: &Config) -> Result<StartupServer, Failure> {
     cored_conditions::of_member().set_member(&config.name);
     conditions::set_startup_step("opening its data directory, or waiting for its cluster");
-    StartupServer::start(listen::listeners(config)?, startup_pages::page)
-        .map_err(system("start the thread that responds to probes"))
+    StartupServer::start(
+        listen::listeners(config)?,
+        listen::startup_tls(config)?,
+        startup_pages::page,
+    )
+    .map_err(system("start the thread that responds to probes"))
 }
 
 /// Converts, replaces or seeds the data directory, if it needs that. Returns the settings for it.

@@ -331,3 +331,34 @@ fn openssl_and_curl_are_served() {
         assert!(response.contains("Verify return code: 0 (ok)"), "{key}: {response}");
     }
 }
+
+#[test]
+fn a_starting_member_responds_to_probes_over_tls() {
+    let place = ServerSetup::new();
+    let authority = Authority::new(place.directory.path(), "authority");
+    let own = authority.issue("server");
+    let mut command = place.command();
+    command.arg(format!("--listen-client-urls=https://127.0.0.1:{}", place.client));
+    command.args([flag("cert-file", &own.cert_file), flag("key-file", &own.key_file)]);
+    command.args([flag("trusted-ca-file", &authority.file), "--client-cert-auth".into()]);
+    // It waits for a source that never responds.
+    let source = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    command.arg(format!("--follow=http://{}", source.local_addr().expect("bound")));
+    let process = Process::spawn(&mut command);
+    assert!(process.output.wait_for("copying the source", 0), "{}", process.output.text());
+    let client = authority.client(Some(&authority.issue("prober")));
+    for (path, status) in [("/livez", "200"), ("/readyz", "503"), ("/v3/kv/raw/a", "503")] {
+        let line = get_status_line(&mut connect(place.client, &client), path).expect("a response");
+        assert!(line.contains(status), "{path}: {line}");
+    }
+    assert!(!responds(place.client, &authority.client(None), HTTP1));
+}
+
+#[test]
+fn the_expiry_of_a_generated_certificate_is_watched() {
+    let server = start(ServerSetup::new(), &["--auto-tls".into()]);
+    crate::common::wait::wait_until("the metrics name the file", || {
+        let page = server.http().request("GET", "/metrics", b"").expect("a response");
+        String::from_utf8_lossy(&page.body).contains("fixtures/client/cert.pem")
+    });
+}

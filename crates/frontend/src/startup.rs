@@ -2,14 +2,19 @@
 //!
 //! One thread peeks at each new connection. It serves a `GET` of a monitoring endpoint, and parks any
 //! other connection until the [`Acceptor`](crate::Acceptor) takes over. To a gRPC client, the member
-//! is thus not connected yet: its calls wait, or go to other members. TLS connections wait too.
+//! is thus not connected yet: its calls wait, or go to other members.
+//!
+//! TLS hides the request until it is too late to park the connection. A client that offers HTTP/1.1
+//! therefore always gets a response, which is an error unless it is a probe.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use cored_net::tls::{self, Handshakes, Priority, Session};
 use http::StatusCode;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -30,6 +35,13 @@ const SILENT_MAX: usize = 64;
 /// The most of a request that is read.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 
+/// The most TLS connections at a time, and how long each has for its handshake, and for its request.
+const SECURE_MAX: usize = 64;
+const SECURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Renders the monitoring endpoint at a path, and an error at any other.
+type Render = fn(&str) -> Page;
+
 /// Owns the listeners during startup.
 pub struct StartupServer {
     /// Shutting it down stops the thread.
@@ -45,14 +57,18 @@ struct Silent {
 }
 
 impl StartupServer {
-    /// `page` renders the monitoring endpoint at a path.
+    /// Without `tls`, which must not offer HTTP/2, all TLS connections wait.
     pub fn start(
         listeners: Vec<Listener>,
-        page: impl Fn(&str) -> Page + Send + 'static,
+        tls: Option<tls::Server>,
+        page: Render,
     ) -> io::Result<StartupServer> {
+        let handshakes =
+            tls.map(|it| Handshakes::start(it, SECURE_TIMEOUT, SECURE_MAX)).transpose()?;
+        let secure = handshakes.map(|handshakes| SecureProbes { handshakes, page: Arc::new(page) });
         let (stop, stopped) = UnixStream::pair()?;
         let run = move || {
-            serve(&listeners, &stopped, &page);
+            serve(&listeners, &stopped, secure.as_ref(), page);
             listeners
         };
         let thread = thread::Builder::new().name("startup".into()).spawn(run)?;
@@ -87,11 +103,17 @@ fn wait(mut sockets: Vec<PollFd<'_>>, timeout: Duration) -> Vec<bool> {
     sockets.iter().map(|socket| !socket.revents().is_empty()).collect()
 }
 
-fn serve(listeners: &[Listener], stopped: &UnixStream, page: &dyn Fn(&str) -> Page) {
+fn serve(
+    listeners: &[Listener],
+    stopped: &UnixStream,
+    secure: Option<&SecureProbes>,
+    page: Render,
+) {
     let stop = || PollFd::new(stopped, PollFlags::IN);
     let is_served = |at: &usize| {
         let listener = &listeners[*at];
-        listener.security != Security::Tls && listener.offer != Protocols::Grpc
+        (secure.is_some() || listener.security != Security::Tls)
+            && listener.offer != Protocols::Grpc
     };
     let mut silent: Vec<Silent> = Vec::new();
     wait(vec![stop()], DELAY);
@@ -106,11 +128,22 @@ fn serve(listeners: &[Listener], stopped: &UnixStream, page: &dyn Fn(&str) -> Pa
         let excess = silent.len().saturating_sub(SILENT_MAX);
         for (at, connection) in std::mem::take(&mut silent).into_iter().enumerate() {
             let listener = &listeners[connection.listener];
-            if has_spoken[at]
-                && let Some(path) = probed_path(&connection.stream)
+            let mut head = [0; HEAD_BYTES_MAX];
+            let len_bytes =
+                if has_spoken[at] { connection.stream.peek(&mut head).unwrap_or(0) } else { 0 };
+            let head = &head[..len_bytes];
+            if listener.security != Security::Tls
+                && let Some(path) = probed_path(head)
             {
                 // The client may be gone.
-                let _ = respond(&connection.stream, &page(&path));
+                let _ = respond(&connection.stream, &page(path));
+            } else if let Some(secure) = secure
+                && listener.security != Security::Plain
+                && !is_stopped
+                && !head.is_empty()
+                && tls::may_be_http1(head)
+            {
+                secure.serve(connection.stream);
             } else if has_spoken[at]
                 || is_stopped
                 || at < excess
@@ -140,14 +173,12 @@ fn serve(listeners: &[Listener], stopped: &UnixStream, page: &dyn Fn(&str) -> Pa
     }
 }
 
-/// The path of a complete request for a monitoring endpoint. Consumes nothing.
-fn probed_path(stream: &TcpStream) -> Option<String> {
-    let mut head = [0; HEAD_BYTES_MAX];
-    let len_bytes = stream.peek(&mut head).ok()?;
-    let target = str::from_utf8(&head[..len_bytes]).ok()?.strip_prefix("GET ")?;
+/// The path of a complete request for a monitoring endpoint.
+fn probed_path(head: &[u8]) -> Option<&str> {
+    let target = str::from_utf8(head).ok()?.strip_prefix("GET ")?;
     let (target, _) = target.split_once(" HTTP/1.")?;
     let path = target.split('?').next()?;
-    is_monitoring(path).then(|| path.to_owned())
+    is_monitoring(path).then_some(path)
 }
 
 /// Never blocks: the pages are far smaller than a new socket's buffer.
@@ -155,13 +186,62 @@ fn respond(mut stream: &TcpStream, page: &Page) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     // Closing with unread data would reset the connection.
     let _request_bytes = stream.read(&mut [0; HEAD_BYTES_MAX])?;
+    stream.write_all(&encode(page))
+}
+
+fn encode(page: &Page) -> Vec<u8> {
     let head = format!(
         "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
         StatusCode::from_u16(page.status).unwrap_or_default(),
         page.content_type,
         page.body.len()
     );
-    stream.write_all(&[head.as_bytes(), &page.body].concat())
+    [head.as_bytes(), &page.body].concat()
+}
+
+/// Serves one request on each TLS connection, from a thread of its own.
+struct SecureProbes {
+    handshakes: Handshakes,
+    /// Each connection holds a reference, so their number counts the connections.
+    page: Arc<Render>,
+}
+
+impl SecureProbes {
+    fn serve(&self, stream: TcpStream) {
+        let page = Arc::clone(&self.page);
+        let done = move |stream, outcome: io::Result<Option<Box<Session>>>| {
+            if let Ok(Some(mut session)) = outcome
+                && Arc::strong_count(&page) <= SECURE_MAX
+            {
+                let run = move || respond_securely(&stream, &mut session, *page);
+                // Any failure closes the connection, which tells the client.
+                let _ = thread::Builder::new().name("probe".into()).spawn(run);
+            }
+        };
+        self.handshakes.accept(stream, Priority::Normal, false, Box::new(done));
+    }
+}
+
+fn respond_securely(mut stream: &TcpStream, session: &mut Session, page: Render) -> io::Result<()> {
+    stream.set_nonblocking(true)?;
+    let began = Instant::now();
+    let mut head = [0; HEAD_BYTES_MAX];
+    let mut len_bytes = 0;
+    while !head[..len_bytes].windows(4).any(|end| end == b"\r\n\r\n") {
+        match session.read(&mut stream, &mut head[len_bytes..]) {
+            Ok(0) => break,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let left = SECURE_TIMEOUT.checked_sub(began.elapsed()).ok_or(error)?;
+                wait(vec![PollFd::new(stream, PollFlags::IN)], left);
+            }
+            read => len_bytes += read?,
+        }
+    }
+    let path = probed_path(&head[..len_bytes]).unwrap_or("/");
+    let mut sealed = Vec::new();
+    session.seal(&encode(&page(path)), &mut sealed)?;
+    session.close(&mut sealed);
+    stream.write_all(&sealed)
 }
 
 #[cfg(test)]
@@ -180,7 +260,7 @@ mod tests {
             content_type: "text/plain",
             body: path.to_owned().into(),
         };
-        let server = StartupServer::start(vec![listener], page).expect("a thread");
+        let server = StartupServer::start(vec![listener], None, page).expect("a thread");
         let send = |request: &[u8]| {
             let mut stream = TcpStream::connect(address).expect("it listens");
             stream.write_all(request).expect("sent");

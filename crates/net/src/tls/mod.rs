@@ -48,7 +48,7 @@ pub use files::{bundle_validity_s, chain_validity_s};
 pub use handshake::{HandshakeCallback, Handshakes, Priority};
 pub use reader::Reader;
 pub use self_signed::make_self_signed;
-pub use server::Server;
+pub use server::{Server, may_be_http1};
 pub use session::Session;
 
 /// Why the TLS configuration is unusable. The messages match Go's, as etcd shows them.

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 
 use cored_config::tls::Tls;
 use rustls::pki_types::UnixTime;
-use rustls::server::ProducesTickets;
 use rustls::server::danger::ClientCertVerifier as _;
+use rustls::server::{Acceptor, ProducesTickets};
 use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
 
@@ -17,13 +17,16 @@ use super::client_verifier::ClientVerifier;
 use super::files::{self, FileStamp};
 use super::{Error, names, provider, versions};
 
+const HTTP1: &[u8] = b"http/1.1";
+
 /// ALPN protocols, in order of preference.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+type Protocols = &'static [&'static [u8]];
 
 /// A listener's TLS configuration.
 #[derive(Debug)]
 pub struct Server {
     tls: Tls,
+    protocols: Protocols,
     /// Encrypts session tickets. Kept across reloads, so that clients can resume their sessions.
     tickets: Arc<dyn ProducesTickets>,
     loaded: Mutex<LoadedConfig>,
@@ -43,16 +46,25 @@ impl Server {
     /// Loads the files, and fails if one is missing or invalid. Panics if `tls` names no
     /// certificate.
     pub fn open(tls: Tls) -> Result<Server, Error> {
+        Server::with_protocols(tls, &[b"h2", HTTP1])
+    }
+
+    /// Like [`Server::open`], but never negotiates HTTP/2.
+    pub fn open_for_http1(tls: Tls) -> Result<Server, Error> {
+        Server::with_protocols(tls, &[HTTP1])
+    }
+
+    fn with_protocols(tls: Tls, protocols: Protocols) -> Result<Server, Error> {
         let tickets = rustls::crypto::aws_lc_rs::Ticketer::new()?;
-        let loaded = Mutex::new(load(&tls, &tickets)?);
-        Ok(Server { tls, tickets, loaded })
+        let loaded = Mutex::new(load(&tls, protocols, &tickets)?);
+        Ok(Server { tls, protocols, tickets, loaded })
     }
 
     /// Creates a connection, after reloading any changed files.
     pub(super) fn accept(&self) -> Result<ServerConnection, rustls::Error> {
         let mut loaded = self.loaded.lock().expect("never poisoned");
         if stamps(&self.tls) != loaded.stamps {
-            match load(&self.tls, &self.tickets) {
+            match load(&self.tls, self.protocols, &self.tickets) {
                 Ok(new) => {
                     tracing::info!("reloaded the changed certificates");
                     *loaded = new;
@@ -95,13 +107,31 @@ impl Server {
     }
 }
 
+/// Whether the first bytes of a connection start a handshake that may lead to HTTP/1.1. That of a gRPC
+/// client does not, because it offers only HTTP/2.
+pub fn may_be_http1(mut first_bytes: &[u8]) -> bool {
+    let mut acceptor = Acceptor::default();
+    match acceptor.read_tls(&mut first_bytes).map(|_| acceptor.accept()) {
+        Ok(Ok(Some(accepted))) => {
+            accepted.client_hello().alpn().is_none_or(|mut offered| offered.any(|it| it == HTTP1))
+        }
+        // The rest of the hello has not arrived.
+        Ok(Ok(None)) => true,
+        Ok(Err(_)) | Err(_) => false,
+    }
+}
+
 fn stamps(tls: &Tls) -> Vec<FileStamp> {
     let pair = tls.pair.iter().flat_map(|pair| [&pair.cert_file, &pair.key_file]);
     let paths = pair.chain(&tls.trusted_ca_file).chain(&tls.crl_file);
     paths.map(|path| files::stamp(path)).collect()
 }
 
-fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<LoadedConfig, Error> {
+fn load(
+    tls: &Tls,
+    protocols: Protocols,
+    tickets: &Arc<dyn ProducesTickets>,
+) -> Result<LoadedConfig, Error> {
     // Stat before reading, so that a concurrent change is noticed next time.
     let stamps = stamps(tls);
     let provider = provider(tls);
@@ -115,7 +145,7 @@ fn load(tls: &Tls, tickets: &Arc<dyn ProducesTickets>) -> Result<LoadedConfig, E
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
-    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.ticketer = Arc::clone(tickets);
     Ok(LoadedConfig { stamps, config: Arc::new(config), clients, last_error: String::new() })
 }
