@@ -6,13 +6,14 @@
 //! snapshot     how a member applies its lanes: positions, the watermark W, voiding and cuts
 //! cluster      the actions: proposals, epoch changes, restarts, installing a checkpoint
 //! properties   what must hold in every state, and which states must be reachable
+//! roster       a separate model: bootstrapping, wiped disks and changes of the roster
 //! ```
 //!
 //! Where the implementation has a choice or a delay, the specification allows every outcome instead
 //! of storing it. Any commit index and any frontier that was ever sent may arrive at any time, any
 //! state that a member had may be its checkpoint, and clients read from all members all the time.
 //!
-//! Not specified: Raft itself, membership changes, keys, latches, range moves, large revisions,
+//! Not specified: Raft itself, the lanes during a membership change, keys, latches, range moves, large revisions,
 //! the cores of a member (they change their role together), and time. Only safety is checked.
 //! Writes and control records differ only in their content, so both are just *records*.
 //!
@@ -24,6 +25,7 @@
 mod cluster;
 mod properties;
 mod raft;
+pub mod roster;
 mod snapshot;
 #[cfg(test)]
 mod tests;
