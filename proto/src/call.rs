@@ -102,6 +102,9 @@ calls! {
     coredpb "Standby/TakeOver" TakeOverRequest => TakeOverResponse;
     coredpb "Standby/Reseed" ReseedRequest => ReseedResponse;
     coredpb "Backups/ReportBackup" ReportBackupRequest => ReportBackupResponse;
+    coredpb "Roster/RosterApply" RosterApplyRequest => RosterApplyResponse;
+    coredpb "Roster/RosterList" RosterListRequest => RosterListResponse read;
+    coredpb "Roster/MemberReplace" MemberReplaceRequest => MemberReplaceResponse;
 }
 
 /// Returns the `Shape` (field descriptions) of the response of the method at `path`.

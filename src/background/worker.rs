@@ -314,12 +314,18 @@ fn try_copy(
 }
 
 /// Re-executes this binary with the same PID, arguments and environment. Only returns on failure.
-pub(crate) fn restart() -> io::Error {
+/// `unusable_data` tells the new process why it must not open its data.
+pub(crate) fn restart(unusable_data: Option<&str>) -> io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     logging::finish();
     crate::node::huge_pages::restore();
-    Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
+    let mut command = Command::new("/proc/self/exe");
+    match unusable_data {
+        Some(why) => command.env(cored_config::UNUSABLE_DATA_VARIABLE, why),
+        None => command.env_remove(cored_config::UNUSABLE_DATA_VARIABLE),
+    };
+    command.arg0(name).args(arguments).exec()
 }
 
 /// After [`restart`], the kernel calls the process `exe`, and `pgrep cored` would miss it. Must be

@@ -3,6 +3,7 @@
 //! startups read it from the data directory.
 
 use cored_config::Config;
+use cored_disk::data_dir::Identity;
 use cored_disk::initial_cluster;
 use cored_peer::ClusterInfo;
 use cored_proto::etcdserverpb as pb;
@@ -95,6 +96,24 @@ pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     reject_known(&found.configuration, own_id)?;
     let ClusterInfo { cluster_id, lanes, configuration } = found;
     Ok((Members { cluster_id, own_id, directory_id: 0, configuration }, Some(lanes)))
+}
+
+/// Whether an earlier start without data reached no peer and assumed a new cluster, and the operator
+/// has since replaced that ID in the real one. Such a directory holds nothing but the wrong ID.
+pub(super) fn has_taken_a_former_id(
+    config: &Config,
+    identity: &Identity,
+    members: &Members,
+) -> bool {
+    if identity.checkpoint || members.configuration.version > 0 {
+        return false;
+    }
+    let own = members.own().expect("a member is in its own membership");
+    let is_successor = |it: &pb::Member| it.peer_ur_ls == own.peer_ur_ls && it.id != own.id;
+    let mut found = members.others().flat_map(|it| crate::cluster_info(config, &it.peer_ur_ls));
+    found.any(|it| {
+        it.cluster_id == members.cluster_id && it.configuration.members.iter().any(is_successor)
+    })
 }
 
 /// Rejects a fresh data directory for a member that has participated before, as shown by its

@@ -345,6 +345,7 @@ impl<D: Disk> DriveLoop<D> {
                 links.configure(&configuration);
                 metrics.note_members(queue.identity().member_id, &configuration.members);
             }
+            Effect::Invite(invitation) => links.invite(*invitation),
             Effect::Removed => self.exit(Event::Removed),
             Effect::Background(work) => {
                 if let Some(background) = background {
@@ -371,6 +372,7 @@ impl<D: Disk> DriveLoop<D> {
         mesh.send(&mut fx.mesh);
         fx.wake.drain(..).for_each(|core| mesh.poke(core));
         links.set_version(engine.version().release);
+        links.set_term(engine.term());
         if let Some(version) = engine.durable_members_version() {
             links.note_durable(version);
         }

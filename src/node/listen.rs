@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use cored_config::tls::{CertificateFilter, Tls};
 use cored_config::{Config, Url};
-use cored_disk::data_dir::DataDirectory;
 use cored_frontend::{Listener, Protocols, Security};
 use cored_net::tls::{self, Server};
 use socket2::{Domain, Socket, Type};
@@ -54,16 +53,15 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
 
 /// Listens on the peer URLs, using `tls` for `https://` ones. A single member starts without a peer
 /// listener if the default port is in use. Unix sockets are skipped, unless they are a cluster
-/// member's only URLs.
+/// member's only URLs. `members` counts those in the identity file: none for a single member.
 pub(super) fn listen_for_members(
     config: &Config,
     tls: &Tls,
-    data_dir: &DataDirectory,
+    members: usize,
 ) -> Result<Vec<cored_peer::Listener>, Failure> {
-    let is_alone = data_dir.was_created_single();
+    let is_alone = members == 0;
     // After `--force-new-cluster`, the membership contains only this member.
-    let may_skip = data_dir.identity().configuration.members.len() <= 1
-        || !config.listen_peer_urls.iter().all(Url::is_local);
+    let may_skip = members <= 1 || !config.listen_peer_urls.iter().all(Url::is_local);
     let listen = |url: &Url| {
         let socket = match url.address() {
             Some(address) => bind(address, config.reuse_port),

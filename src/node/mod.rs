@@ -18,10 +18,12 @@
 //! logging           log formats and outputs           event_log  logs the engine's events
 //! metrics_sampler   the drive loop's sampled metrics  auth       shared authentication state
 //! systemd           readiness notifications           port       finds a port's process
+//! applicant         gets a new ID from the leader, with `--membership auto`
 //! ```
 //!
 //! The data directory and its contents are handled by [`cored_disk`].
 
+mod applicant;
 mod auth;
 mod banner;
 mod barrier;
@@ -61,7 +63,9 @@ use std::time::{Duration, Instant};
 
 use cored_api::auth::logins::Logins;
 use cored_config::tls::Tls;
-use cored_config::{Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, Url, VERSION};
+use cored_config::{
+    Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, UNUSABLE_DATA_VARIABLE, Url, VERSION,
+};
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Source;
 use cored_disk::convert::convert;
@@ -122,6 +126,19 @@ pub fn prepare() {
 /// Runs a member until it is stopped by a signal or fails. Must be called once, after [`prepare`].
 /// Acknowledged writes are durable even if this returns an error.
 pub fn run(config: Config) -> Result<(), Failure> {
+    let Err(failure) = run_member(config.clone()) else { return Ok(()) };
+    let Some(why) = applicant::reason_to_apply(&config, &failure) else { return Err(failure) };
+    tracing::warn!(error = why, "this member cannot use its data; restarting to get a new ID");
+    Err(restart_process(Some(&why)))
+}
+
+/// Only returns on failure. See [`worker::restart`].
+fn restart_process(unusable_data: Option<&str>) -> Failure {
+    profile::stop_timer();
+    system("restart the process")(worker::restart(unusable_data))
+}
+
+fn run_member(config: Config) -> Result<(), Failure> {
     let (events, received) = mpsc::channel();
     let has_started = receive_signals(&events)?;
     let machine = limits::check(config.cores)?;
@@ -130,12 +147,11 @@ pub fn run(config: Config) -> Result<(), Failure> {
     let probes = serve_probes(&config)?;
     let issuer = Arc::new(auth::issuer(&config)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
-    let config = prepare_directory(config)?;
-    let data_dir =
-        DataDirectory::open(&config, || bootstrap::begin(&config).map_err(Failure::from))?;
+    let (config, data_dir) = open_directory(config)?;
     let tls = listen::tls(&config)?;
     let peer_tls = Arc::new(listen::peer_tls(&config)?);
-    let peer_listeners = listen::listen_for_members(&config, &peer_tls, &data_dir)?;
+    let first_members = data_dir.identity().configuration.members.len();
+    let peer_listeners = listen::listen_for_members(&config, &peer_tls, first_members)?;
     let wal_bytes = config.checkpoint_wal_bytes;
     let (reserve, reserve_thread) =
         DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
@@ -204,16 +220,27 @@ fn serve_probes(config: &Config) -> Result<StartupServer, Failure> {
     .map_err(system("start the thread that responds to probes"))
 }
 
-/// Converts, replaces or seeds the data directory, if it needs that. Returns the settings for it.
-fn prepare_directory(mut config: Config) -> Result<Config, Failure> {
+/// Converts, replaces, seeds or creates the data directory, if it needs that. Also returns the
+/// settings for it.
+fn open_directory(mut config: Config) -> Result<(Config, DataDirectory), Failure> {
     cored_disk::disk_reserve::fit_to_disk(&mut config);
     // So that a wrong certificate changes nothing.
     listen::check_certificates(&config)?;
     conditions::certificates::read(&config);
-    convert(&config)?;
-    cored_disk::replacement::install(&config)?;
-    standby::startup::copy(&config)?;
-    Ok(config)
+    let unusable_data = std::env::var(UNUSABLE_DATA_VARIABLE).ok();
+    if unusable_data.is_none() {
+        convert(&config)?;
+        cored_disk::replacement::install(&config)?;
+        standby::startup::copy(&config)?;
+    }
+    let applies =
+        config.has_auto_membership && (unusable_data.is_some() || applicant::needs_id(&config)?);
+    let data_dir = if applies {
+        applicant::create_directory(&config, unusable_data)?
+    } else {
+        DataDirectory::open(&config, || bootstrap::begin(&config).map_err(Failure::from))?
+    };
+    Ok((config, data_dir))
 }
 
 /// Starts the signal thread. Until the returned flag is set, a signal exits the process
@@ -419,8 +446,8 @@ fn banner(config: &Config, identity: &Identity, machine: &limits::Machine) {
     );
 }
 
-/// Prints the banner on a terminal, and warns about client URLs that are open to the network.
-fn greet(config: &Config, io: IoMethods) {
+/// Also prints the banner on a terminal, and warns about client URLs that are open to the network.
+fn announce_readiness(config: &Config, io: IoMethods) {
     if logging::is_human_readable(&config.log) {
         logging::print_stderr(&banner::text(config, io));
     }
@@ -431,6 +458,8 @@ fn greet(config: &Config, io: IoMethods) {
     for url in config.listen_client_urls.iter().filter(is_open) {
         tracing::warn!(%url, "anyone who can reach this address can read and write everything, unless authentication is enabled");
     }
+    tracing::info!("ready to serve client requests");
+    systemd::notify("READY=1");
 }
 
 /// Waits for the member to stop. A signal starts a graceful shutdown; a core's failure is returned
@@ -445,10 +474,14 @@ fn supervise(
     let expected = running + u16::from(shared.has_initial_corrupt_check);
     let (mut deadline, mut restarts) = (StopDeadline::Never, false);
     while running > 0 {
+        let is_starting = serving < expected && !shared.shutdown.is_requested();
         match deadline.next(received) {
             Ok(Event::Rejected(by)) => {
-                let path = shared.config.member_dir();
-                return Err(Failure::Replaced { by, path });
+                return Err(Failure::Replaced { by, path: shared.config.member_dir() });
+            }
+            // It was removed while it was down, and whoever has started it wants it back.
+            Ok(Event::Removed) if is_starting && shared.config.has_auto_membership => {
+                return Err(cored_disk::Error::Removed { path: shared.config.member_dir() }.into());
             }
             Ok(Event::Failed(failure) | Event::Compared(Err(failure))) => return Err(failure),
             Ok(event @ (Event::Serves | Event::Compared(Ok(())))) => {
@@ -458,9 +491,7 @@ fn supervise(
                 }
                 serving += 1;
                 if serving == expected {
-                    greet(&shared.config, shared.io);
-                    tracing::info!("ready to serve client requests");
-                    systemd::notify("READY=1");
+                    announce_readiness(&shared.config, shared.io);
                 }
             }
             Ok(
@@ -498,9 +529,7 @@ fn supervise(
     }
     tracing::info!(data_dir = %shared.config.data_dir.display(), "closed the member");
     if restarts {
-        profile::stop_timer();
-        let source = worker::restart();
-        return Err(Failure::System { what: "restart the process".to_owned(), source });
+        return Err(restart_process(None));
     }
     Ok(())
 }

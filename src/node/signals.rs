@@ -3,9 +3,17 @@
 //! arrives while the member restarts itself stays pending.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use nix::sys::signal::SigSet;
 use nix::sys::signal::Signal::{SIGHUP, SIGINT, SIGTERM};
+
+static HAS_RECEIVED: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process was told to stop. A restart would forget that.
+pub(super) fn has_received() -> bool {
+    HAS_RECEIVED.load(SeqCst)
+}
 
 /// Blocks the signals in this thread and those it spawns later. Must be called before any thread is
 /// spawned.
@@ -23,6 +31,7 @@ pub(super) fn ignore_hangup() {
 pub(super) fn watch(mut each: impl FnMut(&'static str) + Send + 'static) -> io::Result<()> {
     let wait = move || {
         while let Ok(signal) = (SIGTERM | SIGINT).wait() {
+            HAS_RECEIVED.store(true, SeqCst);
             each(if signal == SIGINT { "interrupt" } else { "terminated" });
         }
     };

@@ -13,6 +13,7 @@ use cored_disk::data_dir::{self, DataDirectory};
 use cored_disk::disk_reserve::{self, DiskReserve};
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{Logs, WalDirectory};
+use cored_disk::retired::DataFiles;
 use cored_disk::sizing;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
@@ -22,7 +23,7 @@ use cored_wal::disk::direct::DirectDisk;
 use super::conditions::set_startup_step;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
-use super::join;
+use super::{bootstrap, join};
 use crate::background::force_new_cluster;
 use crate::standby;
 
@@ -41,8 +42,28 @@ pub(super) struct StoredState {
 }
 
 impl StoredState {
-    /// Fails if the data is corrupt, unreadable, or belongs to another member.
+    /// Fails if the data is corrupt, unreadable, or belongs to another member. Restarts the process
+    /// without the data if that holds nothing but a former ID.
     pub(super) fn read(
+        data_dir: DataDirectory,
+        config: &Config,
+        io: IoMethods,
+        peer_tls: &Arc<Tls>,
+        reserve: &DiskReserve,
+    ) -> Result<StoredState, Failure> {
+        let is_restart = data_dir.has_data();
+        let state = StoredState::load(data_dir, config, io, peer_tls, reserve)?;
+        let identity = state.data_dir.identity();
+        if is_restart && bootstrap::has_taken_a_former_id(config, identity, &state.members) {
+            // Open logs prepare files in the background.
+            state.logs.close(identity)?;
+            DataFiles::list(config)?.retire(config)?;
+            return Err(super::restart_process(None));
+        }
+        Ok(state)
+    }
+
+    fn load(
         mut data_dir: DataDirectory,
         config: &Config,
         io: IoMethods,

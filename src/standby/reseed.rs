@@ -291,10 +291,10 @@ impl Reseeder {
         members: &Members,
         lanes: u16,
     ) -> Result<Revision, Failure> {
-        let mut data_dir =
-            DataDirectory::open(config, || Ok::<_, Failure>((members.clone(), Some(lanes))))?;
         // The successor accepts only one directory ID from this member, so all attempts must share it.
-        data_dir.set_directory_id(self.directory_id);
+        let members = Members { directory_id: self.directory_id, ..members.clone() };
+        let mut data_dir =
+            DataDirectory::open(config, || Ok::<_, Failure>((members, Some(lanes))))?;
         let settings = ValueSettings::default();
         let mut checkpoints = Checkpoints::open(
             Arc::new(OsFileSystem),

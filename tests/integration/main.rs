@@ -40,6 +40,7 @@ mod random_workload;
 mod repair;
 mod restarts;
 mod revisions;
+mod roster;
 mod round_trips;
 mod same_as_etcd;
 mod small_memory;

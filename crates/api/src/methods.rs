@@ -251,4 +251,8 @@ table! {
     TakeOver:             Root    Small Admin Local     waits!(take_over), "standby/takeover";
     Reseed:               Repair  Small Admin Local     waits!(reseed), "standby/reseed";
     ReportBackup:         Root    Small Write Local     unary!(report_backup), "backup/report";
+
+    RosterApply:          Root    Names Admin Local     unary!(roster_apply), "roster/apply";
+    RosterList:           Root    Small Read  Local     unary!(roster_list), "roster/list";
+    MemberReplace:        Root    Names Admin Local     unary!(member_replace), "roster/replace";
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use cored_engine::Health;
+use cored_proto::coredpb::roster_entry::State;
 use cored_proto::etcdserverpb::{AlarmMember, AlarmType};
 use cored_store::redo::FULL_MEMBER;
 use cored_store::standby::is_fence;
@@ -43,6 +44,7 @@ impl EngineConditions {
         let alarms = health.alarms.iter().filter(|it| !is_hidden(it));
         let mut found: Vec<Finding> = alarms.map(|it| of_alarm(health, *it)).collect();
         found.extend(of_voters(health, unreachable));
+        found.extend(of_roster(health));
         if health.leader.is_some() && !health.is_open {
             found.push(Finding::new(
                 Kind::CatchingUp,
@@ -144,6 +146,25 @@ fn of_voters(health: &Health, unreachable: &BTreeSet<u64>) -> Option<Finding> {
         return Some(Finding::new(Kind::NoFaultTolerance, cause));
     }
     None
+}
+
+/// Every member reports the same cause.
+fn of_roster(health: &Health) -> Option<Finding> {
+    let mut causes = Vec::new();
+    for entry in &health.roster {
+        let what = match entry.state() {
+            State::Absent => "has yet to start with --membership auto",
+            State::Joining => "has yet to catch up",
+            State::Leaving => "stays until all voters of the roster are up to date",
+            State::Voter | State::Learner => continue,
+        };
+        let name = if entry.name.is_empty() { "the member" } else { &entry.name };
+        causes.push(format!("{name} at {} {what}", entry.peer_urls.join(",")));
+    }
+    if causes.is_empty() {
+        return None;
+    }
+    Some(Finding::new(Kind::RosterPending, causes.join("; ")))
 }
 
 #[cfg(test)]

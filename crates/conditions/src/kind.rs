@@ -250,6 +250,11 @@ kinds! {
         next: "Check that member's process, and the network to its peer URL.",
         page: "cluster.md#replace-a-member"
     }
+    RosterPending "roster_pending" Warning {
+        set: "the membership differs from the roster", cleared: "the membership no longer differs from the roster",
+        next: "Start the members that it waits for, or correct the roster with `coredctl member apply`.",
+        page: "membership.md#resize-a-cluster"
+    }
     NoFaultTolerance "no_fault_tolerance" Warning {
         set: "the cluster cannot lose another member", cleared: "the cluster is no longer at its minimum size",
         next: "Bring the missing members back before you restart another one.",
@@ -263,7 +268,11 @@ impl Kind {
     pub(crate) fn grace_ms(self) -> u64 {
         match self {
             Kind::NoLeader | Kind::MemberUnreachable | Kind::NoFaultTolerance => 2000,
-            Kind::Starting | Kind::CatchingUp | Kind::StandbyBehind | Kind::ClockSkew => 3000,
+            Kind::Starting
+            | Kind::CatchingUp
+            | Kind::StandbyBehind
+            | Kind::ClockSkew
+            | Kind::RosterPending => 3000,
             _ => 0,
         }
     }

@@ -86,6 +86,8 @@ pub struct Config {
     pub audit_prefixes: Vec<String>,
     /// `--initial-cluster-state existing`.
     pub joins: bool,
+    /// `--membership auto`.
+    pub has_auto_membership: bool,
     /// Removes all other members at startup.
     pub force_new_cluster: bool,
     pub cluster_token: String,
@@ -156,6 +158,9 @@ impl Config {
     }
 }
 
+/// The variable in which a member that restarts itself says why it cannot use its data.
+pub const UNUSABLE_DATA_VARIABLE: &str = "CORED_UNUSABLE_DATA";
+
 /// `--io`: the I/O backend for sockets and logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Io {
@@ -200,6 +205,8 @@ pub enum Error {
     /// The member would otherwise advertise the default URL, on which it may not be listening.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseUnset,
+    #[error("--membership auto cannot be combined with --{0}")]
+    AutoMembership(&'static str),
     #[error("expected IP in URL for binding ({0})")]
     NotAnAddress(Url),
     /// One URL cannot be both gRPC-only and HTTP-only.

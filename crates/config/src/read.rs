@@ -16,7 +16,7 @@ use super::tls::Pair;
 use super::{Config, Error, Level, file, validate, value, version_text};
 
 /// Variables that are not flags. etcd's images set the first; the DNS resolver reads the second.
-const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER"];
+const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER", super::UNUSABLE_DATA_VARIABLE];
 
 /// etcd 0.4 flags that etcd still accepts and ignores. `--config` is left out, because anyone who
 /// passes it expects a file to be read.

@@ -520,6 +520,13 @@ pub const FLAGS: &[Flag] = &[
          pinned only if there is one for each CPU and no lower quota.",
     ),
     own(
+        "membership",
+        "manual",
+        Form::OneOf(&["manual", "auto"]),
+        "With 'auto', a member without usable data waits until the leader admits it, and bootstraps only\n\
+         if all of --initial-cluster are empty. 'manual' is etcd's behavior.",
+    ),
+    own(
         "lanes",
         "0",
         Form::Count,

@@ -148,6 +148,7 @@ pub(super) fn config(
         audit_log: Some(values.text("audit-log").to_owned()).filter(|path| !path.is_empty()),
         audit_prefixes: values.list("audit-prefixes"),
         joins: values.text("initial-cluster-state") == "existing",
+        has_auto_membership: has_auto_membership(values)?,
         force_new_cluster: flag(values, "force-new-cluster"),
         cluster_token: values.text("initial-cluster-token").to_owned(),
         max_request_bytes,
@@ -478,4 +479,16 @@ fn max_request_bytes(values: &Values, notices: &mut Vec<Notice>) -> usize {
         warn("requests above 512 MiB are rejected, because they cannot be replicated");
     }
     bytes.min(sizes::REQUEST_BYTES_MAX as u64) as usize
+}
+
+fn has_auto_membership(values: &Values) -> Result<bool, Error> {
+    if values.text("membership") != "auto" {
+        return Ok(false);
+    }
+    for other in ["discovery-srv", "discovery-token", "follow"] {
+        if !values.text(other).is_empty() {
+            return Err(Error::AutoMembership(other));
+        }
+    }
+    Ok(true)
 }

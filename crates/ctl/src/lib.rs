@@ -59,6 +59,7 @@ mod users;
 mod watch;
 
 mod restore;
+mod roster;
 mod save;
 mod snapshot;
 mod status;

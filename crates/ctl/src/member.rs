@@ -31,6 +31,18 @@ pub enum Members {
         #[arg(long)]
         learner: bool,
     },
+    /// Grows or shrinks the cluster to exactly these members.
+    ///
+    /// New members are admitted when they start with --membership auto. The others are removed
+    /// only once all of these vote.
+    Apply {
+        /// Names and peer URLs, as in --initial-cluster.
+        #[arg(value_name = "NAME=URL,…")]
+        roster: String,
+        /// Wait until the cluster has these members.
+        #[arg(long)]
+        wait: bool,
+    },
     /// Removes a member.
     Remove {
         /// Member ID, in hexadecimal.
@@ -80,6 +92,7 @@ impl Members {
             Members::Add { words, peer_urls, learner } => {
                 add(&context, &words, &peer_urls, learner).await
             }
+            Members::Apply { roster, wait } => crate::roster::apply(&context, &roster, wait).await,
             Members::Remove { words } => {
                 let id = id(&words)?;
                 change(&context, &MemberRemoveRequest { id }, id, "removed from").await

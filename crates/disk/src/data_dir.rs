@@ -265,12 +265,6 @@ impl DataDirectory {
         write(&OsFileSystem, &self.path, &self.identity).map_err(failed)
     }
 
-    /// Sets [`Identity::directory_id`] of a directory without data, without writing the file.
-    pub fn set_directory_id(&mut self, directory_id: u64) {
-        assert!(!self.has_data(), "a member that has voted keeps its directory ID");
-        self.identity.directory_id = directory_id;
-    }
-
     /// Sets [`Identity::checkpoint`], without writing the file.
     pub fn note_checkpoint(&mut self) {
         self.identity.checkpoint = true;
@@ -494,9 +488,9 @@ fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity>
 }
 
 /// Builds a new member's identity. If the member joins an existing cluster, `joined` is that
-/// cluster's lane count.
+/// cluster's lane count. A directory ID of 0 stands for a random one.
 fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Result<Identity, Error> {
-    let Members { cluster_id, own_id, mut configuration, .. } = members;
+    let Members { cluster_id, own_id, directory_id, mut configuration } = members;
     // This member has no cluster data yet. The directory IDs arrive with the next membership in its
     // log.
     (configuration.directory_ids, configuration.incarnation) = (BTreeMap::new(), 0);
@@ -511,7 +505,7 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
     Ok(Identity {
         cluster: cluster_id,
         member: own_id,
-        directory_id: random(),
+        directory_id: if directory_id == 0 { random() } else { directory_id },
         lanes: joined.or(config.lanes).unwrap_or(LANES_DEFAULT),
         logs: 0..0,
         checkpoint: false,

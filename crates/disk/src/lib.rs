@@ -18,6 +18,7 @@
 //! error            errors and their exit codes     file_system  real or simulated files
 //! pacing           divides a disk that limits its operations
 //! replacement      a standby's new data, beside the old
+//! retired          the data of a member that returns with a new ID
 //! owner            gives the files of a tool to the directory's owner
 //! ```
 
@@ -36,6 +37,7 @@ mod owner;
 pub mod pacing;
 pub mod replacement;
 pub mod restore;
+pub mod retired;
 pub mod sizing;
 pub mod survivor;
 pub mod verify;

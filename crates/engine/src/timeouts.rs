@@ -50,6 +50,9 @@ pub struct Timeouts {
     pub copy_ms: u64,
     /// How long a new member insists on the leader's checkpoint. After that, any member's will do.
     pub leaders_checkpoint_ms: u64,
+    /// How long an applicant listens before it bootstraps, so that members that its flags do not
+    /// name can dial it (R18).
+    pub bootstrap_ms: u64,
 }
 
 impl Timeouts {
@@ -78,6 +81,7 @@ impl Timeouts {
             unacknowledged_ms: 5 * election_ms,
             copy_ms: (4 * election_ms).max(20_000),
             leaders_checkpoint_ms: 5 * election_ms,
+            bootstrap_ms: 2 * election_ms,
         }
     }
 }

@@ -8,7 +8,8 @@
 //!     10     2  oldest     sender's cluster version; older releases cannot read its messages
 //!     12     2  lanes      number of lanes
 //!     14     2  core       the dialing core, which is the only sender on this connection;
-//!                          or `JOIN` or `CHECKPOINT`, if no core uses it
+//!                          or `JOIN` or `CHECKPOINT`, if no core uses it;
+//!                          in a reply, 0 or `FOUNDER`
 //!     16     8  cluster    cluster ID
 //!     24     8  from       sender's member ID
 //!     32     8  to         member ID that the sender expects to reach
@@ -40,6 +41,10 @@ pub const JOIN: u16 = u16::MAX - 1;
 
 /// The value of [`Hello::core`] for a connection that copies a checkpoint.
 pub const CHECKPOINT: u16 = u16::MAX;
+
+/// The value of [`Hello::core`] in a reply to [`JOIN`], if the sender would bootstrap
+/// [`Hello::cluster`], or has done so and has seen no election yet.
+pub(super) const FOUNDER: u16 = 1;
 
 const LIST_MAX: u64 = (1 << 24) - 1;
 
@@ -108,6 +113,8 @@ pub enum Rejection {
          once a majority of the other members is running"
     )]
     Unlisted = 8,
+    #[error("the process at this address has no usable data, and waits to be admitted by a leader")]
+    Applicant = 9,
 }
 
 impl From<IdentityError> for Rejection {
@@ -120,7 +127,7 @@ impl From<IdentityError> for Rejection {
     }
 }
 
-const REJECTIONS: [Rejection; 8] = [
+const REJECTIONS: [Rejection; 9] = [
     Rejection::Version,
     Rejection::Cluster,
     Rejection::WrongMember,
@@ -129,6 +136,7 @@ const REJECTIONS: [Rejection; 8] = [
     Rejection::OtherIncarnation,
     Rejection::Replaced,
     Rejection::Unlisted,
+    Rejection::Applicant,
 ];
 
 impl Hello {

@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod applicant;
 mod cluster_info;
 mod hello;
 
@@ -29,6 +30,7 @@ use cored_store::format_version::Release;
 use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
 
+pub use applicant::{Applicant, Obstacle, check_application};
 pub use cluster_info::{CLUSTER_INFO_BYTES_MAX, ClusterInfo};
 pub use hello::{CHECKPOINT, CORES_MAX, HELLO_BYTES, Hello, JOIN, Rejection};
 
@@ -44,6 +46,8 @@ pub struct Greeter {
     version: Release,
     /// A membership received after the hellos, with its sender.
     received: Option<(u64, Arc<Configuration>)>,
+    /// Lane 0's term, once the engine has reported it.
+    term: Option<u64>,
 }
 
 /// What one side concludes from the two hellos.
@@ -80,6 +84,7 @@ impl Greeter {
             list,
             version: Release::OLDEST,
             received: None,
+            term: None,
         }
     }
 
@@ -98,6 +103,18 @@ impl Greeter {
 
     pub fn set_version(&mut self, version: Release) {
         self.version = version;
+    }
+
+    /// Must be called before any message of that term is sent.
+    pub fn set_term(&mut self, term: u64) {
+        self.term = Some(term);
+    }
+
+    /// The reply to a [`JOIN`] hello.
+    pub fn reply_to_join(&self, theirs: &Hello) -> Hello {
+        let is_founder = self.term == Some(0) && self.list.version == 0;
+        let own = self.hello(0, if is_founder { hello::FOUNDER } else { 0 });
+        own.with_verdict(own.check_version(theirs))
     }
 
     /// The hello with which `core` dials member `to`.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{CORES_MAX, Hello, Rejection};
+use cored_handshake::{CORES_MAX, Hello, JOIN, Rejection};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 
@@ -254,7 +254,8 @@ impl Connector {
 /// URL's addresses.
 ///
 /// Also succeeds if the peer rejects us with `Rejection::UnknownMember`, so that memberships can be
-/// exchanged. The caller must still check `Hello::verdict` and call `Greeter::conclude`.
+/// exchanged, and if an applicant replies to `JOIN`. The caller must still check
+/// `Hello::verdict` and call `Greeter::conclude`.
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,
@@ -314,6 +315,7 @@ fn handshake(
     let theirs = connection.receive_hello()?;
     match theirs.verdict() {
         Ok(()) | Err(Rejection::UnknownMember) => Ok((connection, theirs)),
+        Err(Rejection::Applicant) if own.core == JOIN => Ok((connection, theirs)),
         Err(rejection) => Err(rejection.into()),
     }
 }

@@ -34,6 +34,7 @@ impl Error {
             // Members learn of a change of the membership one after the other.
             Error::Rejected(Rejection::UnknownMember | Rejection::Unlisted)
             | Error::Rejects(Rejection::UnknownMember | Rejection::Unlisted) => false,
+            Error::Rejected(Rejection::Applicant) => false,
             Error::Rejected(_) | Error::Rejects(_) | Error::NotAHello | Error::Certificates(_) => {
                 true
             }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 
 use atomic_waker::AtomicWaker;
+use cored_engine::Application;
 use cored_handshake::CORES_MAX;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
@@ -27,6 +28,8 @@ pub(super) enum Event {
     Members(u64, Arc<Configuration>),
     DirectoryId(u64, u64),
     Release(u64, Release),
+    /// The response to an invitation.
+    Application(Box<Application>),
     /// The member rejected us because it knows us with a different data directory.
     Replaced(u64),
     /// A connection with the member closed or could not be opened. Messages may be lost.

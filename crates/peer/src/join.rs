@@ -25,8 +25,9 @@ pub fn fetch_cluster_info(
     timeouts: Timeouts,
 ) -> io::Result<ClusterInfo> {
     let own = Hello::without_id(JOIN);
-    let (mut connection, _) =
+    let (mut connection, theirs) =
         connect(urls, &own, tls, timeouts, &|_| ()).map_err(io::Error::other)?;
+    theirs.verdict().map_err(io::Error::other)?;
     ClusterInfo::decode(&read_framed(&mut connection)?)
 }
 
@@ -56,9 +57,8 @@ pub(super) fn respond(
     greeter: &Greeter,
     theirs: &Hello,
 ) -> Result<(), Error> {
-    let own = greeter.hello(0, 0);
-    let checked = own.check_version(theirs);
-    connection.send_hello(&own.with_verdict(checked))?;
-    checked?;
+    let own = greeter.reply_to_join(theirs);
+    connection.send_hello(&own)?;
+    own.verdict()?;
     Ok(write_framed(&mut connection, &greeter.cluster_info())?)
 }

@@ -15,6 +15,8 @@
 //! connect, listen      threads that dial and accept connections
 //! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
+//! applicant            waits for a place in a cluster, with `--membership auto`
+//! invitations          how the leader offers one
 //! checkpoint           connections for copying a checkpoint
 //! member_list          the membership, shared with these threads
 //! events               events from these threads to the cores
@@ -31,6 +33,7 @@
 
 #![forbid(unsafe_code)]
 
+mod applicant;
 mod checkpoint;
 mod connect;
 mod connection_limit;
@@ -38,6 +41,7 @@ mod error;
 mod events;
 mod frame;
 mod incoming;
+mod invitations;
 mod join;
 mod link;
 mod links;
@@ -58,9 +62,10 @@ use cored_store::format_version::Release;
 
 use connect::Peer;
 use events::{Event, EventQueues};
-use listen::Acceptor;
+use listen::{Acceptor, Service};
 use member_list::MemberList;
 
+pub use applicant::await_admission;
 pub use checkpoint::{CheckpointClient, CheckpointServer};
 pub use cored_handshake::ClusterInfo;
 pub use join::fetch_cluster_info;
@@ -94,7 +99,8 @@ pub fn start(
     events.push(0, Event::DirectoryId(members.own_id, members.directory_id));
     events.push(0, Event::Release(members.own_id, Release::OWN));
     let list = MemberList::new(greeter, timeouts);
-    let listening = Acceptor::start(&list, &events, listeners, checkpoints)?;
+    let service = Service::Member { events: Arc::clone(&events), checkpoints };
+    let listening = Acceptor::start(&list, listeners, service)?;
     let connect = |member: &pb::Member| {
         let (peer, connector) = Peer::new(member, tls, &list, &events);
         connector.start().map(|()| peer)

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::tls::Tls;
-use cored_engine::{Health, Input, PeerMessage};
+use cored_engine::{Health, Input, Invitation, PeerMessage};
 use cored_handshake::Hello;
 use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
@@ -16,6 +16,7 @@ use cored_store::redo::Configuration;
 use super::connect::Peer;
 use super::events::{Cause, Event, EventQueues};
 use super::incoming::Incoming;
+use super::invitations::Invitations;
 use super::link::Link;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
@@ -54,6 +55,9 @@ pub struct Links {
     version: Release,
     /// The membership version last passed to [`Links::note_durable`].
     durable_version: u64,
+    /// The term last passed to [`Links::set_term`].
+    term: Option<u64>,
+    invitations: Invitations,
     rejected_by: Option<u64>,
 }
 
@@ -159,6 +163,24 @@ impl Links {
     pub fn note_durable(&mut self, version: u64) {
         if std::mem::replace(&mut self.durable_version, version) != version {
             self.setup.iter().for_each(|setup| setup.list.greeter().note_durable(version));
+        }
+    }
+
+    /// Sets the term of this core's first lane, before the messages of that term are sent.
+    #[inline]
+    pub fn set_term(&mut self, term: u64) {
+        if self.term.replace(term) != Some(term)
+            && let Some(setup) = &self.setup
+            && setup.core == 0
+        {
+            setup.list.greeter().set_term(term);
+        }
+    }
+
+    /// Sends an invitation without blocking. [`Links::take`] yields the response, if there is one.
+    pub fn invite(&mut self, invitation: Invitation) {
+        if let Some(LinksSetup { tls, list, events, .. }) = &self.setup {
+            self.invitations.send(invitation, tls, list, events);
         }
     }
 
@@ -310,6 +332,7 @@ impl Links {
                     visit(Input::DirectoryId { member, directory_id })
                 }
                 Event::Release(member, release) => visit(Input::Release { member, release }),
+                Event::Application(application) => visit(Input::Application(application)),
                 Event::Removed(member) => {
                     self.removed.push(member);
                     self.from.retain(|from| from.member != member);

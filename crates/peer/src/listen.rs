@@ -22,7 +22,7 @@ use std::thread;
 use std::time::Duration;
 
 use cored_conditions::{Finding, Kind, of_member};
-use cored_handshake::{CHECKPOINT, CORES_MAX, JOIN};
+use cored_handshake::{Applicant, CHECKPOINT, CORES_MAX, JOIN};
 use cored_net::fair_queue::Source;
 use cored_net::tls::{self, Handshakes, Priority, Session};
 use cored_store::format_version::Release;
@@ -32,9 +32,9 @@ use super::checkpoint::CheckpointServer;
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
 use super::error::Error;
 use super::events::{Cause, EventQueues};
-use super::join;
 use super::member_list::MemberList;
 use super::socket::Connection;
+use super::{invitations, join};
 
 const GREETING_MAX: usize = 64;
 
@@ -71,11 +71,16 @@ pub struct Listener {
     pub tls: Option<tls::Server>,
 }
 
+/// Who gets the connections.
+pub(super) enum Service {
+    Member { events: Arc<EventQueues>, checkpoints: CheckpointServer },
+    Applicant(Arc<Mutex<Applicant>>),
+}
+
 pub(super) struct Acceptor {
     list: Arc<MemberList>,
-    events: Arc<EventQueues>,
     sockets: Vec<TcpListener>,
-    checkpoints: CheckpointServer,
+    service: Service,
     is_closed: AtomicBool,
     greeting: Arc<ConnectionLimit<Source>>,
     /// Checkpoint transfers, by requesting member ID.
@@ -89,17 +94,15 @@ pub(super) struct Acceptor {
 impl Acceptor {
     pub(super) fn start(
         list: &Arc<MemberList>,
-        events: &Arc<EventQueues>,
         listeners: Vec<Listener>,
-        checkpoints: CheckpointServer,
+        service: Service,
     ) -> io::Result<Arc<Acceptor>> {
         let (sockets, servers): (Vec<_>, Vec<_>) =
             listeners.into_iter().map(|Listener { socket, tls }| (socket, tls)).unzip();
         let listening = Arc::new(Acceptor {
             list: Arc::clone(list),
-            events: Arc::clone(events),
             sockets,
-            checkpoints,
+            service,
             is_closed: AtomicBool::new(false),
             greeting: ConnectionLimit::new(GREETING_MAX),
             copies: ConnectionLimit::new(COPIES_MAX),
@@ -201,6 +204,12 @@ impl Acceptor {
     ) -> Result<(), Error> {
         let mut connection = Connection::new(socket, session, self.list.timeouts)?;
         let theirs = connection.receive_hello()?;
+        let (events, checkpoints) = match &self.service {
+            Service::Member { events, checkpoints } => (events, checkpoints),
+            Service::Applicant(applicant) => {
+                return invitations::respond(connection, applicant, &theirs);
+            }
+        };
         if theirs.core == JOIN {
             let greeter = self.list.greeter().clone();
             return join::respond(connection, &greeter, &theirs);
@@ -208,14 +217,14 @@ impl Acceptor {
         *member = theirs.from;
         let greeting = self.list.greeter().accept(theirs);
         connection.send_hello(&greeting.own)?;
-        let exchanged = self.list.follow_up(&mut connection, &greeting, &self.events);
+        let exchanged = self.list.follow_up(&mut connection, &greeting, events);
         greeting.checked.inspect_err(|rejection| self.list.note_rejection(*rejection))?;
         exchanged?;
         if theirs.core == CHECKPOINT {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
             let release = Release::from_number(theirs.latest);
-            return Ok((self.checkpoints)(connection.for_copy()?, release)?);
+            return Ok(checkpoints(connection.for_copy()?, release)?);
         }
         if theirs.core >= 2 * CORES_MAX {
             return Err(Error::NotAHello);
@@ -227,9 +236,9 @@ impl Acceptor {
         let known = sessions.insert(theirs.from, theirs.session);
         if known.is_some_and(|session| session != theirs.session) {
             // The peer has restarted, so requests sent to it earlier are lost.
-            self.events.disconnected(theirs.from, Cause::Exit);
+            events.disconnected(theirs.from, Cause::Exit);
         }
-        self.events.accepted(theirs.from, theirs.core, connection);
+        events.accepted(theirs.from, theirs.core, connection);
         Ok(())
     }
 

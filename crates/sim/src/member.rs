@@ -227,6 +227,17 @@ impl Member {
         sizes: Sizes,
         random: &mut Random,
     ) -> Member {
+        Member::with_directory_id(id, random.number() | 1, configuration, lanes, sizes, random)
+    }
+
+    pub(super) fn with_directory_id(
+        id: u64,
+        directory_id: u64,
+        configuration: &Configuration,
+        lanes: u16,
+        sizes: Sizes,
+        random: &mut Random,
+    ) -> Member {
         // As in the server's `identity` file, the initial membership has no directory IDs.
         let configuration = Configuration {
             directory_ids: BTreeMap::new(),
@@ -237,15 +248,14 @@ impl Member {
         let identity = Identity {
             cluster: 1,
             member: id,
-            directory_id: random.number() | 1,
+            directory_id,
             lanes,
             logs: 0..0,
             checkpoint: false,
             name: String::new(),
             configuration: if is_single { Configuration::default() } else { configuration.clone() },
         };
-        let (directory, directory_id) =
-            (DataDirectory::new(&identity, random), identity.directory_id);
+        let directory = DataDirectory::new(&identity, random);
         let members = Members {
             cluster_id: 1,
             own_id: id,
@@ -416,6 +426,11 @@ impl Member {
     /// Replaces the data directory with an older `copy`. The process must be killed next.
     pub(super) fn roll_back(&mut self, copy: DataDirectory) {
         (self.directory, self.wal, self.is_rolled_back) = (copy, WalModel::default(), true);
+    }
+
+    /// False for an admitted member whose applicant has not learned of that.
+    pub(super) fn has_started(&self) -> bool {
+        !self.disks.is_empty()
     }
 
     /// The version of the membership that the member was created with.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use cored_engine::control_state::ControlState;
 use cored_engine::route::RangeMap;
+use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease::LoggedLease;
@@ -29,6 +30,7 @@ pub(super) struct ControlModel {
     standby: Standby,
     version: ClusterVersion,
     map: RangeMap,
+    roster: Vec<pb::Member>,
 }
 
 /// A standby's last imported revision, and the TTLs of its leases then, except those that have ended.
@@ -50,6 +52,7 @@ impl ControlModel {
             standby: state.standby.clone(),
             version: state.version,
             map: state.map.clone(),
+            roster: state.roster.clone(),
         }
     }
 
@@ -106,6 +109,7 @@ impl ControlModel {
             }
             Control::Standby(change) => self.standby.apply(change),
             Control::Version(version) => self.version = *version,
+            Control::Roster(roster) => self.roster.clone_from(roster),
             Control::Move { range, to } if self.map.source(range, *to).is_some() => {
                 self.map = self.map.moved(range, *to);
             }
@@ -143,12 +147,13 @@ impl ControlModel {
 
 impl fmt::Debug for ControlModel {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ControlModel { leases, auth, alarms, compacted, epoch, standby, version, map } = self;
+        let ControlModel { leases, auth, alarms, compacted, epoch, standby, version, map, roster } =
+            self;
         let lease = |(id, it): (&LeaseId, &LoggedLease)| (id.0, (it.ttl_s, it.left_s));
         let leases: BTreeMap<_, _> = leases.iter().map(lease).collect();
         let (users, permit) = (auth.users().count(), auth.permit());
         write!(out, "(leases {leases:?}, {users} users with {permit:?}, alarms {alarms:?}, ")?;
         write!(out, "compacted at {compacted}, epoch {}, {version:?}, ", epoch.number)?;
-        write!(out, "{standby:?}, range map {})", map.version())
+        write!(out, "{standby:?}, range map {}, roster of {})", map.version(), roster.len())
     }
 }

@@ -96,6 +96,9 @@ pub(super) struct Settings {
     pub(super) network: Behavior,
     /// Whether the run ends with a scripted scenario, instead of a permanently faulty minority.
     pub(super) has_scenarios: bool,
+    /// Whether members have `--membership auto`. Disks are then wiped and rosters applied, instead of
+    /// etcd's membership changes, and the run has scenarios of its own.
+    pub(super) has_roster: bool,
     /// The simulated duration of a step.
     pub(super) step_us: u64,
     /// One core, disk or the network can be up to 2 to this power times as fast as another.
@@ -169,11 +172,15 @@ impl Settings {
         let saturated_us = 100_000 / (members * u64::from(3 * lanes + sizes.cores_max));
         // With many lanes and cores, an election takes more steps, so faults must be rarer.
         let scale = u64::from(lanes + sizes.cores_max).div_ceil(10);
+        let is_plain_cluster = plan.changes && !plan.malformed && !plan.follows && !plan.releases;
+        let has_roster = is_plain_cluster && plan.members >= 3 && draws.flag("roster", 20);
+        let percent_without_changes = if has_roster { 0 } else { 70 };
         let settings = Settings {
             lanes,
             sizes,
             network: Behavior::draw(&mut draws),
             has_scenarios: draws.flag("scenarios", 50),
+            has_roster,
             step_us: draws
                 .by("step_us", |it| log_uniform(it, saturated_us / 60 + 1, saturated_us / 2)),
             skew: draws.one_of("skew", &[0, 2, 4, 7]),
@@ -192,7 +199,12 @@ impl Settings {
             move_period: draws.period("move_period", 25, 20, 3000),
             ranges_min: draws.one_of("ranges_min", &[0, 3, 5]) as usize,
             checkpoint_period: draws.period("checkpoint_period", 60, 20, 1000),
-            member_change_period: draws.period("member_change_period", 70, 100, 2000),
+            member_change_period: draws.period(
+                "member_change_period",
+                percent_without_changes,
+                100,
+                2000,
+            ),
             background_period: draws.period("background_period", 0, 5, 1000),
             job_fault_period: draws.period("job_fault_period", 40, 2, 16),
             failed_read_period: draws.period("failed_read_period", 80, 4, 100),

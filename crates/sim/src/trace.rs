@@ -198,6 +198,9 @@ impl fmt::Display for Brief<'_, Request> {
             Request::Members(MemberChange::Remove(member)) => write!(out, "remove member {member}"),
             Request::Members(MemberChange::Update(it)) => write!(out, "move member {}", it.id),
             Request::Members(MemberChange::Promote(id)) => write!(out, "promote member {id}"),
+            Request::Members(MemberChange::Apply(roster)) => {
+                write!(out, "apply roster {:?}", Vec::from_iter(roster.iter().map(|it| &it.name)))
+            }
             other => out.write_str(first_word(&debug_prefix(other))),
         }
     }

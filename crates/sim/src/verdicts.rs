@@ -154,7 +154,11 @@ impl Window<'_> {
         let Request::Members(change) = self.request else { return false };
         let id = match change {
             MemberChange::Add(member) | MemberChange::Update(member) => member.id,
-            MemberChange::Remove(id) | MemberChange::Promote(id) => *id,
+            MemberChange::Remove(id)
+            | MemberChange::Promote(id)
+            | MemberChange::Replace { old: id, .. } => *id,
+            // The simulation's rosters are valid.
+            MemberChange::Apply(_) => return false,
         };
         self.memberships.iter().any(|Configuration { members, .. }| {
             let listed = members.iter().find(|member| member.id == id);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cored_engine::lane::Contradiction;
-use cored_engine::request::{Error, HashReply, MemberChange, Reply, ReplyBody, Request, RequestId};
+use cored_engine::request::{Error, HashReply, Reply, ReplyBody, Request, RequestId};
 use cored_engine::{Effect, Input, LogEvent, PeerMessage, Step};
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
@@ -42,11 +42,13 @@ mod finish;
 mod forced_start;
 mod invariants;
 mod load;
+mod membership;
 mod messages;
 mod minority;
 mod promises;
 mod releases;
 mod roles;
+mod roster;
 mod scaling;
 mod scenarios;
 mod scheduler;
@@ -96,6 +98,7 @@ pub struct World {
     /// Set if the cluster starts as a standby.
     following: Option<Standby>,
     operator: Operator,
+    hosts: roster::Hosts,
     /// In-flight requests, with their client and the core that received them.
     pending: BTreeMap<u64, (usize, CoreIndex)>,
     /// Requests that got an error, and may get a second response.
@@ -137,7 +140,11 @@ impl World {
             draws.lines().for_each(|line| trace.line(Actor::Seed, format_args!("{line}")));
         }
         let Settings { lanes, sizes, .. } = settings;
-        let all = (1..=plan.members as u64).map(|id| pb::Member { id, ..Default::default() });
+        let all = (1..=plan.members as u64).map(|id| {
+            let address =
+                if settings.has_roster { roster::entry(id) } else { pb::Member::default() };
+            pb::Member { id, ..address }
+        });
         let configuration = Configuration { members: all.collect(), ..Configuration::default() };
         let members = configuration.members.iter().map(|pb::Member { id, .. }| {
             let sizes = if plan.load { sizes } else { sizes.vary(&mut random) };
@@ -171,6 +178,7 @@ impl World {
             restarts: Restarts::default(),
             following: None,
             operator: Operator::default(),
+            hosts: roster::Hosts::new(plan.members),
             pending: BTreeMap::new(),
             failed_requests: BTreeSet::new(),
             streams: BTreeMap::new(),
@@ -251,64 +259,6 @@ impl World {
     fn any_core(&mut self) -> CoreIndex {
         let member = self.any_member();
         (member, self.random.index(self.members[member].cores.len()))
-    }
-
-    /// Has a client add, remove, promote or move a member.
-    fn change_members(&mut self) {
-        // Scenarios need a client for each member that there has ever been.
-        if self.members.len() + 2 >= self.clients.len() {
-            return;
-        }
-        let client = self.clients.iter().position(Option::is_none).unwrap_or(0);
-        let any = 1 + self.random.below(self.members.len() as u64);
-        let change = match self.random.below(5) {
-            0 => MemberChange::Remove(any),
-            1 => MemberChange::Promote(any),
-            4 => MemberChange::Update(pb::Member {
-                id: any,
-                peer_ur_ls: vec![format!("http://host-{}", self.next)],
-                ..Default::default()
-            }),
-            _ if self.present().count() > self.plan.members.max(2) => MemberChange::Remove(any),
-            kind => MemberChange::Add(pb::Member {
-                id: self.members.len() as u64 + 1,
-                is_learner: kind == 2,
-                ..Default::default()
-            }),
-        };
-        // Removing the last member on the old release would raise the cluster version in the middle
-        // of a downgrade. And the server never reuses an ID, as a late second addition would.
-        let adds = |id: &u64| {
-            let Some(Request::Members(change)) = self.checker.request(*id) else { return false };
-            matches!(change, MemberChange::Add(added) if added.id == any)
-        };
-        let may_remove = !self.plan.releases && !self.pending.keys().any(adds);
-        if may_remove || !matches!(change, MemberChange::Remove(_)) {
-            self.send_request(client, Request::Members(change));
-        }
-    }
-
-    /// Starts any newly added members.
-    fn configured(&mut self, configuration: &Configuration) {
-        if configuration.replaces(&self.configuration) {
-            self.configuration.clone_from(configuration);
-        }
-        let latest = configuration.members.last().map_or(0, |latest| latest.id);
-        while (self.members.len() as u64) < latest {
-            let (id, lanes) = (self.members.len() as u64 + 1, self.lanes);
-            let sizes = self.settings.sizes.vary(&mut self.random);
-            let binary = self.present().map(|at| self.members[at].intended_binary()).max();
-            self.members.push(Member::new(id, configuration, lanes, sizes, &mut self.random));
-            let new = self.members.len() - 1;
-            self.members[new].binary = binary.unwrap_or_default();
-            // The server always copies a checkpoint first, but the engine must not depend on that.
-            self.members[new].joins = self.random.coin();
-            self.start(new);
-            if self.has_faults() {
-                self.apply_faults();
-            }
-        }
-        self.record_addresses(configuration);
     }
 
     fn input(&mut self, (member, core): CoreIndex, input: Input) {
@@ -404,6 +354,7 @@ impl World {
         reads.append(&mut fx.reads);
         let Member { cores, transport, .. } = &mut self.members[member];
         transport.greeter.set_version(cores[at].engine.version().release);
+        transport.greeter.set_term(cores[0].engine.term());
         transport.greeter.note_durable(cores[at].engine.durable_members_version().unwrap_or(0));
         for (to, message) in std::mem::take(&mut cores[at].fx.peers) {
             trace.line(who, format_args!("sends to member {to}: {}", Brief(&message)));
@@ -463,6 +414,7 @@ impl World {
                     return Err(Violation::new(format!("member {id}: {contradiction}")));
                 }
                 Effect::Members(latest) => configuration = Some(latest),
+                Effect::Invite(invitation) => self.queue_invitation(member, *invitation),
                 Effect::Removed => removed = true,
                 Effect::Background(work) => self.queue_job(place, work),
             }

@@ -25,12 +25,12 @@ const V0_5: Release = Release::new(0, 5);
 pub type Formats = &'static [(Release, u8)];
 
 /// Redo record tags (`redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 22)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23)];
 
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 15)];
 
-pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25), (V0_5, 26)];
+pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25), (V0_5, 28)];
 
 /// Reply tags in peer messages.
 pub const REPLIES: Formats = &[(V0_2, 13)];
@@ -99,6 +99,11 @@ impl Release {
 
     /// Whether a leader of this release enforces the [allowance](crate::txn::Allowance) of a request.
     pub fn has_allowances(self) -> bool {
+        self >= V0_5
+    }
+
+    /// Whether this release knows the roster's record and requests.
+    pub fn has_roster(self) -> bool {
         self >= V0_5
     }
 

@@ -415,7 +415,9 @@ fn concurrent_changes_to_users_do_not_fail_an_administrator() {
 fn standby_routes() -> Vec<Route> {
     use Method::*;
     let of_members = [MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader];
-    let own = [of_members, [LimitSet, LimitList, TakeOver, Reseed, ReportBackup]].concat();
+    let of_roster = [RosterApply, RosterList, MemberReplace];
+    let own = [&of_members[..], &of_roster, &[LimitSet, LimitList, TakeOver, Reseed, ReportBackup]]
+        .concat();
     routes().into_iter().filter(|route| route.method.is_none_or(|it| own.contains(&it))).collect()
 }
 

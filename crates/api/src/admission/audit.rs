@@ -221,9 +221,15 @@ impl AuditEntry {
             Method::MemberRemove
             | Method::MemberUpdate
             | Method::MemberPromote
+            | Method::MemberReplace
             | Method::MoveLeader => {
                 let member = pb::MemberRemoveRequest::decode(request.clone()).unwrap_or_default();
                 vec![format!("{:x}", member.id)]
+            }
+            Method::RosterApply => {
+                let apply = cored_proto::coredpb::RosterApplyRequest::decode(request.clone());
+                let entries = apply.unwrap_or_default().entries.into_iter().take(RANGES_MAX);
+                entries.map(|it| text(it.peer_urls.join(",").as_bytes())).collect()
             }
             Method::LimitSet => {
                 let set = cored_proto::coredpb::LimitSetRequest::decode(request.clone());

@@ -187,7 +187,9 @@ impl Api {
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.read(false).await,
             Check::NonLearner => {
-                if self.is_learner(&self.queue.own_status().await?) {
+                // A rolling restart must wait until a new member votes.
+                if self.is_learner(&self.queue.own_status().await?) || self.queue.view().is_joining
+                {
                     return Err(Status::fixed(Code::FailedPrecondition, "member is a learner"));
                 }
                 Ok(())

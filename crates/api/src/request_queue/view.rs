@@ -24,6 +24,8 @@ pub struct EngineView {
     pub source_record: Arc<SourceRecord>,
     /// Whether another cluster has stopped this one's writes, in order to take over.
     pub is_fenced: bool,
+    /// Whether this member has no vote until it has caught up.
+    pub is_joining: bool,
     /// Whether the cluster has had another member since this one started.
     pub has_peers: bool,
     /// See [`Engine::has_outlived_quorum`].
@@ -58,6 +60,7 @@ impl EngineView {
         self.follows = engine.follows();
         self.may_move_watchers = engine.may_move_watchers();
         self.is_fenced = engine.control().alarms.is_fenced();
+        self.is_joining = engine.is_joining();
     }
 }
 

@@ -21,8 +21,7 @@ impl Api {
         call: &Call,
         request: pb::MemberAddRequest,
     ) -> Result<pb::MemberAddResponse, Status> {
-        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos());
-        let member = cluster::joining(peer_urls(&request.peer_ur_ls)?, request.is_learner, now);
+        let member = new_member(&request.peer_ur_ls, request.is_learner)?;
         let (header, members) =
             self.change_members(call, MemberChange::Add(member.clone())).await?;
         Ok(pb::MemberAddResponse { header, member: Some(member), members })
@@ -67,13 +66,13 @@ impl Api {
     }
 
     /// Changes the membership. It is not part of the key space, so the header has no revision.
-    async fn change_members(
+    pub(super) async fn change_members(
         &self,
         call: &Call,
         change: MemberChange,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         let own_id = self.queue.identity().member_id;
-        let removes_this = matches!(change, MemberChange::Remove(id) if id == own_id);
+        let removes_this = matches!(change, MemberChange::Remove(id) | MemberChange::Replace { old: id, .. } if id == own_id);
         let reply = match self.call_as_root(call, change.clone()).await {
             // This member is the leader and is transferring leadership before its removal.
             Err(status) if removes_this && status == Status::NO_LEADER => {
@@ -104,12 +103,21 @@ impl Api {
     }
 }
 
+/// A member with an ID that none has had.
+pub(super) fn new_member(urls: &[String], is_learner: bool) -> Result<pb::Member, Status> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos());
+    Ok(cluster::joining(peer_urls(urls)?, is_learner, now))
+}
+
 /// Sorts and normalizes peer URLs, which is how the membership stores them.
-fn peer_urls(texts: &[String]) -> Result<Vec<String>, Status> {
+pub(super) fn peer_urls(texts: &[String]) -> Result<Vec<String>, Status> {
     if texts.iter().map(String::len).sum::<usize>() > PEER_URLS_BYTES_MAX {
         return Err(Status::MEMBER_BAD_URLS);
     }
     let urls = Url::parse_all(texts).filter(|urls| !urls.is_empty());
     let urls = urls.ok_or(Status::MEMBER_BAD_URLS)?;
-    Ok(urls.iter().map(ToString::to_string).collect())
+    // As text, like those from `--initial-cluster`.
+    let mut urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+    urls.sort();
+    Ok(urls)
 }

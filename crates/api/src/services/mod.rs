@@ -16,5 +16,6 @@ mod limits;
 mod lock;
 pub(crate) mod maintenance;
 mod quota;
+mod roster;
 mod standby;
 mod watch;

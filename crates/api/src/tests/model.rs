@@ -196,6 +196,7 @@ impl Model {
             | Request::ConfirmPermit
             | Request::Watermark => ReplyBody::Done,
             Request::Members(_) => ReplyBody::Members(Vec::new()),
+            Request::Roster => ReplyBody::Roster(Vec::new()),
             Request::PeerHash { .. } | Request::HashContent { .. } => {
                 unreachable!("there is one member")
             }

@@ -43,6 +43,7 @@ impl Backup {
                 Control::Map { .. }
                 | Control::Epoch(_)
                 | Control::Member(_)
+                | Control::Roster(_)
                 | Control::Standby(_)
                 | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}

@@ -65,7 +65,7 @@ variants! { ReplyBody {
     11 Alarms(alarms),
     12 Status(status),
     13 Members(members),
-    never LargeRange Slice Defragmented CheckpointFailed,
+    never LargeRange Slice Defragmented CheckpointFailed Roster,
 } }
 
 // Tag 0 is reserved for successful responses.
@@ -146,6 +146,11 @@ mod outcome {
     }
 }
 
+/// Whether `request` can be forwarded while the cluster version is `release`.
+pub fn can_encode(request: &Request, release: Release) -> bool {
+    release == Release::OWN || release.knows(REQUESTS, request.tag())
+}
+
 /// Appends a message in a format that `release` can read. Local Raft messages are skipped.
 pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
@@ -212,7 +217,7 @@ fn is_valid(request: &Request) -> bool {
             id.is_some() && (1..=validate::LEASE_TTL_MAX_S).contains(ttl_s)
         }
         Request::Alarm(alarm) => AlarmAction::try_from(alarm.action).is_ok(),
-        Request::Members(MemberChange::Add(member)) => member.id != 0,
+        Request::Members(MemberChange::Add(new) | MemberChange::Replace { new, .. }) => new.id != 0,
         _ => true,
     }
 }

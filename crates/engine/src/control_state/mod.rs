@@ -34,6 +34,8 @@ pub struct ControlState {
     pub limits: tenants::Table,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
+    /// The names and peer URLs of the members that the cluster should have. Empty if it has them.
+    pub roster: Vec<pb::Member>,
     pub standby: Standby,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
@@ -46,6 +48,7 @@ impl Default for ControlState {
     fn default() -> ControlState {
         ControlState {
             published: BTreeMap::new(),
+            roster: Vec::new(),
             standby: Standby::default(),
             map: RangeMap::default(),
             leases: lease::Table::default(),
@@ -115,7 +118,17 @@ impl ControlState {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
             Control::Standby(change) => self.standby.apply(change),
-            Control::Version(version) => self.version = *version,
+            Control::Roster(roster) if self.version.release.has_roster() => {
+                self.roster.clone_from(roster);
+            }
+            // A downgrade has overtaken it. Checkpoints in the older format cannot hold a roster.
+            Control::Roster(_) => {}
+            Control::Version(version) => {
+                self.version = *version;
+                if !version.release.has_roster() {
+                    self.roster.clear();
+                }
+            }
             Control::Move { range, to } => {
                 if self.map.source(range, *to).is_some() {
                     self.map = self.map.moved(range, *to);
@@ -156,6 +169,10 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
+        // It must follow the version that allows it.
+        if !self.roster.is_empty() {
+            controls.push(Control::Roster(self.roster.clone()));
+        }
         if self.epoch != Epoch::default() {
             controls.push(Control::Epoch(self.epoch.clone()));
         }
@@ -166,7 +183,7 @@ impl ControlState {
 #[cfg(test)]
 mod tests {
     use cored_proto::authpb;
-    use cored_store::format_version::Downgrade;
+    use cored_store::format_version::{Downgrade, Release};
     use cored_store::redo::{Auth, FULL_MEMBER};
     use cored_store::standby::{SourceRecord, StandbyChange};
     use cored_store::types::{KeyRange, LaneId, LeaseId};
@@ -209,6 +226,22 @@ mod tests {
         state.controls().for_each(|control| again.change(&control));
         assert_eq!(again, state);
         assert_eq!((state.leases.len(), state.compacted), (2, Revision(5)));
+    }
+
+    #[test]
+    fn a_roster_survives_a_checkpoint_but_not_a_downgrade() {
+        let version = |release| Control::Version(ClusterVersion { release, ..Default::default() });
+        let roster = Control::Roster(vec![pb::Member::default()]);
+        let mut state = ControlState::default();
+        state.change(&version(Release::OWN));
+        state.change(&roster);
+        let mut again = ControlState::default();
+        state.controls().for_each(|control| again.change(&control));
+        assert_eq!(again.roster.len(), 1);
+        for control in [version(Release::OLDEST), roster] {
+            state.change(&control);
+            assert_eq!(state.roster, []);
+        }
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! What the engine knows about the state of its member, for the member's conditions.
 
+use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::checkpoint::Corruption;
 use cored_store::types::Position;
 
-use crate::engine::Engine;
+use crate::engine::{Engine, members::roster};
 
 /// The state of a member, as lane 0's core sees it.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +14,8 @@ pub struct Health {
     pub id: u64,
     pub members: Vec<pb::Member>,
     pub voters: Vec<u64>,
+    /// Empty unless the membership has yet to reach it.
+    pub roster: Vec<RosterEntry>,
     pub leader: Option<u64>,
     /// `None` if there has been no leader since startup.
     pub why_leader_lost: Option<&'static str>,
@@ -55,6 +58,7 @@ impl Engine {
             id: core.members.id,
             members: core.control.known_members(&core.members.configuration).members,
             voters: core.members.voters.voters.clone(),
+            roster: if core.control.roster.is_empty() { Vec::new() } else { roster::entries(core) },
             leader: core.order.leader().id(),
             why_leader_lost: coordinator.leader_events.why_lost(),
             is_open: core.is_open(),

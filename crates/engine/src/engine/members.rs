@@ -23,24 +23,29 @@
 //! also logged that the change is committed. A quorum therefore remembers it after a restart, and
 //! the operator may move or stop the member.
 
+pub mod roster;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 use cored_store::probe::{probe, probe_if};
-use cored_store::redo::{Configuration, Reader, Record, RecordRef};
+use cored_store::redo::{Configuration, Control, Reader, Record, RecordRef};
 use cored_store::types::CoreId;
 
 use crate::engine::core::Core;
 use crate::engine::message::members::Message;
-use crate::engine::turn::{Effect, Effects, LogEvent, MembershipChange};
+use crate::engine::turn::{Application, Effect, Effects, LogEvent, MembershipChange};
 use crate::engine::{message::Origin, peer_message::PeerMessage};
 use crate::lane::{CommittedEntry, Voters};
 use crate::request::{Error, MemberChange, MemberError, Reply, ReplyBody};
 
 /// The default of etcd's `--max-learners`.
 const LEARNERS_MAX: usize = 1;
+
+/// How often the leader compares the membership with the roster.
+const ROSTER_INTERVAL_MS: u64 = 500;
 
 /// The coordinator's queue of membership changes.
 #[derive(Default)]
@@ -56,6 +61,7 @@ pub struct MemberChanges {
     requesters: Vec<(Origin, Option<u64>)>,
     /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
+    roster_due_ms: u64,
 }
 
 impl MemberChanges {
@@ -92,10 +98,19 @@ impl MemberChanges {
                 core.respond(origin, Err(error.into()), fx);
                 continue;
             }
+            // A downgrade has begun since the caller checked the cluster version.
+            if matches!(change, MemberChange::Apply(_)) && !core.release().has_roster() {
+                core.respond(origin, Err(Error::Timeout), fx);
+                continue;
+            }
             let lane = &core.lanes[0];
             let is_new = |member| core.members.voters.excludes(member);
             let may_reply = |member| !is_new(member) && !lane.is_silent(member);
             match changed(core, &change) {
+                // It changes no voter, and may be the correction of a wrong roster.
+                Ok(same) if matches!(change, MemberChange::Apply(_)) => {
+                    self.begin(core, origin, &change, same, fx);
+                }
                 Ok(changed)
                     if has_live_quorum(core, &changed, |member| lane.has_responded(member)) =>
                 {
@@ -135,10 +150,80 @@ impl MemberChanges {
             _ => None,
         };
         self.requesters.push((origin, promoted));
+        // The no-ops come later, so the roster is in effect before the next change starts.
+        if let Some(roster) = roster::after(core, change) {
+            core.log_control(Control::Roster(roster));
+        }
         self.log(core, changed);
     }
 
+    /// On the leader's ticks, takes the next step toward the roster, unless a change is in progress.
+    pub fn follow_roster(&mut self, core: &mut Core, fx: &mut Effects) {
+        if core.now_ms() < self.roster_due_ms || self.pending_lanes > 0 {
+            return;
+        }
+        self.roster_due_ms = core.now_ms() + ROSTER_INTERVAL_MS;
+        for invitation in roster::vacancies(core) {
+            fx.rare.push(Effect::Invite(Box::new(invitation)));
+        }
+        match roster::next_step(core) {
+            None => {}
+            Some(roster::Step::Remove(member)) if member == core.members.id => {
+                probe("a leader is not in the roster");
+                core.order.leader().hand_to(None);
+                core.want_turn();
+            }
+            Some(roster::Step::Remove(member)) => {
+                let changed = changed(core, &MemberChange::Remove(member));
+                self.log(core, changed.expect("it is a member"));
+            }
+            Some(roster::Step::Finish) => {
+                core.log_control(Control::Roster(Vec::new()));
+                self.log(core, (*core.members.configuration).clone());
+            }
+        }
+    }
+
+    /// Gives a process without data the place to which it was invited, if that is still vacant.
+    pub fn admit(&mut self, core: &mut Core, application: Application) {
+        let Application { member: new, directory_id, version } = application;
+        let current = Arc::clone(&core.members.configuration);
+        let is_vacant = || roster::vacancies(core).iter().any(|it| it.peer_urls == new.peer_ur_ls);
+        if !core.is_leading()
+            || self.pending_lanes > 0
+            || version != current.version
+            || !is_vacant()
+        {
+            return;
+        }
+        let id = new.id;
+        let old = current.members.iter().find(|it| it.peer_ur_ls == new.peer_ur_ls);
+        let change = match old.map(|old| (old.id, current.directory_ids.get(&old.id))) {
+            None => MemberChange::Add(new),
+            // It was admitted before, and the invitation has told it so.
+            Some((_, Some(recorded))) if *recorded == directory_id => return,
+            Some((old, Some(_))) => {
+                probe("a member that has lost its data is replaced");
+                MemberChange::Replace { old, new }
+            }
+            // That member has never taken part, so it keeps its ID.
+            Some((old, None)) => {
+                self.directory_ids.entry(old).or_insert(directory_id);
+                return self.log_directory_ids(core);
+            }
+        };
+        // The new member has no vote yet and the old one is lost, so this needs no more running
+        // voters than its own commit does.
+        if let Ok(mut changed) = changed(core, &change) {
+            changed.directory_ids.insert(id, directory_id);
+            self.log(core, changed);
+        }
+    }
+
     fn log(&mut self, core: &mut Core, mut configuration: Configuration) {
+        let before = BTreeSet::from_iter(core.members.voters.voters.iter().copied());
+        let after = BTreeSet::from_iter(Voters::from(&configuration).voters);
+        assert!(before.symmetric_difference(&after).count() <= 1, "the quorums might not overlap");
         self.add_directory_ids(core, &mut configuration);
         configuration.version += 1;
         self.pending_lanes = core.lane_count;
@@ -266,6 +351,27 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
             }
             members[at].peer_ur_ls.clone_from(peer_urls);
         }
+        MemberChange::Replace { old, new } => {
+            let at = find(*old).ok_or(MemberError::NotFound)?;
+            if find(new.id).is_some() {
+                return Err(MemberError::Exists);
+            }
+            if members.iter().any(|it| it.id != *old && roster::shares_url(it, new)) {
+                return Err(MemberError::UrlExists);
+            }
+            let has_taken_part = directory_ids.remove(old).is_some() || core.members.is_voter(*old);
+            if has_taken_part || members[at].peer_ur_ls != new.peer_ur_ls {
+                let is_learner = members[at].is_learner;
+                members[at] = pb::Member { is_learner, ..new.clone() };
+                members.sort_by_key(|member| member.id);
+                joining.retain(|member| member != old);
+                joining.extend((!is_learner).then_some(new.id));
+            }
+        }
+        MemberChange::Apply(roster) if roster::splits_a_member(roster, &members) => {
+            return Err(MemberError::UrlExists);
+        }
+        MemberChange::Apply(_) => {}
     }
     Ok(Configuration { version, members, joining, directory_ids, incarnation })
 }
@@ -291,7 +397,9 @@ pub fn report_caught_up(core: &mut Core, fx: &mut Effects) {
         return;
     }
     for member in core.members.configuration.joining.clone() {
-        if core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
+        // Nearly all entries of a short log can be none, and an admitted member may never start.
+        let has_started = core.lanes.iter().all(|state| state.group.matched(member) > 0);
+        if has_started && core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
             core.send(CoreId(0), Message::CaughtUp { core: core.id, member }, fx);
         }
     }

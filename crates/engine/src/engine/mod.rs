@@ -98,8 +98,8 @@ pub use message::CoreMessage;
 pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, RemoteOrigin};
 pub use stats::CoreStats;
 pub use turn::{
-    BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input, LoadId,
-    LogEvent, MembershipChange, Memory, Pressure, Setup, Step,
+    Application, BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input,
+    Invitation, LoadId, LogEvent, MembershipChange, Memory, Pressure, Setup, Step,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -228,6 +228,9 @@ impl Engine {
                 it.members.directory_ids.insert(member, directory_id);
                 it.members.log_directory_ids(core);
             }),
+            Input::Application(application) => {
+                self.coordinate(|it, core| it.members.admit(core, *application));
+            }
             Input::Release { member, release } => {
                 self.coordinate(|it, _| _ = it.releases.insert(member, release));
             }
@@ -364,6 +367,12 @@ impl Engine {
     /// Whether this core is open, and the voters that have not `exited` are no quorum.
     pub fn has_outlived_quorum(&self, exited: &BTreeSet<u64>) -> bool {
         self.core.is_open() && !self.core.members.has_quorum_without(exited)
+    }
+
+    /// Whether this member was added, and has no vote until it has caught up.
+    pub fn is_joining(&self) -> bool {
+        let members = &self.core.members;
+        members.configuration.joining.contains(&members.id)
     }
 
     pub fn tenants(&self) -> &Arc<Tenants> {

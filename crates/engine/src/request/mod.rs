@@ -10,6 +10,7 @@ pub mod validate;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, Permit};
 use cored_store::redo::Chunks;
@@ -204,6 +205,13 @@ pub enum MemberChange {
     Promote(u64),
     /// Change a member's peer URLs. The other fields are ignored.
     Update(pb::Member),
+    /// Remove the member `old`, and add `new` with the same role.
+    Replace {
+        old: u64,
+        new: pb::Member,
+    },
+    /// Set the roster: the names and peer URLs of the members that the cluster should have.
+    Apply(Vec<pb::Member>),
 }
 
 /// Why a membership change was rejected.
@@ -260,6 +268,7 @@ pub enum ReplyBody {
     Alarms(Vec<pb::AlarmMember>),
     Status(StatusReply),
     Members(Vec<pb::Member>),
+    Roster(Vec<RosterEntry>),
     Defragmented(DefragmentResult),
     /// For a [`Request::Checkpoint`] whose build has failed. The member retries that.
     CheckpointFailed,
@@ -281,6 +290,7 @@ replies! {
     Vec<pb::AlarmMember>: ReplyBody::Alarms(alarms) => alarms;
     StatusReply: ReplyBody::Status(status) => status;
     Vec<pb::Member>: ReplyBody::Members(members) => members;
+    Vec<RosterEntry>: ReplyBody::Roster(entries) => entries;
     DefragmentResult: ReplyBody::Defragmented(result) => result;
     CheckpointResult: ReplyBody::Done => CheckpointResult::Done,
         ReplyBody::CheckpointFailed => CheckpointResult::Failed;

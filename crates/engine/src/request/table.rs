@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, ForbiddenKeys, Principal};
 use cored_store::format_version::{REQUESTS, Release};
@@ -43,6 +44,8 @@ requests! {
         /// Reply once the leader has confirmed that the request's permit is current (R13). Unlike
         /// `ReadIndex`, it does not wait for this member to catch up.
         ConfirmPermit -> (), Leader, None;
+        /// Compare the roster with the membership, as this core knows them.
+        Roster -> Vec<RosterEntry>, This, None;
         /// Run [`Request::HashContent`] or [`Request::HashKv`] on another member.
         PeerHash {
             member: u64,
@@ -135,7 +138,7 @@ variants! { Request {
     25 Limits(limits),
     26 HashContent { revision },
     flat Members,
-    never Slice Watermark Import PeerHash ConfirmPermit Defragment,
+    never Slice Watermark Import PeerHash ConfirmPermit Defragment Roster,
 } }
 
 impl Request {
@@ -150,6 +153,8 @@ variants! { MemberChange {
     19 Remove(id),
     20 Promote(id),
     21 Update(member),
+    27 Replace { old, new },
+    28 Apply(roster),
 } }
 
 // For callers that pass on requests of any kind.

@@ -39,7 +39,8 @@ impl World {
         for (to, message) in &core.fx.peers {
             let is_durable = match message {
                 PeerMessage::Raft(lane, raft) => {
-                    let mut peer = self.members.iter().filter(|peer| peer.id == *to);
+                    let mut peer =
+                        self.members.iter().filter(|it| it.id == *to && it.has_started());
                     wal.backs(*lane, raft)
                         && peer.all(|peer| wal.agrees_with(&peer.wal, *lane, raft))
                 }

@@ -107,6 +107,7 @@ impl World {
             return;
         }
         self.maintain_connections(at);
+        self.send_invitations(at);
         self.advance_copy(at);
         let member = &mut self.members[at];
         member.is_removed = member.transport.is_rejected;

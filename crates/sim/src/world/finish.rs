@@ -41,7 +41,14 @@ impl World {
         if self.plan.malformed {
             return Ok(());
         }
-        let can_be_forced = self.plan.changes && !self.plan.follows && !self.plan.releases;
+        if self.settings.has_roster {
+            self.end_faults();
+            self.reach_roster()?;
+        }
+        let can_be_forced = self.plan.changes
+            && !self.plan.follows
+            && !self.plan.releases
+            && !self.settings.has_roster;
         if can_be_forced && self.random.one_in(8) && self.force_new_cluster()? {
             return Ok(());
         }
@@ -64,7 +71,9 @@ impl World {
         self.run_until_idle()?;
         let any = self.present().next().expect("the last one is never removed");
         self.checker.at_rest(self.members[any].order.watermark())?;
-        if self.settings.has_scenarios {
+        if self.settings.has_roster {
+            self.run_roster_scenario()?;
+        } else if self.settings.has_scenarios {
             self.run_scenarios()?;
         }
         for _ in 1..self.members.len() {
@@ -98,6 +107,9 @@ impl World {
         self.checker.finish(history)?;
         if let Some(following) = &mut self.following {
             following.finish(history.states(), &history.takeover)?;
+        }
+        if self.settings.has_roster {
+            self.wipe_majority()?;
         }
         Ok(())
     }

@@ -56,6 +56,8 @@ pub enum Control {
     },
     /// A member's name and client URLs.
     Member(pb::Member),
+    /// The names and peer URLs of the members that the cluster should have. Empty if it has them.
+    Roster(Vec<pb::Member>),
     Standby(StandbyChange),
     Version(ClusterVersion),
     /// Starts an epoch. It is the only record in its entry.
@@ -82,6 +84,7 @@ crate::variants! { Control {
     20 Limits(limits),
     21 LeaseOwner { lease, user },
     22 Standby(change),
+    23 Roster(members),
 } }
 
 pub(super) fn show_control(
@@ -155,6 +158,13 @@ pub(super) fn show_control(
                 Downgrade::No => "",
                 Downgrade::Begun => ", downgrade begun",
                 Downgrade::Written => ", downgrade: all later records are of this release",
+            })
+        }
+        Control::Roster(members) if members.is_empty() => write!(out, "roster at {at}: reached"),
+        Control::Roster(members) => {
+            write!(out, "roster at {at}: ")?;
+            list(out, members.iter(), |out, member| {
+                write!(out, "{:?} at [{}]", member.name, member.peer_ur_ls.join(" "))
             })
         }
         Control::Member(member) => {

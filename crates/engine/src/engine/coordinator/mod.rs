@@ -412,6 +412,7 @@ impl Coordinator {
         if !core.control.suspends_lease_expiry() {
             self.leases.log_remaining(core);
         }
+        self.members.follow_roster(core, fx);
         self.leading.version.tick(core, &self.releases, &mut self.leading.records);
         self.compaction.tick(core, &mut self.leading.records, fx);
         self.checkpoint.tick(core, &self.releases, fx);

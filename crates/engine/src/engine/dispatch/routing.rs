@@ -4,6 +4,7 @@ use cored_store::types::{CoreId, LaneId};
 
 use crate::engine::core::replies::{FollowerRequest, RequestStage};
 use crate::engine::core::work::Work;
+use crate::engine::members::roster;
 use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::requests::backpressure::STARTED_MAX;
@@ -137,6 +138,10 @@ impl Engine {
         }
         match request {
             LocalRequest::Status => self.reads.begin_status(core, id, fx),
+            LocalRequest::Roster => {
+                let body = ReplyBody::Roster(roster::entries(core));
+                core.reply(id, Ok(Reply { revision: core.revision(), body }), fx);
+            }
             LocalRequest::PeerHash { member, revision, within_ms, hashes_content } => {
                 let request = if !hashes_content {
                     Request::HashKv { revision }

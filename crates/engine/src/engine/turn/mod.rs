@@ -7,6 +7,7 @@ mod memory;
 
 use std::sync::Arc;
 
+use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::mvcc::checkpoint::Checkpoint;
@@ -77,6 +78,27 @@ pub struct EngineSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoadId(pub(crate) u64);
 
+/// The leader's offer of a place in the cluster to whatever runs at these URLs (R18).
+#[derive(Clone, Debug)]
+pub struct Invitation {
+    /// Empty if any name will do.
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    /// The version of the membership in which the place was vacant.
+    pub version: u64,
+}
+
+/// The response to an [`Invitation`] from a process that has no usable data.
+#[derive(Debug)]
+pub struct Application {
+    /// Its name, the invitation's URLs, and an ID that no member has ever had.
+    pub member: pb::Member,
+    /// The ID that its data directory will have.
+    pub directory_id: u64,
+    /// From the invitation.
+    pub version: u64,
+}
+
 #[derive(Debug)]
 pub enum Input {
     Request(RequestId, Request),
@@ -91,6 +113,8 @@ pub enum Input {
         member: u64,
         directory_id: u64,
     },
+    /// To the coordinator.
+    Application(Box<Application>),
     /// To the coordinator: the release of this member or a connected peer.
     Release {
         member: u64,
@@ -182,6 +206,9 @@ pub enum Effect {
     Contradiction(Contradiction),
     /// From the coordinator: the new membership, which may not include this member.
     Members(Arc<Configuration>),
+    /// From the coordinator: send this with the current membership, and pass any response to
+    /// [`Input::Application`]. It may be lost, because it is repeated.
+    Invite(Box<Invitation>),
     /// From the coordinator: the cluster has removed this member, so the process must exit.
     Removed,
     /// From the coordinator.

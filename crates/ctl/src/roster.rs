@@ -1,0 +1,107 @@
+//! `member apply`: sets the members that the cluster should have, and shows how far it has come.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cored_config::{Config, Url};
+use cored_proto::coredpb::roster_entry::State;
+use cored_proto::coredpb::{RosterApplyRequest, RosterEntry, RosterListRequest};
+use cored_proto::etcdserverpb::{Member, MemberListRequest};
+
+use crate::client::{Client, Error};
+use crate::failure::Failure;
+use crate::flags::Context;
+use crate::print::{Format, Outcome};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Calls fail while the leader changes or a member exits, but not this often in a row.
+const FAILURES_MAX: usize = 10;
+
+pub async fn apply(context: &Context, roster: &str, waits: bool) -> Outcome {
+    let parsed = Config::parse_cluster(roster).map_err(|_| {
+        Failure::bad_args("the roster must be like a=http://10.0.0.1:2380,b=http://10.0.0.2:2380")
+    })?;
+    let entry = |(name, urls): (String, Vec<Url>)| {
+        let peer_urls = urls.iter().map(Url::to_string).collect();
+        RosterEntry { name, peer_urls, ..RosterEntry::default() }
+    };
+    let request = RosterApplyRequest { entries: parsed.into_iter().map(entry).collect() };
+    let client = context.client()?;
+    let response = client.call(&request).await?;
+    if waits {
+        wait(client, &request.entries, response.members.clone()).await?;
+    }
+    let names: Vec<&str> = request.entries.iter().map(|it| it.name.as_str()).collect();
+    let names = names.join(", ");
+    match context.out.format() {
+        Format::Simple if waits => context.out.line(format_args!("The members are {names}.")),
+        Format::Simple => context.out.line(format_args!("The roster is {names}.")),
+        _ => context.out.message(&response),
+    }
+}
+
+/// Prints each change to standard error, until the membership is `wanted`.
+async fn wait(mut client: Client, wanted: &[RosterEntry], mut members: Vec<Member>) -> Outcome {
+    let mut shown = String::new();
+    let mut failures = 0;
+    loop {
+        let polled = async {
+            members = client.call(&MemberListRequest { linearizable: false }).await?.members;
+            Ok::<_, Error>(client.call(&RosterListRequest {}).await?.entries)
+        };
+        match polled.await {
+            Ok(entries) => {
+                failures = 0;
+                if staying_urls(&entries) != staying_urls(wanted) {
+                    return Err(Failure::Rejected("the roster was changed meanwhile".into()));
+                }
+                let pending = entries.iter().filter_map(describe).collect::<Vec<_>>().join(", ");
+                if pending.is_empty() {
+                    return Ok(());
+                }
+                if pending != shown {
+                    eprintln!("Waiting: {pending}.");
+                    shown = pending;
+                }
+            }
+            Err(error) if failures == FAILURES_MAX => {
+                return Err(
+                    Failure::from(error).within("cannot tell whether the roster is reached: ", "")
+                );
+            }
+            Err(_) => {
+                failures += 1;
+                client = with_members(&client, &members);
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Adds the members' own URLs, because the roster may remove all of `--endpoints`.
+fn with_members(client: &Client, members: &[Member]) -> Client {
+    let mut settings = client.settings().clone();
+    for url in members.iter().flat_map(|member| &member.client_ur_ls) {
+        if !settings.endpoints.contains(url) {
+            settings.endpoints.push(url.clone());
+        }
+    }
+    Client::new(settings)
+}
+
+fn staying_urls(entries: &[RosterEntry]) -> BTreeSet<&String> {
+    let staying = entries.iter().filter(|it| it.state() != State::Leaving);
+    staying.flat_map(|it| &it.peer_urls).collect()
+}
+
+/// `None` if the entry needs nothing more.
+fn describe(entry: &RosterEntry) -> Option<String> {
+    let what = match entry.state() {
+        State::Absent => "is absent",
+        State::Joining => "is catching up",
+        State::Leaving => "is leaving",
+        State::Voter | State::Learner => return None,
+    };
+    Some(format!("{} {what}", entry.name))
+}

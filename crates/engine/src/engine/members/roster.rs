@@ -1,0 +1,148 @@
+//! Compares the membership with the *roster*, the members that the cluster should have (R18).
+//!
+//! ```text
+//! a member is silent, or absent    the leader sends an invitation to its peer URLs
+//! a process without data responds  it is added with a new ID, in place of any member there
+//! the whole roster has caught up   the other members are removed one at a time, the leader last
+//! ```
+//!
+//! Peer URLs identify an entry. The control state holds a roster only until the membership has
+//! reached it; at all other times, the roster is the membership. This file changes nothing.
+
+use cored_proto::coredpb::RosterEntry;
+use cored_proto::coredpb::roster_entry::State;
+use cored_proto::etcdserverpb as pb;
+
+use crate::engine::core::Core;
+use crate::engine::turn::Invitation;
+use crate::request::MemberChange;
+
+/// What the leader can do without an applicant.
+pub enum Step {
+    Remove(u64),
+    /// The membership has reached the roster.
+    Finish,
+}
+
+/// All members, and then the entries of the roster that have none.
+pub fn entries(core: &Core) -> Vec<RosterEntry> {
+    let roster = &core.control.roster;
+    let known = core.control.known_members(&core.members.configuration);
+    let mut entries = Vec::new();
+    for member in &known.members {
+        let wanted = roster.iter().find(|it| it.peer_ur_ls == member.peer_ur_ls);
+        let state = if wanted.is_none() && !roster.is_empty() {
+            State::Leaving
+        } else if member.is_learner {
+            State::Learner
+        } else if known.joining.contains(&member.id) {
+            State::Joining
+        } else {
+            State::Voter
+        };
+        // As in etcd, a member has no name until it has started.
+        let name = match wanted {
+            Some(wanted) if member.name.is_empty() => wanted.name.clone(),
+            _ => member.name.clone(),
+        };
+        let peer_urls = member.peer_ur_ls.clone();
+        entries.push(RosterEntry { name, peer_urls, member_id: member.id, state: state.into() });
+    }
+    for wanted in roster {
+        if known.members.iter().all(|it| it.peer_ur_ls != wanted.peer_ur_ls) {
+            entries.push(RosterEntry {
+                name: wanted.name.clone(),
+                peer_urls: wanted.peer_ur_ls.clone(),
+                member_id: 0,
+                state: State::Absent.into(),
+            });
+        }
+    }
+    entries
+}
+
+/// On the leader, the places from which no member responds. That includes members that are leaving,
+/// because the cluster still needs them if the roster is wrong.
+pub fn vacancies(core: &Core) -> Vec<Invitation> {
+    let version = core.members.configuration.version;
+    let vacant = entries(core).into_iter().filter(|it| !responds(core, it.member_id));
+    vacant.map(|it| Invitation { name: it.name, peer_urls: it.peer_urls, version }).collect()
+}
+
+/// On the leader. Nothing is removed until the roster's members could do without all others, so a
+/// wrong roster costs neither the quorum nor the fault tolerance.
+pub fn next_step(core: &Core) -> Option<Step> {
+    if core.control.roster.is_empty() {
+        return None;
+    }
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        entries(core).into_iter().partition(|it| it.state() == State::Leaving);
+    let has_joined = |it: &RosterEntry| matches!(it.state(), State::Voter | State::Learner);
+    if !staying.iter().all(has_joined) {
+        return None;
+    }
+    if leaving.is_empty() {
+        // Only the roster has the name of a replacement that has not started.
+        let known = core.control.known_members(&core.members.configuration).members;
+        let has_names = known.iter().zip(&staying).all(|(member, entry)| member.name == entry.name);
+        return has_names.then_some(Step::Finish);
+    }
+    let own = core.members.id;
+    let voters: Vec<u64> =
+        staying.iter().filter(|it| it.state() == State::Voter).map(|it| it.member_id).collect();
+    let is_current = |id: u64| id == own || responds(core, id) && core.has_caught_up(id);
+    if voters.is_empty() || !voters.into_iter().all(is_current) {
+        return None;
+    }
+    // While a silent voter remains, the quorum may need the ones that respond.
+    let order = |id: &u64| (responds(core, *id), *id == own);
+    leaving.iter().map(|it| it.member_id).min_by_key(order).map(Step::Remove)
+}
+
+/// The roster to log with a valid `change`, if any. etcd's commands edit a roster that has not been
+/// reached, because the leader would otherwise undo them.
+pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
+    let (old, new) = match change {
+        _ if !core.release().has_roster() => return None,
+        MemberChange::Apply(roster) => return Some(roster.clone()),
+        MemberChange::Replace { old, new } => (Some(*old), Some(new)),
+        _ if core.control.roster.is_empty() => return None,
+        MemberChange::Promote(_) => return None,
+        MemberChange::Add(new) => (None, Some(new)),
+        MemberChange::Remove(old) => (Some(*old), None),
+        MemberChange::Update(moved) => (Some(moved.id), Some(moved)),
+    };
+    let mut roster = Vec::new();
+    // The name of the entry for `new`. A member that is leaving gets none.
+    let mut new_name = old.is_none().then(String::new);
+    for entry in entries(core).into_iter().filter(|it| it.state() != State::Leaving) {
+        let wanted =
+            pb::Member { name: entry.name, peer_ur_ls: entry.peer_urls, ..Default::default() };
+        if old == Some(entry.member_id) || new.is_some_and(|new| shares_url(new, &wanted)) {
+            new_name = Some(wanted.name);
+        } else {
+            roster.push(wanted);
+        }
+    }
+    if let Some((new, name)) = new.zip(new_name) {
+        roster.push(pb::Member { name, peer_ur_ls: new.peer_ur_ls.clone(), ..Default::default() });
+    }
+    Some(roster)
+}
+
+/// Whether an entry has some of a member's URLs, but not the same. It could never be admitted.
+pub fn splits_a_member(roster: &[pb::Member], members: &[pb::Member]) -> bool {
+    roster.iter().any(|entry| {
+        members.iter().any(|it| it.peer_ur_ls != entry.peer_ur_ls && shares_url(it, entry))
+    })
+}
+
+pub fn shares_url(one: &pb::Member, other: &pb::Member) -> bool {
+    one.peer_ur_ls.iter().any(|url| other.peer_ur_ls.contains(url))
+}
+
+/// raft-rs counts a member as active when it is added, so it must also have acknowledged an entry.
+fn responds(core: &Core, member: u64) -> bool {
+    let lane = &core.lanes[0];
+    member == core.members.id || lane.has_responded(member) && lane.group.matched(member) > 0
+}
