@@ -194,13 +194,8 @@ fn a_member_that_has_lost_a_file_repairs_itself_while_it_is_needed_for_a_quorum(
 fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     let mut cluster = Cluster::start();
     write_accounts(&cluster, 0);
-    let (state, ports) = (common::directory(), cluster.ports());
-    let replace = |name| {
-        ctl::output(
-            ctl::command(&ports[..2], &["member", "replace", name, "--yes"])
-                .env("XDG_STATE_HOME", state.path()),
-        )
-    };
+    let ports = cluster.ports();
+    let replace = |name| ctl::run(&ports[..2], &["member", "replace", name, "--yes"]);
     assert!(replace("m2").expect_err("it runs").contains("m2 is running"));
     assert!(replace("m7").expect_err("unknown").contains("no member is named m7"));
     cluster.members[2].process.kill();
@@ -218,18 +213,29 @@ fn a_lost_member_is_replaced_by_one_command_that_can_be_repeated() {
     let members = cluster.member_ids(0);
     assert!(replace("m2").expect("nothing to do").starts_with("Added m2"));
     assert_eq!(cluster.member_ids(0), members);
-    // As if the first run had been interrupted between its two steps.
-    let (_, added) = text.split_once("Added m2 (").expect("its ID");
-    ctl::run(&ports[..1], &["member", "remove", added.split_once(')').expect("its ID").0])
-        .expect("removed");
-    assert!(replace("m2").expect("added again").starts_with("Added m2"));
     cluster.restart_with(2, |command| _ = command.arg("--initial-cluster-state=existing"));
     cluster.wait_ready(2);
     cluster.wait_equal();
     wait_until("its name is known", || {
         ctl::run(&ports[..1], &["member", "list"]).is_ok_and(|it| it.contains("m2"))
     });
-    assert!(replace("m2").expect("done").contains("has been replaced"));
+    assert!(replace("m2").expect_err("done").contains("m2 is running"));
+}
+
+#[test]
+fn a_replaced_member_returns_although_it_once_started_without_its_peers() {
+    let mut cluster = Cluster::start();
+    cluster.wait_for_latest_version();
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    std::fs::remove_dir_all(cluster.members[2].place.data()).expect("removed");
+    cluster.restart(2);
+    assert!(cluster.members[2].process.output.wait_for("read the logs", 0));
+    cluster.members[2].process.kill();
+    (0..2).for_each(|at| cluster.restart(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    ctl::run(&cluster.ports()[..2], &["member", "replace", "m2", "--yes"]).expect("replaced");
+    cluster.restart(2);
+    cluster.wait_ready(2);
 }
 
 #[test]
@@ -238,9 +244,7 @@ fn a_learner_stays_a_learner_when_replaced_and_is_no_part_of_a_majority() {
     let ports = cluster.ports();
     cluster.grow(0, true);
     cluster.members[3].process.kill();
-    let state = common::directory();
-    let mut replace = ctl::command(&ports, &["member", "replace", "m3", "--yes"]);
-    ctl::output(replace.env("XDG_STATE_HOME", state.path())).expect("replaced");
+    ctl::run(&ports, &["member", "replace", "m3", "--yes"]).expect("replaced");
     let (_, list) = cluster.call(0, "/v3/cluster/member/list", &json!({ "linearizable": true }));
     let members = list["members"].as_array().expect("members");
     assert_eq!(members.iter().filter(|it| it["isLearner"] == true).count(), 1, "{list}");

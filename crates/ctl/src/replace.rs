@@ -1,14 +1,14 @@
-//! `member replace`: removes a lost member, and adds an empty one with the same peer URLs.
+//! `member replace`: exchanges a lost member for an empty one with the same peer URLs.
 //!
-//! Between the two steps, the cluster has forgotten those URLs, and whether it was a learner. They are therefore saved in a file
-//! first, so that an interrupted run can be repeated.
+//! That is one change, and the roster keeps the name until the new member has started. The command
+//! can therefore be repeated from any machine. etcd and older releases need two changes.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cored_client::Down;
 use cored_config::Url;
 use cored_follow::survey::{ProbeResult, Seen, survey};
+use cored_proto::coredpb::{MemberReplaceRequest, RosterListRequest};
 use cored_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
 use crate::client::{Call, Client, Error};
@@ -30,80 +30,64 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>, has_yes
         Err(error) => return Err(explain(&client, error).await),
     };
     let cluster_id = listed.header.unwrap_or_default().cluster_id;
-    let (saved, mut members) = (saved_urls_path(cluster_id, name), listed.members);
-    let old = members.iter().find(|member| member.name == name).cloned();
-    let seen = match &old {
-        Some(old) => survey_member(&client, old, cluster_id).await,
-        None => Vec::new(),
+    let members = listed.members;
+    let roster = match client.call(&RosterListRequest {}).await {
+        Err(error) if error.is_unimplemented() => None,
+        listed => Some(listed?.entries),
     };
+    let has_name = |member: &&Member| {
+        let mut entries = roster.iter().flatten();
+        member.name == name || entries.any(|it| it.member_id == member.id && it.name == name)
+    };
+    let Some(old) = members.iter().find(has_name) else {
+        return Err(Failure::Rejected(format!("no member is named {name}")));
+    };
+    let old = &Member { name: name.to_owned(), ..old.clone() };
+    let urls = new_urls(peer_urls, old, &members)?;
+    let seen = survey_member(&client, old, cluster_id).await;
     if seen.iter().any(|it| matches!(it.seen, Seen::Serving(_) | Seen::Down(Down::NoQuorum))) {
-        return match saved.is_some_and(|path| std::fs::remove_file(path).is_ok()) {
-            true => out.line(format_args!("{name} has been replaced, and is running.")),
-            false => Err(Failure::Rejected(format!("{name} is running: {}", describe(&seen)))),
-        };
+        return Err(Failure::Rejected(format!("{name} is running: {}", describe(&seen))));
     }
-    let earlier =
-        saved.as_ref().and_then(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok());
-    let known: Option<(Vec<String>, bool)> =
-        old.as_ref().map(|old| (old.peer_ur_ls.clone(), old.is_learner)).or(earlier);
-    let is_learner = known.as_ref().is_some_and(|(_, is_learner)| *is_learner);
-    let known = known.map(|(urls, _)| urls);
-    let given = peer_urls.map(|urls| urls.split(',').map(str::to_owned).collect());
-    let Some(peer_ur_ls) = given.or(known.clone()) else {
-        return Err(Failure::Rejected(format!(
-            "no member is named {name}. If it was removed already, pass its --peer-urls"
-        )));
+    eprintln!("{}", ensure_lost(&client, &members, old, &seen).await?);
+    terminal::confirm(has_yes, &format!("Remove {name}, and add it again without data?"))?;
+    let members = if roster.is_some() {
+        let replace = MemberReplaceRequest { member_id: old.id, peer_urls: urls.clone() };
+        change(&client, &replace).await?.members
+    } else {
+        eprintln!(
+            "If this is interrupted, finish with `member add --peer-urls={}`.",
+            urls.join(",")
+        );
+        change(&client, &MemberRemoveRequest { id: old.id }).await?;
+        let add = MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: old.is_learner };
+        change(&client, &add).await?.members
     };
-    let parsed = Url::parse_all(&peer_ur_ls).ok_or_else(|| {
-        Failure::bad_args("--peer-urls must be URLs such as http://10.0.0.1:2380")
-    })?;
-    let peer_ur_ls: Vec<String> = parsed.iter().map(Url::to_string).collect();
-    let urls = peer_ur_ls.join(",");
-    let is_new = |member: &&Member| member.name.is_empty() && member.peer_ur_ls == peer_ur_ls;
-    // An earlier run may have added a member with other URLs.
-    let is_outdated = |member: &&Member| {
-        member.name.is_empty() && !is_new(member) && Some(&member.peer_ur_ls) == known.as_ref()
-    };
-    let old = old.or_else(|| members.iter().find(is_outdated).cloned());
-    let is_taken = |member: &&Member| {
-        !is_new(member)
-            && old.as_ref() != Some(member)
-            && member.peer_ur_ls.iter().any(|url| peer_ur_ls.contains(url))
-    };
-    if let Some(other) = members.iter().find(is_taken) {
-        return Err(Failure::Rejected(format!(
-            "member {:x} already has one of these peer URLs",
-            other.id
-        )));
-    }
-    if let Some(old) = old.as_ref().filter(|old| old.name == name) {
-        let evidence = ensure_lost(&client, &members, old, &seen).await?;
-        eprintln!("{evidence}");
-        terminal::confirm(has_yes, &format!("Remove {name}, and add it again without data?"))?;
-    }
-    let text = serde_json::json!([peer_ur_ls, is_learner]).to_string();
-    if saved.and_then(|path| save(&path, &text)).is_none() {
-        out.line_now(format_args!("If this is interrupted, run it again with --peer-urls={urls}"))?;
-    }
-    if let Some(old) = &old {
-        members = change(&client, &MemberRemoveRequest { id: old.id }).await?.members;
+    let id = members.iter().find(|it| it.peer_ur_ls == urls).map_or(0, |member| member.id);
+    if id != old.id {
         out.line(format_args!("Removed {name} ({:x}).", old.id))?;
     }
-    if !members.iter().any(|member| is_new(&member)) {
-        members = change(&client, &MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner })
-            .await?
-            .members;
-    }
-    let id = members.iter().find(is_new).map_or(0, |member| member.id);
     out.line(format_args!(
         "Added {name} ({id:x}). Start it with an empty data directory and these settings:"
     ))?;
-    print_variables(out, &members, (id, name), &urls)
+    print_variables(out, &members, (id, name), &urls.join(","))
 }
 
-fn save(path: &Path, text: &str) -> Option<()> {
-    std::fs::create_dir_all(path.parent()?).ok()?;
-    std::fs::write(path, text).ok()
+/// The peer URLs for the replacement of `old`, as the membership will list them.
+fn new_urls(given: Option<&str>, old: &Member, members: &[Member]) -> Result<Vec<String>, Failure> {
+    let Some(given) = given else { return Ok(old.peer_ur_ls.clone()) };
+    let given: Vec<String> = given.split(',').map(str::to_owned).collect();
+    let parsed = Url::parse_all(&given).ok_or_else(|| {
+        Failure::bad_args("--peer-urls must be URLs such as http://10.0.0.1:2380")
+    })?;
+    let mut urls: Vec<String> = parsed.iter().map(Url::to_string).collect();
+    urls.sort();
+    for other in members.iter().filter(|it| it.id != old.id) {
+        if other.peer_ur_ls.iter().any(|url| urls.contains(url)) {
+            let why = format!("member {:x} already has one of these peer URLs", other.id);
+            return Err(Failure::Rejected(why));
+        }
+    }
+    Ok(urls)
 }
 
 /// Adds to `error` why the members cannot be listed.
@@ -171,16 +155,4 @@ async fn change<C: Call>(client: &Client, request: &C) -> Result<C::Response, Er
         }
     }
     client.call(request).await
-}
-
-/// A file in the user's state directory, if there is one.
-fn saved_urls_path(cluster_id: u64, name: &str) -> Option<PathBuf> {
-    let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state"));
-    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).or_else(home)?;
-    Some(
-        state.join(format!(
-            "coredctl/replace-{cluster_id:x}-{:08x}",
-            crc32c::crc32c(name.as_bytes())
-        )),
-    )
 }
