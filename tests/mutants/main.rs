@@ -30,6 +30,7 @@ mod generated;
 mod load;
 mod positions;
 mod report;
+mod roster;
 mod survivors;
 mod table;
 mod values;
@@ -66,6 +67,7 @@ const SIMULATIONS: &[Simulation] = &[
             values::CLUSTER,
         ],
     },
+    Simulation { flags: &["--members", "3", "--set", "roster=1"], mutants: &[roster::MUTANTS] },
     Simulation { flags: &["--members", "2"], mutants: &[cluster::TWO_MEMBERS] },
     Simulation { flags: &["--members", "3", "--follow"], mutants: &[cluster::FOLLOWING] },
     Simulation { flags: &["--nonsense"], mutants: &[fixed::MALFORMED] },

@@ -1,0 +1,77 @@
+//! Mutants of `--membership auto`.
+
+use super::table::Mutant;
+
+/// Detected when disks are wiped and rosters applied.
+pub const MUTANTS: &[Mutant] = &[
+    Mutant {
+        name: "an applicant takes a silent peer for an empty one",
+        rule: "R18",
+        file: "crates/handshake/src/applicant.rs",
+        replace: "return Some(Obstacle::Silent)",
+        with: "return None",
+    },
+    Mutant {
+        name: "a member that has voted lets an applicant bootstrap",
+        rule: "R18",
+        file: "crates/handshake/src/lib.rs",
+        replace: "self.term == Some(0) && self.list.version == 0",
+        with: "true",
+    },
+    Mutant {
+        name: "a wiped member returns with its old ID",
+        rule: "R18",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "probe(\"a member that has lost its data is replaced\");",
+        with: "let mut same = (*current).clone(); same.directory_ids.insert(old, directory_id); if true { return self.log(core, same); }",
+    },
+    Mutant {
+        name: "an admitted applicant is replaced again",
+        rule: "R18",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "if *recorded == directory_id => return",
+        with: "if *recorded == 0 => return",
+    },
+    Mutant {
+        name: "an applicant is admitted during another change",
+        rule: "R18",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "|| self.pending_lanes > 0\n",
+        with: "\n",
+    },
+    Mutant {
+        name: "a replacement votes immediately",
+        rule: "R18",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "joining.extend((!is_learner).then_some(new.id));",
+        with: "",
+    },
+    Mutant {
+        name: "members leave before the roster's have joined",
+        rule: "R18",
+        file: "crates/engine/src/engine/members/roster.rs",
+        replace: "if !staying.iter().all(has_joined) {",
+        with: "if leaving.is_empty() && !staying.iter().all(has_joined) {",
+    },
+    Mutant {
+        name: "a silent member is removed",
+        rule: "R18",
+        file: "crates/engine/src/engine/members/roster.rs",
+        replace: "    if core.control.roster.is_empty() {\n        return None;",
+        with: "    if core.control.roster.is_empty() {\n        return core.members.others().find(|id| core.lanes[0].is_silent(*id)).map(Step::Remove);",
+    },
+    Mutant {
+        name: "a checkpoint forgets the roster",
+        rule: "R18",
+        file: "crates/engine/src/control_state/mod.rs",
+        replace: "if !self.roster.is_empty() {",
+        with: "if false {",
+    },
+    Mutant {
+        name: "an admitted member gets a vote before it has started",
+        rule: "R18",
+        file: "crates/engine/src/engine/members.rs",
+        replace: "if has_started && ",
+        with: "if ",
+    },
+];
