@@ -55,6 +55,8 @@ pub struct MemberChanges {
     /// The number of lanes that have not yet committed an entry under the latest configuration. A
     /// change is in progress while there are any.
     pending_lanes: u16,
+    /// The version of that configuration.
+    pending_version: u64,
     waiting: VecDeque<(Origin, MemberChange)>,
     /// Clients waiting for their change to take effect, each with the member that it promotes, if
     /// any.
@@ -227,6 +229,7 @@ impl MemberChanges {
         self.add_directory_ids(core, &mut configuration);
         configuration.version += 1;
         self.pending_lanes = core.lane_count;
+        self.pending_version = configuration.version;
         core.log_members(configuration);
     }
 
@@ -267,7 +270,11 @@ impl MemberChanges {
     /// Counts a lane that has committed an entry under the latest configuration. After the last
     /// one, responds and starts the next change. The response to a promotion waits until the member
     /// can vote.
-    pub fn lane_configured(&mut self, core: &mut Core, fx: &mut Effects) {
+    pub fn lane_configured(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
+        // A core that already leads when it gets the epoch's first configuration reports that too.
+        if version != self.pending_version {
+            return;
+        }
         self.pending_lanes = self.pending_lanes.saturating_sub(1);
         if self.pending_lanes > 0 {
             return;

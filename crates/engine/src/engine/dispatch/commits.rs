@@ -121,9 +121,10 @@ impl Engine {
         if core.members.is_alone {
             core.replies.confirm_all(fx);
         }
+        let version = core.members.configuration.version;
         for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {
             let at = core.log_in(lane, &Control::NoOp);
-            core.notify_coordinator_at(at, message::members::Message::Configured);
+            core.notify_coordinator_at(at, message::members::Message::Configured { version });
         }
         core.configured_at = core.order.counter();
     }

@@ -63,8 +63,8 @@ impl Engine {
             Message::Members(members::Message::Switch { configuration }) => {
                 self.configure(configuration, fx)
             }
-            Message::Members(members::Message::Configured) => {
-                self.coordinate(|it, core| it.members.lane_configured(core, fx));
+            Message::Members(members::Message::Configured { version }) => {
+                self.coordinate(|it, core| it.members.lane_configured(core, version, fx));
             }
             Message::Members(members::Message::CaughtUp { core: from, member }) => {
                 self.coordinate(|it, core| it.members.caught_up(core, from, member));

@@ -9,14 +9,14 @@ use cored_store::types::CoreId;
 pub enum Message {
     /// Lane 0 has committed a configuration. All of the receiver's lanes switch to it.
     Switch { configuration: Arc<Configuration> },
-    /// W has passed the no-op that one of the sender's lanes logged under the latest configuration.
-    Configured,
+    /// W has passed the no-op that one of the sender's lanes logged under this configuration.
+    Configured { version: u64 },
     /// To the coordinator: a joining member has nearly all entries of the lanes of `core`.
     CaughtUp { core: CoreId, member: u64 },
 }
 
 impl Message {
     pub fn is_epoch_scoped(&self) -> bool {
-        matches!(self, Message::Configured | Message::CaughtUp { .. })
+        matches!(self, Message::Configured { .. } | Message::CaughtUp { .. })
     }
 }

@@ -27,3 +27,23 @@ fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
     assert!(votes_after_copy(&mut node));
     assert_eq!(node.engines[0].core.members.configuration.directory_ids, [(1, 71), (2, 72)].into());
 }
+
+#[test]
+fn a_report_about_an_earlier_membership_does_not_complete_a_change() {
+    let mut node = Node::new(1, 1);
+    node.settle();
+    let engine = &mut node.engines[0];
+    let fx = &mut Effects::default();
+    let version = engine.membership_version();
+    let change = |number, id| {
+        let new = pb::Member { id, is_learner: true, ..Default::default() };
+        Input::Request(RequestId::of_member(number), Request::Members(MemberChange::Add(new)))
+    };
+    engine.begin();
+    engine.step(change(1, 2), 0, fx);
+    engine.step(change(2, 3), 0, fx);
+    engine.core.send(CoreId(0), Message::Configured { version }, fx);
+    engine.run_local(fx);
+    assert!(fx.replies.is_empty());
+    assert!(engine.coordinator.as_ref().expect("core 0").members.has_waiting());
+}
