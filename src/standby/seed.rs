@@ -96,13 +96,13 @@ pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Err
 /// Downloads and maps a snapshot of the source, without its checksum.
 fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result<Bytes, Error> {
     let file = files::unnamed(directory)?;
-    runtime.block_on(snapshot::download(client, snapshot::Format::Native, &file)).map_err(
-        |error| match error {
+    runtime
+        .block_on(snapshot::download(client, snapshot::Format::Native, &file, |_, _| ()))
+        .map_err(|error| match error {
             snapshot::Error::Server(error) => Error::Source(error),
             snapshot::Error::File(error) => Error::Io(error),
             snapshot::Error::Corrupt(_) => Error::Checksum,
-        },
-    )?;
+        })?;
     // SAFETY: no other process can open the file, and this one does not change it any more.
     let mapped = unsafe { Mmap::map(&file)? };
     let bytes = mapped.len() - snapshot::SHA256_BYTES;

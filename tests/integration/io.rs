@@ -59,7 +59,7 @@ fn run_everything(reject: fn(&mut Command)) -> String {
     let path = |name: &str| server.place.directory.path().join(name).display().to_string();
     let (backup, restored, data) = (path("backup"), path("restored"), path("data.etcd"));
     let endpoint = format!("127.0.0.1:{}", server.place.client);
-    let coredctl = env!("CARGO_BIN_EXE_coredctl");
+    let coredctl = &crate::common::ctl::binary().display().to_string();
     assert_succeeds(coredctl, &["snapshot", "save", &backup, "--endpoints", &endpoint], reject);
     assert_succeeds(coredctl, &["snapshot", "restore", &backup, "--data-dir", &restored], reject);
     let (status, text) = server.stop();

@@ -151,7 +151,7 @@ fn backups_of_all_releases_are_restored() {
         let mut packed = flate2::read::GzDecoder::new(fs::File::open(packed).expect("a file"));
         std::io::copy(&mut packed, &mut fs::File::create(&backup).expect("created"))
             .expect("unpacked");
-        let mut restore = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+        let mut restore = Command::new(crate::common::ctl::binary());
         restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(place.data());
         let (status, output) = Process::spawn(&mut restore).end();
         assert!(status.success(), "{release}: {output}");

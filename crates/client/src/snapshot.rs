@@ -36,16 +36,23 @@ pub fn has_checksum(bytes: u64) -> bool {
 /// is empty for older servers. On error, `file` may hold a partial backup.
 ///
 /// `format` is only a preference: etcd always sends its own format, and cored 0.2 its native one.
-pub async fn download(client: &Client, format: Format, mut file: &File) -> Result<String, Error> {
+/// `progress` gets the bytes received so far, and the expected total.
+pub async fn download(
+    client: &Client,
+    format: Format,
+    mut file: &File,
+    mut progress: impl FnMut(u64, u64),
+) -> Result<String, Error> {
     let mut stream = client.open(SnapshotRequest::PATH).await.map_err(Error::Server)?;
     stream.send(&SnapshotRequest { cored_native: format == Format::Native }, true);
     let (mut sum, mut tail, mut storage_version) = (Sha256::new(), Vec::new(), String::new());
     let (mut bytes, mut synced_bytes) = (0, 0);
-    while let Some(SnapshotResponse { blob, version, .. }) =
+    while let Some(SnapshotResponse { blob, version, remaining_bytes, .. }) =
         stream.next().await.map_err(Error::Server)?
     {
         file.write_all(&blob).map_err(Error::File)?;
         bytes += blob.len() as u64;
+        progress(bytes, bytes.saturating_add(remaining_bytes));
         if bytes >= synced_bytes + SYNC_BYTES {
             file.sync_data().map_err(Error::File)?;
             synced_bytes = bytes;

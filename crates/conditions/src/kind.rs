@@ -245,6 +245,11 @@ kinds! {
         next: "Synchronize the clocks. Certificates, signed tokens and a standby's state depend on them.",
         page: "troubleshooting.md"
     }
+    BackupOld "backup_old" Warning {
+        set: "the archive lacks recent writes", cleared: "the archiver no longer reports a delay",
+        next: "Read the log of `coredctl archive`, and check its bucket and credentials. Keep it running: it holds those writes.",
+        page: "backup.md#object-storage"
+    }
     MemberUnreachable "member_unreachable" Warning {
         set: "a member is unreachable", cleared: "the member is no longer unreachable",
         next: "Check that member's process, and the network to its peer URL.",

@@ -36,6 +36,9 @@ pub enum Failure {
     Server { endpoint: String, source: client::Error },
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
+    /// The object store was unreachable or returned an error.
+    #[error("{url}: {}", with_cause(source))]
+    Bucket { url: String, source: Box<object_store::Error> },
     /// The target already exists or is in use.
     #[error("{0}")]
     Occupied(String),
@@ -134,7 +137,7 @@ impl Failure {
             Failure::Command { code, .. } => *code,
             Failure::Rejected(_) | Failure::AlreadyPrinted | Failure::Io(_) => 1,
             Failure::Server { .. } => 3,
-            Failure::File { .. } => 14,
+            Failure::File { .. } | Failure::Bucket { .. } => 14,
             Failure::Occupied(_) | Failure::NotABackup { .. } => 15,
             Failure::Newer { .. } => 16,
             Failure::Corrupt { .. } => 19,
@@ -150,6 +153,16 @@ impl Failure {
             _ => Code::Error as u8,
         }
     }
+}
+
+/// The text of an HTTP client's error omits its cause, such as an unknown CA.
+fn with_cause(error: &object_store::Error) -> String {
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    let text = error.to_string();
+    if text.contains(&cause.to_string()) { text } else { format!("{text}: {cause}") }
 }
 
 fn connection_advice(why: &str) -> &'static str {

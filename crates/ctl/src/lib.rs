@@ -1,8 +1,8 @@
 //! `coredctl`, the command-line tool: a superset of etcdctl and etcdutl. Invoked as `etcdctl` or
 //! `etcdutl`, it reproduces their output exactly.
 //!
-//! **Invariant.** It reaches running members only through their API. **It must not know** about the
-//! server's API layer, transport or drive loop.
+//! **Invariant.** It reaches running members only through their API, and the hello of the peer
+//! protocol. **It must not know** about the server's API layer or drive loop.
 //!
 //! ```text
 //! args, flags        the command line
@@ -16,8 +16,9 @@
 //! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
+//! bucket, progress   object storage, for archives and backups
 //! snapshot           backup commands; only save needs a running member
-//!                    save, status, restore, verify
+//!                    save, status, restore, bootstrap, verify
 //!                    file  shared handling of backup files
 //! failure            errors and exit codes
 //! terminal, process  password prompts; signals and child processes
@@ -32,10 +33,12 @@ mod paging;
 mod print;
 mod probe;
 mod process;
+mod progress;
 mod readable;
 mod terminal;
 
 mod archive;
+mod bucket;
 mod check;
 mod cluster;
 mod endpoint;
@@ -58,6 +61,7 @@ mod txn;
 mod users;
 mod watch;
 
+mod bootstrap;
 mod restore;
 mod roster;
 mod save;

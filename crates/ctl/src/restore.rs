@@ -9,6 +9,7 @@ use std::path::Path;
 use clap::Args;
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
+use cored_proto::etcdserverpb::Member;
 use cored_store::mvcc::build::BulkBuild;
 use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::types::Revision;
@@ -49,6 +50,9 @@ pub struct Options {
     /// Do not restore users and roles.
     #[arg(long)]
     pub without_auth: bool,
+    /// The members that the cluster should grow to, if any.
+    #[arg(skip)]
+    pub roster: Vec<Member>,
 }
 
 /// Creates `config.data_dir` from the backup, which is the snapshot of `point` if there is one.
@@ -71,27 +75,27 @@ pub fn restore(
     let later = point.map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
+    let initial = |backup: &Backup| InitialState {
+        roster: options.roster.clone(),
+        ..InitialState::of(backup, Some(fingerprint))
+    };
     match file.kind {
         Kind::Etcd => {
             let snapshot = file.etcd()?;
             let backup = changed(snapshot.backup.clone(), point, &later, options)?;
-            make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
+            make(config, initial(&backup), |blocks| {
                 build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)
             })
         }
         Kind::Own => {
             let snapshot = file.own()?;
             let backup = changed(snapshot.backup.clone(), point, &later, options)?;
-            make(config, InitialState::of(&backup, Some(fingerprint)), |blocks| {
-                match later.is_empty() {
-                    true => snapshot.copy_to(blocks).map_err(|error| match error {
-                        native::Error::Io(error) => Failure::file(&config.data_dir)(error),
-                        error => Failure::own(&file.path)(error),
-                    }),
-                    false => {
-                        build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks)
-                    }
-                }
+            make(config, initial(&backup), |blocks| match later.is_empty() {
+                true => snapshot.copy_to(blocks).map_err(|error| match error {
+                    native::Error::Io(error) => Failure::file(&config.data_dir)(error),
+                    error => Failure::own(&file.path)(error),
+                }),
+                false => build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks),
             })
         }
     }

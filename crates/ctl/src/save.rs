@@ -7,15 +7,19 @@ use std::path::Path;
 use cored_client::snapshot::{self, Error, Format};
 use cored_proto::coredpb::ReportBackupRequest;
 
+use super::bucket::{Bucket, Cache};
 use super::client::Client;
 use super::failure::Failure;
 use super::file;
+use super::progress::Progress;
 
 /// Downloads a backup to `path`, replacing any existing file. Returns the server's storage version,
 /// which is empty for older servers.
 pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String, Failure> {
     let (part, file) = file::begin(path)?;
-    let version = snapshot::download(client, format, &file).await.map_err(|error| match error {
+    let mut progress = Progress::new("Receiving a snapshot".to_owned());
+    let received = snapshot::download(client, format, &file, |done, all| progress.bytes(done, all));
+    let version = received.await.map_err(|error| match error {
         Error::Server(source) => {
             Failure::Server { endpoint: client.settings().endpoints.join(","), source }
         }
@@ -23,16 +27,29 @@ pub async fn save(client: &Client, format: Format, path: &Path) -> Result<String
         Error::Corrupt(why) => Failure::Corrupt { path: path.to_owned(), why },
     })?;
     part.finish()?;
-    if matches!(format, Format::Native) {
-        report_backup(client).await;
-    }
     Ok(version)
 }
 
-/// Tells the endpoints' metrics that a backup or an archive is up to date. etcd has no such method,
-/// and the backup is good without it, so errors are ignored.
-pub async fn report_backup(client: &Client) {
-    for endpoint in &client.settings().endpoints {
-        let _ = client.only(endpoint).call(&ReportBackupRequest {}).await;
-    }
+/// Like [`save`], for the object `name`. The backup is verified before its upload begins.
+pub async fn save_to_bucket(
+    client: &Client,
+    format: Format,
+    bucket: &Bucket,
+    name: &str,
+) -> Result<String, Failure> {
+    let cache = Cache::create()?;
+    let path = cache.path().join(name);
+    // The member counts a complete download in etcd's format as a backup.
+    bucket.check_access(&path).await?;
+    let version = save(client, format, &path).await?;
+    bucket.upload(&path).await?;
+    Ok(version)
+}
+
+/// Tells the endpoints that a backup or an archive is up to date, or else how far it is behind.
+/// etcd has no such method, and the backup is good without it, so errors are ignored.
+pub async fn report_backup(client: &Client, behind_seconds: u64) {
+    let request = ReportBackupRequest { behind_seconds };
+    let report = async |endpoint: &String| client.only(endpoint).call(&request).await;
+    cored_follow::all(client.settings().endpoints.iter().map(&report)).await;
 }

@@ -4,46 +4,53 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use cored_client::snapshot::Format;
-use cored_config::EarlyExit;
+use cored_config::{Config, EarlyExit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::archive::{RestorePoint, RestoreTarget};
+use crate::archive::{self, RestorePoint, RestoreTarget};
+use crate::bucket::BucketFlags;
 use crate::failure::{Code, Failure};
 use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::kv::exactly;
 use crate::print::Outcome;
 use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
-use crate::{Name, restore, save, status, verify};
+use crate::{Name, bootstrap, restore, save, status, verify};
 
 /// Manages backups.
 #[derive(Subcommand, Debug)]
 pub enum Snapshot {
     /// Saves a backup of a running member to FILE, in etcd's format.
     Save {
-        /// The file to create.
+        /// The file to create, or s3://BUCKET/NAME with the AWS_* variables.
         #[arg(value_name = "FILE")]
         words: Vec<PathBuf>,
         /// Use cored's native format, which is faster for a large store but unreadable by etcd.
         #[arg(long)]
         native: bool,
+        #[command(flatten)]
+        bucket: BucketFlags,
     },
     /// Verifies a backup and shows its revision, key count and size.
     Status {
-        /// The backup file.
+        /// The backup file, or its s3:// URL.
         #[arg(value_name = "FILE")]
         words: Vec<PathBuf>,
+        #[command(flatten)]
+        bucket: BucketFlags,
     },
     /// Creates a new member's data directory from a cored or etcd backup, or from an archive.
     Restore(Box<Restore>),
     /// Verifies every byte of a backup or of a stopped member's data directory.
     Verify {
-        /// The backup file or data directory.
+        /// The backup file, its s3:// URL, or a data directory.
         path: PathBuf,
         /// WAL directory, if not in the data directory.
         #[arg(long)]
         wal_dir: Option<PathBuf>,
+        #[command(flatten)]
+        bucket: BucketFlags,
     },
 }
 
@@ -51,7 +58,7 @@ impl Snapshot {
     pub async fn run(self, context: Context, name: Name) -> Outcome {
         let out = &context.out;
         match self {
-            Snapshot::Save { words, native } => {
+            Snapshot::Save { words, native, bucket } => {
                 let [file] = exactly(&words, "snapshot save expects one argument <filename>")?;
                 let client = context.client()?;
                 if let [_, _, ..] = &client.settings().endpoints[..] {
@@ -60,33 +67,43 @@ impl Snapshot {
                     return Err(Failure::bad_args(format!("{text} [{endpoints}]")));
                 }
                 let format = if native { Format::Native } else { Format::Etcd };
-                let save = save::save(&client, format, file);
+                let save = async {
+                    match bucket.object(file)? {
+                        Some((to, name)) => save::save_to_bucket(&client, format, &to, &name).await,
+                        None => save::save(&client, format, file).await,
+                    }
+                };
                 let saved = match context.has_command_timeout() {
                     true => tokio::time::timeout(client.settings().command_timeout, save).await,
                     false => Ok(save.await),
                 };
                 let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
                 let version = saved.map_err(timed_out)??;
+                if native {
+                    save::report_backup(&client, 0).await;
+                }
                 out.line(format_args!("Snapshot saved at {}", file.display()))?;
                 match version.as_str() {
                     "" => Ok(()),
                     version => out.line(format_args!("Server version {version}")),
                 }
             }
-            Snapshot::Status { words } => {
+            Snapshot::Status { words, bucket } => {
                 let [file] = exactly(&words, "snapshot status requires exactly one argument")?;
-                let shown = status::status(file)?.show(out.format());
+                let (file, _cache) = bucket.local_file(file).await?;
+                let shown = status::status(&file)?.show(out.format());
                 out.bytes(shown.ok_or_else(|| out.unsupported())?.as_bytes())
             }
             Snapshot::Restore(restore) => {
-                let text = restore.run(name)?;
+                let text = restore.run(&context, name).await?;
                 // etcdutl prints nothing.
                 match name {
                     Name::Coredctl => out.line(text),
                     Name::Etcdctl | Name::Etcdutl => Ok(()),
                 }
             }
-            Snapshot::Verify { path, wal_dir } => {
+            Snapshot::Verify { path, wal_dir, bucket } => {
+                let (path, _cache) = bucket.local_file(&path).await?;
                 out.bytes(verify::verify(&path, wal_dir.as_deref())?.as_bytes())
             }
         }
@@ -96,10 +113,10 @@ impl Snapshot {
 /// Creates a data directory from a backup.
 #[derive(Args, Debug)]
 pub struct Restore {
-    /// The backup file.
+    /// The backup file, or its s3:// URL.
     #[arg(required_unless_present = "archive")]
     file: Option<PathBuf>,
-    /// Restore from a `coredctl archive` directory instead of a backup file.
+    /// Restore from the directory or s3:// URL of `coredctl archive` instead of a backup file.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     archive: Option<PathBuf>,
     /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
@@ -112,6 +129,10 @@ pub struct Restore {
     /// that have seen later revisions may then miss changes.
     #[arg(long, requires = "archive", conflicts_with = "bump_revision")]
     keep_revision: bool,
+    /// Restore only if the cluster does not exist, and otherwise succeed. Run it before each start
+    /// of each member with `--membership auto`, with their peer certificate as --cert.
+    #[arg(long, conflicts_with = "wal_dir")]
+    bootstrap: bool,
     /// The directory to create [default: NAME.etcd].
     #[arg(long)]
     data_dir: Option<String>,
@@ -132,13 +153,15 @@ pub struct Restore {
     lanes: Option<String>,
     #[command(flatten)]
     options: restore::Options,
+    #[command(flatten)]
+    bucket: BucketFlags,
     /// Accepted for compatibility with etcdutl; has no effect.
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
 }
 
 impl Restore {
-    fn run(mut self, name: Name) -> Result<String, Failure> {
+    fn config(&self) -> Result<Config, Failure> {
         // Use the server's flag parser, to get the same defaults and errors.
         let flags = [
             ("name", &self.name),
@@ -160,14 +183,31 @@ impl Restore {
                 }
                 EarlyExit::Invalid(error) => Failure::bad_args(error.to_string()),
             })?;
+        Ok(config)
+    }
+
+    async fn run(mut self, context: &Context, name: Name) -> Result<String, Failure> {
+        let config = self.config()?;
+        if self.bootstrap
+            && let Some(reason) = bootstrap::reason_to_skip(&config, context)?
+        {
+            return Ok(format!("Nothing is restored, because {reason}"));
+        }
         let target = match (self.at, self.revision) {
             (Some(time_ms), _) => RestoreTarget::Time(time_ms),
             (_, Some(revision)) => RestoreTarget::Revision(revision),
             (None, None) => RestoreTarget::End,
         };
-        let moment = self.archive.map(|path| RestorePoint::find(&path, target)).transpose()?;
-        let snapshot = moment.as_ref().map(|moment| &moment.snapshot).or(self.file.as_ref());
-        let file = BackupFile::open(snapshot.expect("clap requires a file or --archive"))?;
+        let mut moment = None;
+        let (path, _cache) = match (&self.archive, &self.file) {
+            (Some(archive), _) => {
+                let (point, cache) = archive::find(archive, &self.bucket, target).await?;
+                (moment.insert(point).snapshot.clone(), cache)
+            }
+            (None, Some(file)) => self.bucket.local_file(file).await?,
+            (None, None) => unreachable!("clap requires a file or --archive"),
+        };
+        let file = BackupFile::open(&path)?;
         let options = &mut self.options;
         if let Some(moment) = moment.as_ref().filter(|_| !self.keep_revision)
             && options.bump_revision == 0
@@ -175,7 +215,11 @@ impl Restore {
             options.bump_revision = default_bump(moment)?;
             options.mark_compacted = true;
         }
-        let restored = restore::restore(&file, moment.as_ref(), &config, &self.options)?;
+        let restored = if self.bootstrap {
+            bootstrap::restore(&file, moment.as_ref(), &config, &self.options)?
+        } else {
+            restore::restore(&file, moment.as_ref(), &config, &self.options)?
+        };
         // etcdutl does the same silently.
         if self.options.bump_revision == 0 && name == Name::Coredctl {
             eprintln!(

@@ -83,17 +83,19 @@ impl Applicant {
         self.admission.as_ref()
     }
 
-    /// Whether it bootstraps once no other member of its flags is an [obstacle](Self::obstacle).
+    /// Whether it bootstraps once no other member of its flags is an [`Obstacle`].
     pub fn may_bootstrap(&self) -> bool {
         self.may_bootstrap
     }
+}
 
-    /// Judges the `reply` of `member`'s address to a [`JOIN`](super::JOIN) hello.
-    pub fn obstacle(&self, member: u64, reply: Option<&Hello>) -> Option<Obstacle> {
+impl Obstacle {
+    /// Judges the `reply` to a [`JOIN`](super::JOIN) hello at the address of `member` of `first`.
+    pub fn of(first: &Members, member: u64, reply: Option<&Hello>) -> Option<Obstacle> {
         let Some(reply) = reply else { return Some(Obstacle::Silent) };
         if reply.core != FOUNDER {
             Some(Obstacle::HasCluster)
-        } else if reply.cluster != self.first.cluster_id || reply.from != member {
+        } else if reply.cluster != first.cluster_id || reply.from != member {
             Some(Obstacle::OtherFlags)
         } else {
             None
@@ -128,7 +130,7 @@ mod tests {
     }
 
     fn obstacle(reply: Option<Hello>) -> Option<Obstacle> {
-        Applicant::new(first("a", ""), true).obstacle(first("b", "").own_id, reply.as_ref())
+        Obstacle::of(&first("a", ""), first("b", "").own_id, reply.as_ref())
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Runs an [`Applicant`] on the peer port, until it is admitted or may bootstrap.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{Applicant, Greeter, Hello, JOIN};
+use cored_handshake::{Applicant, Greeter, Hello, JOIN, Obstacle};
+use cored_proto::etcdserverpb::Member;
 use cored_store::cluster::Members;
 
 use super::connect::connect;
@@ -43,13 +45,7 @@ pub fn await_admission(
                 break;
             }
             let resolved = |found: &[_]| list.add_addresses(member.id, found);
-            let reply =
-                connect(&member.peer_ur_ls, &Hello::without_id(JOIN), tls, timeouts, &resolved);
-            let hello = reply.as_ref().ok().map(|(_, hello)| hello);
-            if let Some(obstacle) = current.obstacle(member.id, hello) {
-                let why = reply.err().map(|error| format!(" ({error})")).unwrap_or_default();
-                obstacles.push(format!("{} {obstacle}{why}", member.name));
-            }
+            obstacles.extend(ask(&first, member, tls, timeouts, &resolved).map(|(_, text)| text));
         }
         let current = applicant().clone();
         if let Some((members, lanes)) = current.admission() {
@@ -67,4 +63,23 @@ pub fn await_admission(
     };
     acceptor.close();
     Ok(found)
+}
+
+/// Asks the other members of `first` once. Returns what would keep an applicant from bootstrapping
+/// it, each with a sentence that names the member.
+pub fn find_obstacles(first: &Members, tls: &Tls) -> Vec<(Obstacle, String)> {
+    first.others().filter_map(|it| ask(first, it, tls, Timeouts::default(), &|_| ())).collect()
+}
+
+fn ask(
+    first: &Members,
+    member: &Member,
+    tls: &Tls,
+    timeouts: Timeouts,
+    resolved: &dyn Fn(&[SocketAddr]),
+) -> Option<(Obstacle, String)> {
+    let reply = connect(&member.peer_ur_ls, &Hello::without_id(JOIN), tls, timeouts, resolved);
+    let obstacle = Obstacle::of(first, member.id, reply.as_ref().ok().map(|(_, hello)| hello))?;
+    let why = reply.err().map(|error| format!(" ({error})")).unwrap_or_default();
+    Some((obstacle, format!("{} {obstacle}{why}", member.name)))
 }

@@ -65,9 +65,9 @@ use events::{Event, EventQueues};
 use listen::{Acceptor, Service};
 use member_list::MemberList;
 
-pub use applicant::await_admission;
+pub use applicant::{await_admission, find_obstacles};
 pub use checkpoint::{CheckpointClient, CheckpointServer};
-pub use cored_handshake::ClusterInfo;
+pub use cored_handshake::{ClusterInfo, Obstacle};
 pub use join::fetch_cluster_info;
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;

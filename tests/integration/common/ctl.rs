@@ -1,12 +1,20 @@
 //! Runs `coredctl` against members.
 
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::wait::{TIMEOUT, wait_until};
 
+/// Cargo builds it for the test of the same name in `crates/ctl`.
+pub fn binary() -> PathBuf {
+    let path = Path::new(env!("CARGO_BIN_EXE_cored")).with_file_name("coredctl");
+    assert!(path.exists(), "coredctl is not built: run the tests with --workspace");
+    path
+}
+
 /// `coredctl` with timeouts that a slow machine does not reach. Only for members that respond.
 pub fn without_timeouts() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+    let mut command = Command::new(binary());
     let timeouts = ["DIAL", "COMMAND", "KEEPALIVE"].map(|it| format!("ETCDCTL_{it}_TIMEOUT"));
     command.env_clear().envs(timeouts.map(|name| (name, format!("{TIMEOUT:?}"))));
     command
@@ -15,7 +23,7 @@ pub fn without_timeouts() -> Command {
 /// `coredctl` with its default timeouts, after which it gives up on a member that is down.
 pub fn command(ports: &[u16], arguments: &[&str]) -> Command {
     let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+    let mut command = Command::new(binary());
     command
         .env_clear()
         .stdin(Stdio::null())

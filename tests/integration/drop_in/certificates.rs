@@ -151,7 +151,7 @@ fn exactly_the_valid_certificates_are_accepted(subject: Subject) {
 fn check(subject: Subject, corpus: &Path) -> Vec<String> {
     let is_etcd = subject == Subject::Etcd;
     let ctl = match subject {
-        Subject::Cored => env!("CARGO_BIN_EXE_coredctl").into(),
+        Subject::Cored => crate::common::ctl::binary(),
         Subject::Etcd => subject.binary().with_file_name("etcdctl"),
     };
     // Replaces the server's certificate. Both etcd and cored reload it on the next connection.

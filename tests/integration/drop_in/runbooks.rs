@@ -62,7 +62,7 @@ impl Subject {
     /// The path of `etcdctl` or `etcdutl`, or of cored's replacement for it.
     fn tool(self, name: &str) -> PathBuf {
         match self {
-            Subject::Cored => env!("CARGO_BIN_EXE_coredctl").into(),
+            Subject::Cored => crate::common::ctl::binary(),
             Subject::Etcd => self.binary().with_file_name(name),
         }
     }

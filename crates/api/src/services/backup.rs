@@ -5,7 +5,7 @@
 use std::io;
 
 use bytes::Bytes;
-use cored_conditions::Kind;
+use cored_conditions::{Finding, Kind};
 use cored_engine::request::{self, CheckpointResult, Request};
 use cored_proto::backup::Format;
 use cored_proto::{coredpb, etcdserverpb as pb};
@@ -47,9 +47,15 @@ impl Api {
     pub(crate) async fn report_backup(
         &self,
         _: &Call,
-        _: coredpb::ReportBackupRequest,
+        request: coredpb::ReportBackupRequest,
     ) -> Result<coredpb::ReportBackupResponse, Status> {
-        self.note_backup();
+        if request.behind_seconds == 0 {
+            self.note_backup();
+        } else {
+            let seconds = request.behind_seconds;
+            let cause = format!("the archiver has been waiting for its bucket for {seconds} s");
+            self.settings.conditions.note(Finding::new(Kind::BackupOld, cause));
+        }
         Ok(coredpb::ReportBackupResponse { header: Some(self.queue.header(0)) })
     }
 

@@ -10,6 +10,7 @@
 //! lock             locked by the archiver
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -40,20 +41,41 @@ pub struct Files {
     pub open: Option<i64>,
     /// The numbers of the changes to users.
     pub users: Vec<i64>,
+    /// When each snapshot was saved, by the clock of its file system or object store.
+    saved: BTreeMap<i64, SystemTime>,
 }
 
 impl Files {
     /// Lists the archive in `path`, ignoring unrelated files.
     pub fn list(path: &Path) -> Result<Files, Failure> {
-        let mut files = Files { path: path.to_owned(), ..Files::default() };
+        let mut entries = Vec::new();
         for entry in fs::read_dir(path).map_err(Failure::file(path))? {
-            let name = entry.map_err(Failure::file(path))?.file_name();
-            let Some((number, kind)) = name.to_str().and_then(|name| name.split_at_checked(19))
-            else {
-                continue;
-            };
+            let entry = entry.map_err(Failure::file(path))?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let mut time = SystemTime::UNIX_EPOCH;
+            if name.ends_with(SNAPSHOT) {
+                match entry.metadata().and_then(|it| it.modified()) {
+                    Ok(modified) => time = modified,
+                    // An archiver has just renamed or removed it.
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    Err(error) => return Err(Failure::file(&entry.path())(error)),
+                }
+            }
+            entries.push((name, time));
+        }
+        Ok(Files::of(path, entries))
+    }
+
+    /// The archive with these file names and times, as if the files were in `path`.
+    pub fn of(path: &Path, entries: Vec<(String, SystemTime)>) -> Files {
+        let mut files = Files { path: path.to_owned(), ..Files::default() };
+        for (name, time) in entries {
+            let Some((number, kind)) = name.split_at_checked(19) else { continue };
             match (number.parse(), kind) {
-                (Ok(revision), SNAPSHOT) => files.snapshots.push(revision),
+                (Ok(revision), SNAPSHOT) => {
+                    files.snapshots.push(revision);
+                    files.saved.insert(revision, time);
+                }
                 (Ok(revision), CHANGES) => files.changes.push(revision),
                 (Ok(revision), OPEN) => files.open = Some(revision),
                 (Ok(number), USERS) => files.users.push(number),
@@ -63,7 +85,11 @@ impl Files {
         files.snapshots.sort_unstable();
         files.changes.sort_unstable();
         files.users.sort_unstable();
-        Ok(files)
+        files
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     pub fn snapshot(&self, revision: i64) -> PathBuf {
@@ -78,21 +104,71 @@ impl Files {
         self.path.join("new.unsaved")
     }
 
-    /// When the snapshot at `revision` was saved, by the clock of its file system.
-    pub fn saved_at(&self, revision: i64) -> Result<SystemTime, Failure> {
-        let path = self.snapshot(revision);
-        fs::metadata(&path).and_then(|it| it.modified()).map_err(Failure::file(&path))
+    /// When the snapshot at `revision` was saved. It must be one of `snapshots`.
+    pub fn saved_at(&self, revision: i64) -> SystemTime {
+        self.saved[&revision]
     }
 
-    fn complete(&self, first: i64) -> PathBuf {
+    pub fn complete(&self, first: i64) -> PathBuf {
         self.path.join(format!("{first:019}{CHANGES}"))
     }
 
     /// The last revision in any file, or 0.
     pub fn end(&self) -> Result<i64, Failure> {
         let snapshot = self.snapshots.last().copied().unwrap_or(0);
+        Ok(snapshot.max(self.next_name()? - 1))
+    }
+
+    /// The revision after the last change file, or 0 if there is none.
+    pub fn next_name(&self) -> Result<i64, Failure> {
         let last = self.changes_from(i64::MAX).next_back().transpose()?;
-        Ok(last.map_or(snapshot, |file| file.extent.last.max(snapshot)))
+        Ok(last.map_or(0, |file| file.extent.last + 1))
+    }
+
+    /// The latest snapshot at or before `revision`.
+    pub fn snapshot_before(&self, revision: i64) -> Option<i64> {
+        self.snapshots.iter().copied().rfind(|snapshot| *snapshot <= revision)
+    }
+
+    /// The number of complete change files before the one that contains `revision`.
+    pub fn changes_before(&self, revision: i64) -> usize {
+        self.changes.partition_point(|first| *first <= revision).saturating_sub(1)
+    }
+
+    /// The files that are not needed to restore to `keep` before the latest snapshot.
+    ///
+    /// The time between two snapshots counts as `interval` at most. A clock that jumps ahead, or an
+    /// archiver that was stopped for long, thus expires no more than one snapshot.
+    pub fn expired(&self, keep: Duration, interval: Duration) -> Result<Vec<PathBuf>, Failure> {
+        let mut count = self.snapshots.len().saturating_sub(1);
+        let mut age = Duration::ZERO;
+        while count > 0 && age < keep {
+            let later = self.saved_at(self.snapshots[count]);
+            let earlier = self.saved_at(self.snapshots[count - 1]);
+            age += later.duration_since(earlier).unwrap_or_default().min(interval);
+            count -= 1;
+        }
+        if count == 0 {
+            return Ok(Vec::new());
+        }
+        let oldest = self.snapshots[count];
+        let mut expired = self.superseded_by(oldest);
+        // A restore needs a change that is certain, and the one before that.
+        for three in self.users.windows(3) {
+            if UsersChange::read(&self.users_file(three[2]))?.before.revision >= oldest {
+                break;
+            }
+            expired.push(self.users_file(three[0]));
+        }
+        Ok(expired)
+    }
+
+    /// The change files and snapshots that restore only revisions before this snapshot. The last
+    /// complete change file is never among them.
+    pub fn superseded_by(&self, snapshot: i64) -> Vec<PathBuf> {
+        let changes = self.changes[..self.changes_before(snapshot + 1)].iter();
+        let snapshots = self.snapshots.iter().filter(|revision| **revision < snapshot);
+        changes.map(|it| self.complete(*it)).chain(snapshots.map(|it| self.snapshot(*it))).collect()
     }
 
     /// Opens the change files in order, starting with the one that contains revision `from`.
@@ -100,7 +176,7 @@ impl Files {
         &self,
         from: i64,
     ) -> impl DoubleEndedIterator<Item = Result<ChangeFile, Failure>> {
-        let begin = self.changes.partition_point(|first| *first <= from).saturating_sub(1);
+        let begin = self.changes_before(from);
         let open_complete = |first: &i64| ChangeFile::open(&self.complete(*first), true);
         let open_last = move |first: &i64| {
             // The archiver may have completed it since it was listed.
@@ -201,38 +277,24 @@ impl Directory {
         sync_parent(path)
     }
 
-    /// Removes the files that are not needed to restore to `keep` before the latest snapshot.
-    ///
-    /// The time between two snapshots counts as `interval` at most. A clock that jumps ahead, or an
-    /// archiver that was stopped for long, thus expires no more than one snapshot.
-    pub fn remove_expired(&self, keep: Duration, interval: Duration) -> Result<(), Failure> {
+    /// Writes a *link* if the next revision, `first`, does not follow the last one: a change file
+    /// without revisions, which has the name of the revision that was expected. There must be no
+    /// open file.
+    pub fn link(&self, cluster: u64, first: i64, time_ms: i64) -> Result<(), Failure> {
         let files = self.files()?;
-        let mut removed = files.snapshots.len().saturating_sub(1);
-        let mut age = Duration::ZERO;
-        while removed > 0 && age < keep {
-            let later = files.saved_at(files.snapshots[removed])?;
-            let earlier = files.saved_at(files.snapshots[removed - 1])?;
-            age += later.duration_since(earlier).unwrap_or_default().min(interval);
-            removed -= 1;
+        let expected = files.next_name()?;
+        if first < expected {
+            return Err(Failure::Rejected(format!("the source is back at revision {}", first - 1)));
         }
-        let (removed, kept) = files.snapshots.split_at(removed);
-        let Some(oldest) = kept.first().filter(|_| !removed.is_empty()) else { return Ok(()) };
-        // Remove the changes first: a change file without its snapshot would never be cleaned up.
-        for pair in files.changes.windows(2).take_while(|pair| pair[1] <= oldest + 1) {
-            let path = files.complete(pair[0]);
-            fs::remove_file(&path).map_err(Failure::file(&path))?;
-        }
-        // A restore needs a change that is certain, and the one before that.
-        for three in files.users.windows(3) {
-            if UsersChange::read(&files.users_file(three[2]))?.before.revision >= *oldest {
-                break;
-            }
-            let path = files.users_file(three[0]);
-            fs::remove_file(&path).map_err(Failure::file(&path))?;
-        }
-        for path in removed.iter().map(|revision| files.snapshot(*revision)) {
-            fs::remove_file(&path).map_err(Failure::file(&path))?;
+        if first > expected {
+            let path = files.complete(expected);
+            let mut link = self.begin(cluster, first, time_ms)?;
+            fs::rename(link.end()?, &path).map_err(Failure::file(&path))?;
         }
         Ok(())
     }
+}
+
+pub fn remove_all(paths: &[PathBuf]) -> Result<(), Failure> {
+    paths.iter().try_for_each(|path| fs::remove_file(path).map_err(Failure::file(path)))
 }

@@ -1,13 +1,15 @@
 //! `archive list` and `archive verify`. They change nothing, so an archiver may be running.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use cored_os::timestamp;
 
 use super::directory::Files;
+use super::download;
+use super::restore_point::{RestorePoint, RestoreTarget};
 use super::users::UsersChange;
-use super::{RestorePoint, RestoreTarget};
+use crate::bucket::{BucketFlags, Cache};
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
 use crate::status::status;
@@ -16,28 +18,39 @@ use crate::status::status;
 pub enum Inspect {
     /// Shows the revisions and times that an archive can restore, its snapshots, and its users.
     List {
-        /// The archive directory.
+        /// The archive: a directory, or s3://BUCKET/PREFIX.
         #[arg(value_name = "DIR")]
         path: PathBuf,
     },
     /// Verifies every byte of an archive, and that its end can be restored.
     Verify {
-        /// The archive directory.
+        /// The archive: a directory, or s3://BUCKET/PREFIX.
         #[arg(value_name = "DIR")]
         path: PathBuf,
     },
 }
 
 impl Inspect {
-    pub fn run(self, out: &Printer) -> Outcome {
-        match self {
-            Inspect::List { path } => list(&path, out),
-            Inspect::Verify { path } => {
-                verify(&path)?;
-                list(&path, out)?;
-                out.line("intact")
+    pub async fn run(self, flags: &BucketFlags, out: &Printer) -> Outcome {
+        let verifies = matches!(self, Inspect::Verify { .. });
+        let (Inspect::List { path } | Inspect::Verify { path }) = self;
+        let cache;
+        let files = match flags.bucket(&path)? {
+            None => Files::list(&path)?,
+            Some(bucket) => {
+                cache = Cache::create()?;
+                download::all(&bucket, cache.path(), verifies).await?
             }
+        };
+        if files.snapshots.is_empty() {
+            return Err(Failure::NotABackup { path, why: "no archive snapshot found".into() });
         }
+        if !verifies {
+            return list(&files, out);
+        }
+        verify(&files)?;
+        list(&files, out)?;
+        out.line("intact")
     }
 }
 
@@ -87,13 +100,8 @@ fn first_time_ms(files: &Files, revision: i64) -> Result<Option<i64>, Failure> {
     Ok(file.records().find(|record| record.revision == revision).map(|record| record.time_ms))
 }
 
-fn list(path: &Path, out: &Printer) -> Outcome {
-    let files = Files::list(path)?;
-    let spans = restorable(&files)?;
-    if spans.is_empty() {
-        let why = "no archive snapshot found".into();
-        return Err(Failure::NotABackup { path: path.to_owned(), why });
-    }
+fn list(files: &Files, out: &Printer) -> Outcome {
+    let spans = restorable(files)?;
     let time = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
     for (number, Span { first, last, times_ms }) in spans.iter().enumerate() {
         let after_previous = spans[..number].last().map_or(*first, |span| span.last + 1);
@@ -107,7 +115,7 @@ fn list(path: &Path, out: &Printer) -> Outcome {
         ))?;
     }
     for &revision in &files.snapshots {
-        let since_epoch = files.saved_at(revision)?.duration_since(std::time::UNIX_EPOCH);
+        let since_epoch = files.saved_at(revision).duration_since(std::time::UNIX_EPOCH);
         let saved = timestamp(since_epoch.unwrap_or_default().as_micros() as u64);
         out.line(format_args!("snapshot  revision {revision}, saved at {saved}"))?;
     }
@@ -120,8 +128,7 @@ fn list(path: &Path, out: &Printer) -> Outcome {
     Ok(())
 }
 
-fn verify(path: &Path) -> Outcome {
-    let files = Files::list(path)?;
+fn verify(files: &Files) -> Outcome {
     for &revision in &files.snapshots {
         let path = files.snapshot(revision);
         // Every snapshot of an archive has a checksum, unless it was truncated.
@@ -141,5 +148,5 @@ fn verify(path: &Path) -> Outcome {
             return Err(Failure::Corrupt { path, why: "it is missing".into() });
         }
     }
-    RestorePoint::find(path, RestoreTarget::End)?.later().map(drop)
+    RestorePoint::find(files.path(), RestoreTarget::End)?.later().map(drop)
 }

@@ -26,6 +26,16 @@ pub enum RestoreTarget {
     Revision(i64),
 }
 
+impl RestoreTarget {
+    pub(super) fn revision(self, files: &Files) -> Result<i64, Failure> {
+        match self {
+            RestoreTarget::Revision(revision) => Ok(revision),
+            RestoreTarget::End => files.end(),
+            RestoreTarget::Time(time_ms) => revision_at(files.changes_from(0), time_ms),
+        }
+    }
+}
+
 /// The files needed to restore one revision.
 #[derive(Debug)]
 pub struct RestorePoint {
@@ -42,18 +52,17 @@ impl RestorePoint {
     /// Finds the files in the archive at `path`, which an archiver may be writing concurrently.
     /// Fails if the archive does not cover `when` or is corrupt.
     pub fn find(path: &Path, when: RestoreTarget) -> Result<RestorePoint, Failure> {
-        let files = Files::list(path)?;
+        RestorePoint::among(Files::list(path)?, when)
+    }
+
+    /// Like [`RestorePoint::find`]. It does not open the snapshots.
+    pub(super) fn among(files: Files, when: RestoreTarget) -> Result<RestorePoint, Failure> {
         let Some(oldest) = files.snapshots.first() else {
             let why = "no archive snapshot found".into();
-            return Err(Failure::NotABackup { path: path.to_owned(), why });
+            return Err(Failure::NotABackup { path: files.path().to_owned(), why });
         };
-        let revision = match when {
-            RestoreTarget::Revision(revision) => revision,
-            RestoreTarget::End => files.end()?,
-            RestoreTarget::Time(time_ms) => revision_at(files.changes_from(0), time_ms)?,
-        };
-        let before = files.snapshots.partition_point(|snapshot| *snapshot <= revision);
-        let Some(snapshot_revision) = files.snapshots[..before].last().copied() else {
+        let revision = when.revision(&files)?;
+        let Some(snapshot_revision) = files.snapshot_before(revision) else {
             let text = format!("the archive begins with revision {oldest}, after {revision}");
             return Err(Failure::Rejected(text));
         };
@@ -92,6 +101,10 @@ impl RestorePoint {
     /// The archive's last revision.
     pub fn archive_end(&self) -> Result<i64, Failure> {
         self.files.end()
+    }
+
+    pub fn change_files(&self) -> usize {
+        self.changes.len()
     }
 
     pub fn changes_bytes(&self) -> u64 {

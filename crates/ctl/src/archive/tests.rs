@@ -141,11 +141,12 @@ fn old_files_are_removed_with_their_snapshots() {
         let file = File::create(files().snapshot(revision)).expect("a file");
         file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)).expect("a time");
     }
-    let archiver = directory(()).expect("not locked");
+    let _archiver = directory(()).expect("not locked");
     assert!(matches!(directory(()), Err(Failure::Occupied(_))), "a second archiver");
     let kept = |keep_s| {
         let interval = Duration::from_secs(100);
-        archiver.remove_expired(Duration::from_secs(keep_s), interval).expect("removed");
+        let expired = files().expired(Duration::from_secs(keep_s), interval).expect("valid files");
+        super::directory::remove_all(&expired).expect("removed");
         files().snapshots
     };
     assert_eq!(kept(151), [1, 3, 5, 7], "1 is needed for the time before 3");

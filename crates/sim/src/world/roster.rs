@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cored_engine::lane::Voters;
 use cored_engine::request::{MemberChange, Request};
 use cored_engine::{Application, Input, Invitation};
-use cored_handshake::{Applicant, Hello, JOIN, check_application};
+use cored_handshake::{Applicant, Hello, JOIN, Obstacle, check_application};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
@@ -171,14 +171,9 @@ impl World {
         }
         let Hosts { count, applicants, directory_ids, .. } = &mut self.hosts;
         Some(applicants.entry(host).or_insert_with(|| {
-            let members = (1..=*count).map(|id| pb::Member { id, ..entry(id) }).collect();
-            let configuration = Configuration { members, ..Configuration::default() };
             let directory_id = self.random.number() | 1;
             directory_ids.insert(host, directory_id);
-            Applicant::new(
-                Members { cluster_id: 1, own_id: host, directory_id, configuration },
-                true,
-            )
+            Applicant::new(Members { directory_id, ..initial_cluster(*count, host) }, true)
         }))
     }
 
@@ -186,13 +181,14 @@ impl World {
     fn try_to_bootstrap(&mut self, host: u64, unreachable: &BTreeSet<u64>) {
         let Some(applicant) = self.applicant(host).cloned() else { return };
         let hello = Hello::without_id(JOIN);
+        let first = initial_cluster(self.hosts.count, host);
         let has_obstacle = (1..=self.hosts.count).filter(|other| *other != host).any(|other| {
             let reply = match self.running_member(other) {
                 _ if unreachable.contains(&other) => None,
                 Some(at) => Some(self.members[at].transport.greeter.reply_to_join(&hello)),
                 None => self.applicant(other).and_then(|it| it.accept(&hello)),
             };
-            applicant.obstacle(other, reply.as_ref()).is_some()
+            Obstacle::of(&first, other, reply.as_ref()).is_some()
         });
         assert!(
             has_obstacle || !applicant.may_bootstrap(),
@@ -327,4 +323,11 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// What the flags of `host` describe.
+fn initial_cluster(count: u64, host: u64) -> Members {
+    let members = (1..=count).map(|id| pb::Member { id, ..entry(id) }).collect();
+    let configuration = Configuration { members, ..Configuration::default() };
+    Members { cluster_id: 1, own_id: host, directory_id: 0, configuration }
 }

@@ -1,0 +1,192 @@
+//! Archives to a bucket. A *session* lasts until the process stops or another archiver overtakes it:
+//!
+//! ```text
+//! download the archive's end ─▶ archive into that cache, and upload ─▶ overtaken ─▶ stand by ─┐
+//!             ▲───────────────────────────────────────────────── the other one has stopped ───┘
+//! ```
+//!
+//! While the bucket is unreachable, the cache grows, so it does not matter what the source compacts.
+
+use std::convert::Infallible;
+use std::fs;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::time::Duration;
+
+use cored_client::revisions::latest_revision;
+use futures_lite::future::or;
+use object_store::Error;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::archiver::{Archiver, REPORT_INTERVAL, Schedule, Storage};
+use super::directory::{Directory, Files};
+use super::download;
+use super::restore_point::{RestorePoint, RestoreTarget};
+use super::upload::{Stop, UploadStatus, Uploader, retry};
+use crate::bucket::{Bucket, Cache};
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::print::{Outcome, Printer};
+use crate::process;
+use crate::save::report_backup;
+
+/// How long a stopping archiver keeps uploading. Kubernetes kills it after 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A running archiver uploads a new revision within this time.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(8);
+
+/// Uploads that have waited this long raise a condition.
+const DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// A member keeps that condition for ten seconds.
+const STATUS_INTERVAL: Duration = Duration::from_secs(2);
+
+pub struct Sessions {
+    pub bucket: Bucket,
+    pub schedule: Schedule,
+    pub client: Rc<Client>,
+    pub out: Printer,
+    pub status: UploadStatus,
+}
+
+impl Sessions {
+    /// Archives until the process is interrupted. Fails if it then cannot upload everything.
+    pub async fn run(&self) -> Outcome {
+        or(async { match self.report().await {} }, self.run_sessions()).await
+    }
+
+    async fn run_sessions(&self) -> Outcome {
+        let mut stopped = pin!(process::stopped());
+        let mut is_overtaken = false;
+        loop {
+            match self.run_session(is_overtaken, stopped.as_mut()).await {
+                Ok(()) => return Ok(()),
+                Err(Stop::Failed(failure)) => return Err(failure),
+                Err(Stop::Overtaken) => is_overtaken = true,
+            }
+            self.status.restorable.set(None);
+            self.status.failing_since.set(None);
+            eprintln!("Warning: another archiver is writing to {}; standing by", self.bucket.url);
+        }
+    }
+
+    async fn run_session(
+        &self,
+        stands_by: bool,
+        mut stopped: Pin<&mut impl Future<Output = Outcome>>,
+    ) -> Result<(), Stop> {
+        let prepared = async {
+            let since = &self.status.waiting_since;
+            if stands_by {
+                let mut next = 0;
+                while retry(since, async || Ok(self.is_served(&mut next).await?)).await? {}
+            } else {
+                retry(since, async || Ok(self.check_bucket().await?)).await?;
+            }
+            retry(since, async || Ok(self.download_end().await?)).await.map(Some)
+        };
+        let interrupted = async { Ok(stopped.as_mut().await.map(|()| None)?) };
+        let Some((cache, uploader)) = or(interrupted, prepared).await? else { return Ok(()) };
+
+        let directory = Directory::open(cache.path())?;
+        let client = Rc::clone(&self.client);
+        let mut archiver =
+            Archiver::new(directory, Storage::Cache, self.schedule, client, self.out.clone())?;
+        let mut uploads = pin!(uploader.run(self.schedule, &self.out));
+        let archived = async { Ok::<_, Stop>(archiver.run(stopped).await) };
+        // The uploads are polled first, because a busy source could starve them.
+        let outcome = or(async { match uploads.as_mut().await? {} }, archived).await?;
+
+        let flushed = async { Ok(uploader.flushed().await?) };
+        let flushed = timeout(FLUSH_TIMEOUT, or(flushed, async { match uploads.await? {} })).await;
+        outcome?;
+        match flushed {
+            Ok(Ok(()) | Err(Stop::Overtaken)) => Ok(()),
+            Ok(Err(failed)) => Err(failed),
+            Err(_) => Err(Failure::Rejected("the last files were not uploaded".into()).into()),
+        }
+    }
+
+    /// Fails if the store ignores conditions, or if the archive has another key. Wrong credentials
+    /// or a wrong bucket are not retried here, although they are once the cache holds changes.
+    async fn check_bucket(&self) -> Outcome {
+        let cache = Cache::create()?;
+        let probe = cache.path().join("probe");
+        fs::write(&probe, "An archive of coredctl.\n").map_err(Failure::file(&probe))?;
+        let checked = async {
+            if self.bucket.create(&probe).await? && self.bucket.create(&probe).await? {
+                let why = "ignores If-None-Match, so two archivers could corrupt the archive";
+                return Err(Failure::Rejected(format!("the store of {} {why}", self.bucket.url)));
+            }
+            self.bucket.download(&probe).await
+        };
+        checked.await.map_err(|failure| match &failure {
+            Failure::Bucket { source, .. } if !matches!(**source, Error::Generic { .. }) => {
+                Failure::Rejected(failure.to_string())
+            }
+            _ => failure,
+        })
+    }
+
+    /// Returns a cache with which the archiver can compare the archive's end with its source.
+    async fn download_end(&self) -> Result<(Cache, Uploader<'_>), Failure> {
+        let cache = Cache::create()?;
+        let objects = download::index(&self.bucket, cache.path()).await?;
+        let present = download::changes_for(&self.bucket, &objects, RestoreTarget::End).await?;
+        // If the end cannot be restored, the archiver takes a new snapshot.
+        let end = RestorePoint::among(present, RestoreTarget::End);
+        if let Ok(end) = &end {
+            self.bucket.download(&end.snapshot).await?;
+        }
+        let uploader = Uploader::new(&self.bucket, &self.status, &objects, end.is_ok())?;
+        Ok((cache, uploader))
+    }
+
+    /// Watches for [`TAKEOVER_DELAY`]. Returns false if the source had revisions to archive, and
+    /// nobody has uploaded any. `next` is the name of the archive's next change file, or 0.
+    async fn is_served(&self, next: &mut i64) -> Result<bool, Failure> {
+        if *next == 0 {
+            *next = self.next_name(0).await?;
+        }
+        let source = latest_revision(&self.client).await;
+        sleep(TAKEOVER_DELAY).await;
+        let before = *next;
+        *next = self.next_name(before).await?;
+        Ok(match source {
+            Ok(header) => *next > before || *next == header.revision + 1,
+            Err(error) => !error.is_rejection(),
+        })
+    }
+
+    /// The name of the next change file, which is at least `known`.
+    async fn next_name(&self, known: i64) -> Result<i64, Failure> {
+        let cache = Cache::create()?;
+        let later = Files::of(cache.path(), self.bucket.list(&format!("{known:019}")).await?);
+        let Some(last) = later.changes.last() else { return Ok(known) };
+        Ok(download::extent(&self.bucket, later.complete(*last)).await?.last + 1)
+    }
+
+    /// Tells the source what the bucket has, and not what the cache has.
+    async fn report(&self) -> Infallible {
+        let UploadStatus { restorable, waiting_since, failing_since } = &self.status;
+        let mut due = Instant::now();
+        let mut previous = None;
+        loop {
+            sleep(STATUS_INTERVAL).await;
+            let since = waiting_since.get().into_iter().chain(failing_since.get()).min();
+            let delay = since.map_or(Duration::ZERO, |since| since.elapsed());
+            let before = std::mem::replace(&mut previous, restorable.get());
+            if delay >= DELAY_MAX {
+                report_backup(&self.client, delay.as_secs()).await;
+            } else if let Some(last) = restorable.get()
+                && Instant::now() >= due
+                && (before.is_some_and(|before| before < last)
+                    || latest_revision(&self.client).await.is_ok_and(|it| it.revision == last))
+            {
+                due = Instant::now() + REPORT_INTERVAL;
+                report_backup(&self.client, 0).await;
+            }
+        }
+    }
+}

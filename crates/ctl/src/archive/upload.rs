@@ -1,0 +1,223 @@
+//! Uploads the complete files of an archiver's cache. Several archivers may use one bucket, without
+//! a lock or a clock:
+//!
+//! - The name of a change file follows from the last revision of the one before it, also across a
+//!   gap ([`Directory::link`](super::directory::Directory::link)), and an object is created only if
+//!   its name is free. Each file thus has one successor, and its archiver has verified that its
+//!   source continues that file. The others are *overtaken*, and discard their caches.
+//! - A snapshot is uploaded only after its archiver's own changes up to it, so it belongs to that
+//!   history.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_lite::future::or;
+use tokio::time::{Instant, sleep};
+
+use super::archiver::Schedule;
+use super::changes::ChangeFile;
+use super::directory::{Files, remove_all};
+use crate::bucket::Bucket;
+use crate::failure::Failure;
+use crate::print::{Outcome, Printer};
+
+/// How often the cache is listed, and a failed request is retried.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Why the uploads have stopped.
+pub enum Stop {
+    Overtaken,
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(failure)
+    }
+}
+
+/// What the source is told about the bucket.
+#[derive(Default)]
+pub struct UploadStatus {
+    /// The last revision that the bucket can restore, while this archiver uploads.
+    pub restorable: Cell<Option<i64>>,
+    /// Since when changes, or the start, have been waiting for the bucket.
+    pub waiting_since: Cell<Option<Instant>>,
+    /// Since when the upload of a snapshot has been failing.
+    pub failing_since: Cell<Option<Instant>>,
+}
+
+/// Two loops share this state, so that changes do not wait for a snapshot.
+pub struct Uploader<'a> {
+    bucket: &'a Bucket,
+    status: &'a UploadStatus,
+    cache: PathBuf,
+    /// The name of the next change file: the last uploaded revision plus one, or 0.
+    next: Cell<i64>,
+    /// No snapshot before this revision can restore the last one.
+    chain_start: Cell<i64>,
+    /// The numbers of the last files in the bucket, or 0.
+    snapshot: Cell<i64>,
+    users: Cell<i64>,
+    /// Whether the bucket may have the note that the users have changed.
+    has_unsaved_users: Cell<bool>,
+}
+
+impl<'a> Uploader<'a> {
+    /// Continues after `objects`, whose index is in the cache.
+    pub fn new(
+        bucket: &'a Bucket,
+        status: &'a UploadStatus,
+        objects: &Files,
+        can_restore_end: bool,
+    ) -> Result<Uploader<'a>, Failure> {
+        let next = objects.next_name()?;
+        Ok(Uploader {
+            bucket,
+            status,
+            cache: objects.path().to_owned(),
+            next: Cell::new(next),
+            chain_start: Cell::new(if can_restore_end { 1 } else { (next - 1).max(1) }),
+            snapshot: Cell::new(objects.snapshots.last().copied().unwrap_or(0)),
+            users: Cell::new(objects.users.last().copied().unwrap_or(0)),
+            has_unsaved_users: Cell::new(objects.unsaved_users().exists()),
+        })
+    }
+
+    pub async fn run(&self, schedule: Schedule, out: &Printer) -> Result<Infallible, Stop> {
+        let changes = async {
+            loop {
+                self.status.waiting_since.set(Some(Instant::now()));
+                retry(&self.status.waiting_since, async || self.upload_changes().await).await?;
+                let can_restore = self.snapshot.get() >= self.chain_start.get();
+                self.status.restorable.set(can_restore.then(|| self.next.get() - 1));
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let snapshots = async {
+            loop {
+                let upload = async || Ok(self.upload_snapshot(schedule, out).await?);
+                retry(&self.status.failing_since, upload).await?;
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        or(changes, snapshots).await
+    }
+
+    /// Waits until [`Uploader::run`] has uploaded all that it can.
+    pub async fn flushed(&self) -> Outcome {
+        let files = Files::list(&self.cache)?;
+        while files.complete(self.next.get()).exists()
+            || files.users_file(self.users.get() + 1).exists()
+            || files.unsaved_users().exists() != self.has_unsaved_users.get()
+            || self.due_snapshot(&files).is_some()
+        {
+            sleep(POLL_INTERVAL / 10).await;
+        }
+        Ok(())
+    }
+
+    async fn upload_changes(&self) -> Result<(), Stop> {
+        let names = Files::of(&self.cache, Vec::new());
+        loop {
+            // The first link decides whose archive this is. After that, users go first, so that no
+            // restore has later keys with earlier permissions.
+            if self.next.get() > 0 {
+                self.upload_users(&names).await?;
+            }
+            let path = names.complete(self.next.get());
+            if !path.exists() {
+                return Ok(());
+            }
+            // The name is free again if another archiver's file with it has expired.
+            let later = self.bucket.list(&format!("{:019}", self.next.get() + 1)).await?;
+            if !Files::of(&self.cache, later).changes.is_empty() {
+                return Err(Stop::Overtaken);
+            }
+            self.create(&path).await?;
+            let file = ChangeFile::open(&path, true)?;
+            if file.first != self.next.get() {
+                self.chain_start.set(file.extent.last);
+            }
+            self.next.set(file.extent.last + 1);
+        }
+    }
+
+    async fn upload_users(&self, names: &Files) -> Result<(), Stop> {
+        while names.users_file(self.users.get() + 1).exists() {
+            self.create(&names.users_file(self.users.get() + 1)).await?;
+            self.users.update(|number| number + 1);
+        }
+        let note = names.unsaved_users();
+        if note.exists() && !self.has_unsaved_users.get() {
+            self.bucket.create(&note).await?;
+            self.has_unsaved_users.set(true);
+        } else if !note.exists() && self.has_unsaved_users.get() {
+            self.bucket.delete(&[note]).await?;
+            self.has_unsaved_users.set(false);
+        }
+        Ok(())
+    }
+
+    /// Creates an object, or finds that an earlier attempt has, whose response was lost.
+    async fn create(&self, path: &Path) -> Result<(), Stop> {
+        if self.bucket.create(path).await? {
+            return Ok(());
+        }
+        let directory = tempfile::tempdir_in(&self.cache).map_err(Failure::file(&self.cache))?;
+        let existing = directory.path().join(path.file_name().expect("it is a file"));
+        self.bucket.download(&existing).await?;
+        let read = |path| fs::read(path).map_err(Failure::file(path));
+        if read(&existing)? == read(path)? { Ok(()) } else { Err(Stop::Overtaken) }
+    }
+
+    fn due_snapshot(&self, files: &Files) -> Option<i64> {
+        let due = self.snapshot.get() + 1..self.next.get();
+        files.snapshots.iter().copied().find(|revision| due.contains(revision))
+    }
+
+    async fn upload_snapshot(&self, schedule: Schedule, out: &Printer) -> Outcome {
+        let files = Files::list(&self.cache)?;
+        let Some(revision) = self.due_snapshot(&files) else { return Ok(()) };
+        self.bucket.upload(&files.snapshot(revision)).await?;
+        self.snapshot.set(revision);
+        out.line_now(format_args!("Snapshot saved at revision {revision}"))?;
+        remove_all(&files.superseded_by(revision))?;
+        // If this fails, the next snapshot removes these objects too.
+        if let Some(keep) = schedule.keep {
+            let mut objects = Files::of(&self.cache, self.bucket.list("0").await?);
+            objects.users.retain(|number| *number <= self.users.get());
+            self.bucket.delete(&objects.expired(keep, schedule.snapshot_every)?).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs `attempt` until it has no error of the object store. Meanwhile, `since` has the time at
+/// which the first attempt began.
+pub async fn retry<T>(
+    since: &Cell<Option<Instant>>,
+    mut attempt: impl AsyncFnMut() -> Result<T, Stop>,
+) -> Result<T, Stop> {
+    let began = Instant::now();
+    let mut warning_due = began;
+    loop {
+        let failure = match attempt().await {
+            Err(Stop::Failed(failure @ Failure::Bucket { .. })) => failure,
+            outcome => {
+                since.set(None);
+                return outcome;
+            }
+        };
+        since.set(Some(began));
+        if Instant::now() >= warning_due {
+            warning_due = Instant::now() + WARNING_INTERVAL;
+            eprintln!("Warning: {failure}; retrying");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,108 @@
+//! `snapshot restore --bootstrap`: starts a cluster from a backup, with the same command before each
+//! start of each member.
+//!
+//! Only the first member restores, so the members cannot disagree on the end of a growing archive.
+//! It starts alone, with the others in its roster. Like an empty member, it must first hear from all
+//! of them that there is no cluster (R18). They cannot bootstrap meanwhile, because it is silent.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use cored_config::Config;
+use cored_config::tls::Tls;
+use cored_disk::restore::RestoredIds;
+use cored_disk::retired;
+use cored_disk::{Error, initial_cluster};
+use cored_peer::Obstacle;
+use cored_proto::etcdserverpb::Member;
+
+use crate::archive::RestorePoint;
+use crate::failure::Failure;
+use crate::file::{BackupFile, sync_parent};
+use crate::flags::Context;
+use crate::restore::{self, Options};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns `None` if this member must restore. Waits, without a timeout, until that is known.
+pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<String>, Failure> {
+    let members = initial_cluster::members(config).map_err(Error::from)?;
+    let path = config.member_dir();
+    if has_content(&path).map_err(Failure::file(&path))? || retired::exists(config) {
+        return Ok(Some("this member has data".to_owned()));
+    }
+    let first = config.initial_cluster.iter().map(|(name, _)| name).min();
+    if let Some(first) = first.filter(|first| **first != config.name) {
+        return Ok(Some(format!("that is up to {first}")));
+    }
+    let mut tls = Tls::default();
+    if let Some(files) = context.settings()?.tls {
+        tls.pair = files.pair;
+        tls.trusted_ca_file = files.trusted_ca_file;
+    }
+    let mut shown = String::new();
+    loop {
+        let obstacles = cored_peer::find_obstacles(&members, &tls);
+        let mut texts = Vec::new();
+        for (obstacle, text) in obstacles {
+            if obstacle == Obstacle::HasCluster {
+                return Ok(Some(text));
+            }
+            texts.push(text);
+        }
+        if texts.is_empty() {
+            return Ok(None);
+        }
+        if texts.join(", and ") != shown {
+            shown = texts.join(", and ");
+            eprintln!("Waiting: {shown}.");
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Whether there is anything but directories and empty files, such as locks.
+fn has_content(path: &Path) -> io::Result<bool> {
+    let metadata = match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        found => found?,
+    };
+    if !metadata.is_dir() {
+        return Ok(metadata.len() > 0);
+    }
+    for entry in fs::read_dir(path)? {
+        if has_content(&entry?.path())? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Restores a cluster of this member alone. The data appears only once it is complete, because the
+/// next run would take a part of it for that of a member.
+pub fn restore(
+    file: &BackupFile,
+    point: Option<&RestorePoint>,
+    config: &Config,
+    options: &Options,
+) -> Result<RestoredIds, Failure> {
+    let members = initial_cluster::members(config).map_err(Error::from)?.configuration.members;
+    let roster = members.into_iter().map(|member| Member { id: 0, ..member }).collect();
+    let mut alone = config.clone();
+    alone.initial_cluster.retain(|(name, _)| *name == config.name);
+    alone.data_dir = config.data_dir.join("restoring");
+    alone.wal_dir = alone.member_dir().join("wal");
+    // A member that has waited for admission leaves directories without data.
+    for path in [&alone.data_dir, &config.member_dir()] {
+        if path.exists() {
+            fs::remove_dir_all(path).map_err(Failure::file(path))?;
+        }
+    }
+    let restored = restore::restore(file, point, &alone, &Options { roster, ..options.clone() })?;
+    let target = config.member_dir();
+    fs::rename(alone.member_dir(), &target).map_err(Failure::file(&target))?;
+    sync_parent(&target)?;
+    fs::remove_dir_all(&alone.data_dir).map_err(Failure::file(&alone.data_dir))?;
+    Ok(restored)
+}

@@ -1,0 +1,30 @@
+//! What `coredctl` does without a server.
+//!
+//! The tests of the root package run that binary too. Cargo builds it only for a test of this
+//! package, so this one has the name of theirs: `cargo test --test integration` selects both.
+
+use std::process::Command;
+
+#[test]
+fn a_mistaken_url_or_key_is_rejected_and_creates_nothing() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for (arguments, text) in [
+        ("archive gs://bucket/prefix", "expected a path or s3://"),
+        ("archive s3:///prefix", "expected a path or s3://"),
+        ("archive s3://bucket/a//b", "empty path segment"),
+        ("archive local --key-file /dev/null", "requires an s3:// URL"),
+        ("archive list s3://bucket --key-file /dev/null", "not a key"),
+        ("snapshot save s3://bucket", "has no name"),
+        ("snapshot save s3://bucket/prefix/", "has no name"),
+        ("snapshot save local --key-file /dev/null", "requires an s3:// URL"),
+        ("snapshot restore https://example.com/backup", "expected a path or s3://"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coredctl"));
+        command.env_clear().env("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
+        command.current_dir(directory.path()).args(arguments.split(' '));
+        let output = command.output().expect("it runs");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(128) && error.contains(text), "{arguments}: {error}");
+    }
+    assert_eq!(directory.path().read_dir().expect("a directory").count(), 0);
+}
