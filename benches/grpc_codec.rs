@@ -40,8 +40,13 @@ fn put(chunks: ChunkedBody) -> Chunk {
     let mut messages = Messages::new(chunks, Default::default());
     let message = block_on(messages.next(2 << 20)).expect("a frame").expect("a message");
     black_box(PutRequest::decode(message).expect("a put"));
-    let header =
-        ResponseHeader { cluster_id: 1 << 60, member_id: 1 << 61, revision: 1 << 20, raft_term: 2 };
+    let header = ResponseHeader {
+        cluster_id: 1 << 60,
+        member_id: 1 << 61,
+        revision: 1 << 20,
+        raft_term: 2,
+        leader_id: 1 << 61,
+    };
     let response = PutResponse { header: Some(header), prev_kv: None };
     Chunk::framed(response.encode_to_vec().into())
 }

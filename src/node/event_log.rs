@@ -55,6 +55,10 @@ pub(super) fn log(event: LogEvent) {
             };
             tracing::warn!(%to, reason, "transferring leadership");
         }
+        LogEvent::Preferred { to, priority } => {
+            let reason = "that member has a higher --leader-priority";
+            tracing::info!(%to, priority, reason, "transferring leadership");
+        }
         // These change a condition, which is logged instead.
         LogEvent::Corrupt { .. } | LogEvent::Repaired | LogEvent::OwnMemory { .. } => {}
         LogEvent::Memory { member, is_full: true } => {

@@ -244,6 +244,7 @@ pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
             watchers_max: pools.watchers,
             history_bytes: WATCH_HISTORY_BYTES,
         },
+        priority: shared.config.leader_priority,
         auto_compaction: shared.config.auto_compaction,
         limits: engine_limits(),
     }

@@ -18,7 +18,7 @@ import (
 
 func b64(text string) string { return base64.StdEncoding.EncodeToString([]byte(text)) }
 
-var header = regexp.MustCompile(`"header":\{"cluster_id":"\d+","member_id":"\d+",("revision":"\d+",)?"raft_term":"\d+"\}`)
+var header = regexp.MustCompile(`"header":\{"cluster_id":"\d+","member_id":"\d+",("revision":"\d+",)?"raft_term":"\d+"(?:,"leader_id":"\d+")?\}`)
 
 // compact removes the spaces that etcd's encoder adds at random, and shortens complete headers to
 // H.

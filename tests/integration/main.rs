@@ -35,6 +35,7 @@ mod moving_streams;
 mod network;
 mod old_data;
 mod parked_calls;
+mod priority;
 mod profile;
 mod random_workload;
 mod repair;

@@ -30,6 +30,7 @@ pub fn header(revision: i64) -> Option<pb::ResponseHeader> {
         member_id: IDENTITY.member_id,
         revision,
         raft_term: TERM,
+        leader_id: 0,
     })
 }
 

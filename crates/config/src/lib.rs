@@ -88,6 +88,7 @@ pub struct Config {
     pub joins: bool,
     /// `--membership auto`.
     pub has_auto_membership: bool,
+    pub leader_priority: u64,
     /// Removes all other members at startup.
     pub force_new_cluster: bool,
     pub cluster_token: String,

@@ -527,6 +527,13 @@ pub const FLAGS: &[Flag] = &[
          if all of --initial-cluster are empty. 'manual' is etcd's behavior.",
     ),
     own(
+        "leader-priority",
+        "1",
+        Form::Count,
+        "The healthy voter with the highest priority leads. One with 0 leads only until\n\
+         another can.",
+    ),
+    own(
         "lanes",
         "0",
         Form::Count,

@@ -149,6 +149,7 @@ pub(super) fn config(
         audit_prefixes: values.list("audit-prefixes"),
         joins: values.text("initial-cluster-state") == "existing",
         has_auto_membership: has_auto_membership(values)?,
+        leader_priority: count(values, "leader-priority"),
         force_new_cluster: flag(values, "force-new-cluster"),
         cluster_token: values.text("initial-cluster-token").to_owned(),
         max_request_bytes,

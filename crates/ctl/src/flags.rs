@@ -113,7 +113,9 @@ impl Context {
             }
         };
         let hex = flags.hex || given(None, "hex", go::parse_bool)?.unwrap_or(false);
-        Ok(Context { flags, out: Printer::new(format, hex) })
+        let mut out = Printer::new(format, hex);
+        out.is_etcdctl = is_plain;
+        Ok(Context { flags, out })
     }
 
     pub fn has_command_timeout(&self) -> bool {

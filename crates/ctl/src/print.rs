@@ -40,6 +40,8 @@ pub struct Printer {
     format: Format,
     hex: bool,
     value_only: bool,
+    /// Whether JSON has only the fields that etcdctl 3.7 knows.
+    pub is_etcdctl: bool,
     /// Stdout is a terminal, so control characters in untrusted text must be escaped.
     escapes_controls: bool,
     out: Rc<RefCell<BufWriter<Stdout>>>,
@@ -51,7 +53,7 @@ impl Printer {
         let escapes_controls = io::stdout().is_terminal();
         let out = BufWriter::with_capacity(1 << 16, io::stdout());
         let out = Rc::new(RefCell::new(out));
-        Printer { format, hex, value_only: false, escapes_controls, out }
+        Printer { format, hex, value_only: false, is_etcdctl: false, escapes_controls, out }
     }
 
     /// The output format, with `Terminal` reported as `Simple` because most commands treat them
@@ -141,7 +143,8 @@ impl Printer {
     }
 
     pub fn json(&self, value: &Value) -> Outcome {
-        self.line(json::text(value))
+        let text = json::text(value);
+        self.line(if self.is_etcdctl { json::without_leader_ids(&text) } else { text })
     }
 
     pub fn table(&self, names: &[&str], rows: &[Vec<String>]) -> Outcome {

@@ -44,6 +44,8 @@ pub(super) struct Sizes {
     /// Chunk size for range moves.
     pub(super) chunk_bytes: usize,
     pub(super) auto_compaction: Option<Retention>,
+    /// Whether each start draws a leader priority.
+    pub(super) has_priorities: bool,
     /// Log bytes that trigger a checkpoint.
     pub(super) log_bytes: u64,
     /// Bytes of new versions that trigger a checkpoint.
@@ -86,6 +88,7 @@ impl Sizes {
             limits: draw_limits(draws),
             hub,
             chunk_bytes: limit(draws, "move_chunk_bytes", [50, 200, 256 << 10]),
+            has_priorities: draws.flag("priorities", 15),
             auto_compaction: match (period_ms, revisions) {
                 (0, 0) => None,
                 (0, revisions) => Some(Retention::Revisions(revisions as i64)),
@@ -129,6 +132,7 @@ impl Sizes {
             hub: HUB,
             chunk_bytes: 200,
             auto_compaction: None,
+            has_priorities: false,
             log_bytes,
             memory_bytes,
             segment_bytes: 1 << 20,
@@ -151,6 +155,7 @@ impl Sizes {
             hub: HubConfig::default(),
             chunk_bytes: 256 << 10,
             auto_compaction: None,
+            has_priorities: false,
             log_bytes: 1 << 30,
             memory_bytes: 1 << 30,
             segment_bytes: 128 << 10,

@@ -57,6 +57,7 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
         PeerMessage::Space { is_disk_full: is_full, .. } | PeerMessage::Disk { is_full } => {
             *is_full = !*is_full
         }
+        PeerMessage::Priority { chosen_ms, .. } => number(chosen_ms, random),
         PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
     }
 }

@@ -199,6 +199,7 @@ pub(super) struct Member {
     pub(super) is_forced: bool,
     /// For the next start.
     pub(super) raft_tick_ms: u64,
+    pub(super) priority: u64,
     pub(super) checkpoints: Checkpoints,
     /// The requests to freeze or to swap that its cores have not completed yet.
     pub(super) checkpoint_steps: usize,
@@ -291,6 +292,7 @@ impl Member {
             wal: WalModel::default(),
             is_forced: false,
             raft_tick_ms: RAFT_TICK_MS,
+            priority: cored_engine::lane::DEFAULT_PRIORITY,
             checkpoint_steps: 0,
             recovered: Default::default(),
             sizes,
@@ -340,6 +342,9 @@ impl Member {
             Arc::new(Order::new(self.lanes, self.disks.len() as u16, logs.recovery.start.at));
         self.recovered = logs.recovery.start.committed.exposed;
         let session = random.number();
+        if self.sizes.has_priorities {
+            self.priority = random.below(4);
+        }
         let cores = logs.into_cores(&EngineSettings {
             member: self.id,
             session,
@@ -350,6 +355,7 @@ impl Member {
             memory: Memory::ample(self.sizes.memory_bytes),
             chunk_bytes: self.sizes.chunk_bytes,
             raft_tick_ms: self.raft_tick_ms,
+            priority: self.priority,
             hub: self.sizes.hub,
             auto_compaction: self.sizes.auto_compaction,
             limits: self.sizes.limits,

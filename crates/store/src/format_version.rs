@@ -28,7 +28,7 @@ pub type Formats = &'static [(Release, u8)];
 pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23)];
 
 /// Peer message tags (`peer::codec`).
-pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 15)];
+pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 16)];
 
 pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25), (V0_5, 28)];
 

@@ -144,6 +144,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
         chunk_bytes: usize::MAX,
         raft_tick_ms: 100,
         hub: HubConfig::default(),
+        priority: cored_engine::lane::DEFAULT_PRIORITY,
         auto_compaction: None,
         limits: Limits::SMALL,
     };

@@ -196,6 +196,7 @@ impl RequestQueue {
             member_id: self.identity.member_id,
             revision,
             raft_term: self.view.borrow().term,
+            leader_id: self.view.borrow().leader_id,
         }
     }
 
@@ -203,9 +204,8 @@ impl RequestQueue {
     #[inline]
     pub(crate) fn encode_with_header(&self, revision: Revision, response: &impl Message) -> Bytes {
         const HEADER_KEY: u8 = 1 << 3 | 2;
-        let raft_term = self.view.borrow().term;
-        let rest = pb::ResponseHeader { revision: revision.0, raft_term, ..Default::default() };
-        // Four numbers take at most 44 bytes, so the length takes one.
+        let rest = pb::ResponseHeader { cluster_id: 0, member_id: 0, ..self.header(revision.0) };
+        // Five numbers take at most 55 bytes, so the length takes one.
         let header_len = self.encoded_identity.len() + rest.encoded_len();
         let mut message = Vec::with_capacity(2 + header_len + response.encoded_len());
         message.extend([HEADER_KEY, header_len as u8]);

@@ -19,6 +19,8 @@ pub struct EngineView {
     pub version: ClusterVersion,
     /// The Raft term of lane 0.
     pub term: u64,
+    /// 0 if no leader is known.
+    pub leader_id: u64,
     /// Whether this cluster is a standby, which proxies calls to its source.
     pub follows: bool,
     pub source_record: Arc<SourceRecord>,
@@ -57,6 +59,7 @@ impl EngineView {
         share(&mut self.source_record, &engine.control().standby.source);
         self.version = engine.version();
         self.term = engine.term();
+        self.leader_id = engine.leader_id();
         self.follows = engine.follows();
         self.may_move_watchers = engine.may_move_watchers();
         self.is_fenced = engine.control().alarms.is_fenced();

@@ -84,6 +84,7 @@ impl Api {
         if !members.iter().any(|member| member.id == to && !member.is_learner) {
             return Err(Status::BAD_LEADER_TRANSFEREE);
         }
+        leader.choose(to);
         if to == own_id {
             return Ok(done);
         }

@@ -27,6 +27,17 @@ pub fn text(value: &Value) -> String {
     ['<', '>', '&', '\u{2028}', '\u{2029}'].into_iter().fold(value.to_string(), escape)
 }
 
+/// Removes the last field of each response header from the result of [`text`]. A string cannot
+/// contain the pattern, because its quotes are escaped.
+pub fn without_leader_ids(text: &str) -> String {
+    let mut parts = text.split(",\"leader_id\":");
+    let mut kept = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        kept += part.trim_start_matches(|c: char| c.is_ascii_digit());
+    }
+    kept
+}
+
 /// Decodes a message. It comes from our own encoder, so it is valid and its fields are in order.
 fn message(mut bytes: &[u8], shape: &'static Shape) -> Value {
     const VALID: &str = "our encoder's output is valid";

@@ -41,6 +41,7 @@ fn core_logs(logs: Logs<DirectDisk>) -> impl Iterator<Item = CoreLog<DirectDisk>
         chunk_bytes: 0,
         raft_tick_ms: 0,
         hub: Default::default(),
+        priority: cored_engine::lane::DEFAULT_PRIORITY,
         auto_compaction: None,
         limits: Limits::SMALL,
     };

@@ -39,6 +39,7 @@ pub(super) fn freeze<D: Disk>(
         chunk_bytes: usize::MAX,
         raft_tick_ms: 100,
         hub: HubConfig::default(),
+        priority: cored_engine::lane::DEFAULT_PRIORITY,
         auto_compaction: None,
         limits: Limits::SERVER,
     };

@@ -48,6 +48,7 @@ variants! { PeerMessage {
     13 Reads(load),
     14 Space { is_disk_full, is_memory_full, index_bytes_max },
     15 Load { load, busy_us },
+    16 Priority { priority, chosen_ms },
 } }
 
 // The tags of requests are in `request::table`.
@@ -169,6 +170,9 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
         && !release.knows(MESSAGES, message.tag())
     {
         return encode(out, &PeerMessage::Reads(load.clone()), release);
+    }
+    if matches!(message, PeerMessage::Priority { .. }) && !release.knows(MESSAGES, message.tag()) {
+        return;
     }
     let from = out.len();
     message.put(out);

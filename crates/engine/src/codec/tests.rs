@@ -296,6 +296,9 @@ impl Generator {
                 since: self.number(),
             }),
             8 => PeerMessage::Ping(self.number()),
+            9 if self.flag() => {
+                PeerMessage::Priority { priority: self.number(), chosen_ms: self.number() }
+            }
             9 => PeerMessage::Pong(self.number()),
             10 if self.flag() => PeerMessage::Space {
                 is_disk_full: self.flag(),

@@ -78,7 +78,6 @@ use checkpoint::director::CheckpointDirector;
 use checkpoint::growth::GrowthMeter;
 use control::compaction::Compaction;
 use control::gc::GarbageCollection;
-use control::leases::Leases;
 use coordinator::Coordinator;
 use dispatch::Timers;
 use epoch::{applier::Applier, follower::Follower};
@@ -172,9 +171,8 @@ impl Engine {
                 settings.scales_wal_limit,
                 settings.memory,
             );
-            let leases = Leases::default();
             let follower = Follower::new(merge, &committed, setup.cores);
-            Box::new(Coordinator::new(&core, compaction, leases, director, follower))
+            Box::new(Coordinator::new(&core, compaction, director, follower, settings.priority))
         });
         Engine {
             coordinator,
@@ -345,6 +343,11 @@ impl Engine {
     /// The Raft term of this core's first lane, for response headers.
     pub fn term(&self) -> u64 {
         self.core.term()
+    }
+
+    /// The leader's member ID for response headers, or 0 if none is known.
+    pub fn leader_id(&self) -> u64 {
+        self.core.order.leader().id().unwrap_or(0)
     }
 
     /// The users and roles by which this core may authorize callers, or `None` while they are

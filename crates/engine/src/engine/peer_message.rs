@@ -81,6 +81,13 @@ pub enum PeerMessage {
     },
     /// The form of [`PeerMessage::Load`] in release 0.4. Only the codec creates it.
     Reads(Load),
+    /// Sent to all members periodically, while any has another priority than the default.
+    Priority {
+        /// The sender's `--leader-priority`, or 0 while it is unfit to lead.
+        priority: u64,
+        /// For how long the receiver is still the leader that an operator has chosen.
+        chosen_ms: u64,
+    },
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
     Token(IssuedToken),
     /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. The
@@ -100,6 +107,7 @@ impl PeerMessage {
             PeerMessage::Forward { request: Request::LeaseKeepAlive { .. }, .. }
             | PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }
             | PeerMessage::Frontier(_)
+            | PeerMessage::Priority { .. }
             | PeerMessage::Token(_) => true,
             PeerMessage::Forward { requester, .. } | PeerMessage::Reply { requester, .. } => {
                 requester.id.number & READ_INDEX != 0

@@ -127,6 +127,7 @@ impl Node {
                     chunk_bytes: usize::MAX,
                     raft_tick_ms: 100,
                     hub: HubConfig::default(),
+                    priority: crate::lane::DEFAULT_PRIORITY,
                     auto_compaction: None,
                     limits: Limits::SMALL,
                 },

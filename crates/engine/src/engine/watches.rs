@@ -121,7 +121,7 @@ impl Watches {
         if !core.is_open() {
             return;
         }
-        self.hub.set_term(core.term());
+        self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.term());
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
         self.hub.advance(now, &mut actions);

@@ -10,6 +10,9 @@
 //! the leader hears nothing  1.3 s   it steps down; its pre-vote tells the followers
 //! ```
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use cored_store::probe::{probe, probe_if};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -26,9 +29,13 @@ const RETRY_TICKS: usize = 2;
 /// election timeout, so it can take two, while the heartbeats keep the followers from campaigning.
 const QUORUM_TICKS: usize = ELECTION_TICKS + 3;
 
+/// The default of `--leader-priority`.
+pub const DEFAULT_PRIORITY: u64 = 1;
+
 #[derive(Default)]
 pub(super) struct Election {
     campaigns_late: bool,
+    priorities: BTreeMap<u64, u64>,
     /// The latest term in which this member split the vote with a worse candidate.
     split_term: u64,
     /// The latest term in which this member led, unless it has transferred leadership.
@@ -82,8 +89,10 @@ impl Group {
         order.retain(|voter| *voter != raft.leader_id);
         order.sort_unstable();
         // The order rotates with the term, in case a voter has a fault that shows only as leader.
-        let place = order.iter().position(|voter| *voter == raft.id).unwrap_or(0) as u64;
-        let place = ((place + raft.term) % order.len().max(1) as u64) as usize;
+        let rotation = raft.term % order.len().max(1) as u64;
+        order.rotate_right(rotation as usize);
+        order.sort_by_key(|voter| Reverse(self.priority(*voter)));
+        let place = order.iter().position(|voter| *voter == raft.id).unwrap_or(0);
         let first = match raft.state {
             StateRole::PreCandidate => RETRY_TICKS,
             StateRole::Candidate if self.election.split_term == raft.term => RETRY_TICKS,
@@ -122,6 +131,15 @@ impl Group {
 
     pub fn campaigns_late(&self) -> bool {
         self.election.campaigns_late
+    }
+
+    /// Sets the priorities by member ID. Voters with higher ones campaign first.
+    pub fn set_priorities(&mut self, priorities: BTreeMap<u64, u64>) {
+        self.election.priorities = priorities;
+    }
+
+    pub fn priority(&self, member: u64) -> u64 {
+        self.election.priorities.get(&member).copied().unwrap_or(DEFAULT_PRIORITY)
     }
 
     /// Whether another election timeout has just elapsed without hearing from a leader.

@@ -30,6 +30,7 @@ pub use raft::eraftpb::Message as RaftMessage;
 use validate::Validation;
 
 pub use cuts::Cuts;
+pub use election::DEFAULT_PRIORITY;
 pub use log::{CorruptLane, Cut, HEAD_BYTES, LogRecord, LogRecordKind, RecoveredLane};
 pub use text::describe;
 pub use validate::Contradiction;

@@ -13,6 +13,7 @@ pub struct Leader {
     term: AtomicU64,
     changes: AtomicU64,
     successor: AtomicU64,
+    choice: AtomicU64,
 }
 
 impl Leader {
@@ -47,10 +48,28 @@ impl Leader {
         }
     }
 
-    /// Requests a leadership transfer to `member`, or with `None` to the follower with the most
-    /// entries. If this member leads, the coordinator starts it in its next turn.
+    /// Requests a leadership transfer to `member`, or with `None` to the best follower.
+    /// If this member leads, the coordinator starts it in its next turn.
     pub fn hand_to(&self, member: Option<u64>) {
         self.successor.store(member.unwrap_or(ANY), Relaxed);
+    }
+
+    /// Like [`Leader::hand_to`], but yields to a pending request. Returns whether there was none.
+    pub fn offer_to(&self, member: u64) -> bool {
+        self.successor.compare_exchange(0, member, Relaxed, Relaxed).is_ok()
+    }
+
+    /// Records that an operator wants `member` to lead, whatever the priorities are.
+    pub fn choose(&self, member: u64) {
+        self.choice.store(member, Relaxed);
+    }
+
+    /// Takes the member that [`Leader::choose`] has recorded, if any.
+    pub fn take_choice(&self) -> Option<u64> {
+        match self.choice.swap(0, Relaxed) {
+            0 => None,
+            member => Some(member),
+        }
     }
 
     /// Takes the pending [`Leader::hand_to`] request, if any.

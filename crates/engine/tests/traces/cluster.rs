@@ -95,6 +95,18 @@ impl Cluster {
         }
     }
 
+    /// Lets time pass, and shows only the new leaders.
+    pub fn show_leaders(&mut self, seconds: u64) -> String {
+        let mut shown = String::new();
+        for tick in 1..=seconds * 10 {
+            self.tick();
+            for line in self.run_until_idle().lines().filter(|line| line.contains("== leads")) {
+                writeln!(shown, "{:>5.1} s  {line}", tick as f64 / 10.0).expect("a string");
+            }
+        }
+        shown
+    }
+
     /// Returns what has happened since the last call.
     pub fn run_until_idle(&mut self) -> String {
         self.settle();

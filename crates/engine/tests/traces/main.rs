@@ -29,6 +29,12 @@ pub enum Command {
     Tick(Option<u64>),
     /// Ticks until this member leads.
     AwaitLeader(u64),
+    /// Lets this many seconds pass, and shows only the new leaders.
+    Leaders(u64),
+    /// Restarts all members with these priorities.
+    Priorities(Vec<u64>),
+    /// An operator asks the first member to transfer its leadership to the second.
+    MoveLeader(u64, u64),
     Kill(u64),
     /// Restarts a member, or starts one that was added.
     Start(u64),
@@ -65,6 +71,20 @@ impl goldenscript::Runner for Cluster {
             Command::Cluster(ref cores, lanes, is_standby) => self.found(cores, lanes, is_standby),
             Command::Tick(ticks) => (0..ticks.unwrap_or(1)).for_each(|_| self.tick()),
             Command::AwaitLeader(member) => self.await_leader(member),
+            Command::Leaders(seconds) => return Ok(self.show_leaders(seconds)),
+            Command::Priorities(ref priorities) => {
+                for (id, priority) in (1..).zip(priorities) {
+                    self.member(id).priority = *priority;
+                    self.kill(id);
+                    self.start(id);
+                }
+            }
+            Command::MoveLeader(from, to) => {
+                let member = self.member(from);
+                member.order.leader().choose(to);
+                member.order.leader().hand_to(Some(to));
+                member.cores[0].is_woken = true;
+            }
             Command::Kill(member) => self.kill(member),
             Command::Start(member) => self.start(member),
             Command::Disconnect(member, lane) => self.disconnected.push((member, lane.map(LaneId))),
@@ -148,5 +168,5 @@ macro_rules! scripts {
 
 scripts! {
     election, epoch_change, step_down, lease_expiry, cross_shard_transaction, checkpoint, catch_up,
-    range_move, member_replacement, takeover
+    range_move, member_replacement, takeover, priority
 }

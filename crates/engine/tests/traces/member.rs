@@ -63,6 +63,7 @@ impl StoredCheckpoint {
 
 pub struct Member {
     pub id: u64,
+    pub priority: u64,
     core_count: u16,
     first_membership: Configuration,
     /// The state before the first log entry.
@@ -80,6 +81,7 @@ impl Member {
     pub fn new(id: u64, core_count: u16, lanes: u16, first_membership: Configuration) -> Member {
         Member {
             id,
+            priority: cored_engine::lane::DEFAULT_PRIORITY,
             core_count,
             first_membership,
             first_state: CheckpointState::default(),
@@ -124,6 +126,7 @@ impl Member {
                     chunk_bytes: 1 << 20,
                     raft_tick_ms: 100,
                     hub: HubConfig { member_id: self.id, ..HUB },
+                    priority: self.priority,
                     auto_compaction: None,
                     limits: Limits::SERVER,
                 },

@@ -211,6 +211,7 @@ fn responses_are_written_as_etcd_writes_them() {
         member_id: u64::MAX,
         revision: -1,
         raft_term: 0,
+        leader_id: 0,
     });
     let kv = KeyValue { key: "a".into(), version: 8, ..KeyValue::default() };
     let range = RangeResponse { header, kvs: vec![kv, KeyValue::default()], more: true, count: 2 };

@@ -71,7 +71,10 @@ impl World {
         self.run_until_idle()?;
         let any = self.present().next().expect("the last one is never removed");
         self.checker.at_rest(self.members[any].order.watermark())?;
-        if self.settings.has_roster {
+        if self.settings.sizes.has_priorities && self.members.len() > 1 {
+            // The other scenarios expect that only they change the leader.
+            self.settle_on_best_leader()?;
+        } else if self.settings.has_roster {
             self.run_roster_scenario()?;
         } else if self.settings.has_scenarios {
             self.run_scenarios()?;

@@ -38,6 +38,52 @@ impl World {
         Ok(())
     }
 
+    /// A voter with the highest priority becomes the leader and stays it, and so does any voter
+    /// that an operator then chooses.
+    pub(super) fn settle_on_best_leader(&mut self) -> Result<(), EarlyStop> {
+        /// The longest wait for a member that has failed often, and time for the transfers.
+        const WITHIN_MS: u64 = 700_000;
+        self.network.behavior = Behavior::RELIABLE;
+        self.be_idle()?;
+        let voters = Voters::from(&self.configuration).voters;
+        let present = self.present().filter(|at| voters.contains(&self.members[*at].id));
+        let present: Vec<usize> = present.collect();
+        // The formats of release 0.4 have no message for priorities.
+        if self.plan.releases {
+            return self.run_until_idle();
+        }
+        let best = present.iter().map(|at| self.members[*at].priority).max();
+        self.work_within(
+            WITHIN_MS,
+            "the voter with the highest priority does not lead",
+            |world| world.leader().map(|at| world.members[at].priority) == best,
+        )?;
+        self.run_until_idle()?;
+        let leader = self.keep_leader("priorities replace the best leader")?;
+
+        let chosen = present[self.random.index(present.len())];
+        let requests = self.members[leader].order.leader();
+        requests.choose(self.members[chosen].id);
+        requests.hand_to(Some(self.members[chosen].id));
+        self.members[leader].cores[0].woken = true;
+        self.work_until("the chosen voter does not lead", |world| world.leader() == Some(chosen))?;
+        self.keep_leader("priorities undo an operator's choice")?;
+        self.run_until_idle()
+    }
+
+    /// Checks that the leader stays for longer than a transfer by priority waits. Returns it.
+    fn keep_leader(&mut self, what: &str) -> Result<usize, EarlyStop> {
+        let leader = self.leader().expect("there is a leader after all work");
+        let until_ms = self.now_ms + 13_000;
+        while self.now_ms < until_ms {
+            self.work_for(100)?;
+            if self.leader() != Some(leader) {
+                return Err(self.stuck(what).into());
+            }
+        }
+        Ok(leader)
+    }
+
     /// A member is cut off without noticing. Whatever it is asked, it responds in time.
     pub(super) fn call_isolated_member(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_voter();

@@ -452,7 +452,7 @@ impl World {
         self.work_within(WITHIN_MS, what, is_done)
     }
 
-    fn work_within(
+    pub(super) fn work_within(
         &mut self,
         within_ms: u64,
         what: &str,

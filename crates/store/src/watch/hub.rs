@@ -149,6 +149,7 @@ pub struct Hub {
     config: HubConfig,
     memory: ResponseMemory,
     term: u64,
+    leader_id: u64,
     /// The watermark of the last [`Hub::advance`]. No event up to it is left in `pending`.
     w: Revision,
     compacted: Revision,
@@ -197,7 +198,9 @@ impl Hub {
         Hub { core, config, memory, shares, spare_memory_bytes: u64::MAX, ..Hub::default() }
     }
 
-    pub fn set_term(&mut self, term: u64) {
+    /// Sets the leader and the term for response headers.
+    pub fn set_leader(&mut self, leader_id: u64, term: u64) {
+        self.leader_id = leader_id;
         self.term = term;
     }
 
@@ -510,6 +513,7 @@ impl Hub {
             member_id,
             revision: revision.0,
             raft_term: self.term,
+            leader_id: self.leader_id,
         };
         EncodedHeader::new(&header, &self.memory)
     }

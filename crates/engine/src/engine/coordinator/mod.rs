@@ -36,6 +36,7 @@ use crate::engine::moves::director::{Balance, RangeMoves};
 use crate::engine::reads::all_shards::{OperationProgress, ShardsOperation, ShardsOperations};
 use crate::engine::reports::LeaderEvents;
 use crate::engine::transfer::director::LeaderTransfer;
+use crate::engine::transfer::priority::Priorities;
 use crate::engine::transfer::stall_detector::StallDetector;
 use crate::engine::{message::Origin, turn::Effects};
 use crate::request::{Command, ReplyBody};
@@ -59,7 +60,6 @@ pub(super) struct Leadership {
 
 /// Core 0's extra state. `leading` is reset when an epoch ends; the other fields outlive it.
 pub(super) struct Coordinator {
-    /// The member ID that clients see.
     /// The releases of this member and of every peer that it has connected to.
     pub(super) releases: BTreeMap<u64, Release>,
     pub(super) leading: Leadership,
@@ -76,6 +76,7 @@ pub(super) struct Coordinator {
     pub(super) follower: Follower,
     pub(super) epoch_start: EpochStart,
     pub(super) replacement: LeaderReplacement,
+    pub(super) priorities: Priorities,
     pub(super) leader_events: LeaderEvents,
     /// The large revision that operations or a checkpoint are waiting for.
     awaited_large: Option<Revision>,
@@ -85,16 +86,16 @@ impl Coordinator {
     pub(super) fn new(
         core: &Core,
         compaction: Compaction,
-        leases: Leases,
         checkpoint: CheckpointDirector,
         follower: Follower,
+        priority: u64,
     ) -> Coordinator {
         Coordinator {
             releases: BTreeMap::new(),
             leading: Leadership::default(),
             members: MemberChanges::default(),
             compaction,
-            leases,
+            leases: Leases::default(),
             operations: ShardsOperations::default(),
             imports: Imports::default(),
             moves: RangeMoves::new(core),
@@ -105,6 +106,7 @@ impl Coordinator {
             follower,
             epoch_start: EpochStart::default(),
             replacement: LeaderReplacement::new(core),
+            priorities: Priorities::new(priority),
             leader_events: LeaderEvents::default(),
             awaited_large: None,
         }
@@ -403,6 +405,7 @@ impl Coordinator {
         let is_unfit = self.own.space.is_disk_full || self.corruption.is_corrupt;
         let should_follow = lags || is_unfit || self.silent_cores.has_stalled_core();
         core.lanes[0].group.set_campaigns_late(should_follow);
+        self.priorities.tick(core, fx);
         self.check_corruption(core, fx);
         self.check_space(core, fx);
         if !core.is_leading() {

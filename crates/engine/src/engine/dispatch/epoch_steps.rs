@@ -68,6 +68,8 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             let Leadership { transfer, spaces, .. } = &mut coordinator.leading;
             if transfer.proceed(&mut self.core, &|member| spaces.is_disk_full(member), fx) {
+                // The operator may stop this member before its next tick.
+                coordinator.priorities.report(&self.core, fx);
                 self.run_local(fx);
             }
         }

@@ -10,6 +10,7 @@ use crate::engine::{
     peer_message::PeerMessage,
     turn::{Effect, Effects},
 };
+use crate::lane::RaftMessage;
 
 /// What release 0.4, which reports no busy time, assumes that a read takes.
 const UNMEASURED_READ_US: u64 = 36;
@@ -29,6 +30,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
         | PeerMessage::Disk { .. }
         | PeerMessage::Load { .. }
         | PeerMessage::Reads(_)
+        | PeerMessage::Priority { .. }
         | PeerMessage::Frontier(_) => Some(CoreId(0)),
         PeerMessage::Forward { .. } => Some(core.id),
         PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => None,
@@ -64,17 +66,13 @@ impl Engine {
                 let busy_us = load.operations.saturating_mul(UNMEASURED_READ_US);
                 self.peer_message(from, PeerMessage::Load { load, busy_us }, fx);
             }
+            PeerMessage::Priority { priority, chosen_ms } => {
+                self.coordinate(|it, core| it.priorities.receive(core, from, priority, chosen_ms));
+            }
             PeerMessage::Raft(..)
                 if self.log.rejects(core, &message)
                     || self.backpressure.rejects(core, &message) => {}
-            PeerMessage::Raft(lane, message) => {
-                if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
-                    coordinator.replacement.raft_message(core, &message);
-                }
-                if let Err(contradiction) = core.lane(lane).group.step(message) {
-                    fx.rare.push(Effect::Contradiction(contradiction));
-                }
-            }
+            PeerMessage::Raft(lane, message) => self.raft_message(lane, message, fx),
             PeerMessage::FetchEntries { lane, term, commit, last } => {
                 let (limits, group) = (core.limits, &core.lane(lane).group);
                 let entries = lane_election::entries_for(group, term, commit, last, limits);
@@ -107,11 +105,21 @@ impl Engine {
         }
     }
 
+    fn raft_message(&mut self, lane: LaneId, message: RaftMessage, fx: &mut Effects) {
+        let core = &mut self.core;
+        if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
+            coordinator.replacement.raft_message(core, &message);
+        }
+        if let Err(contradiction) = core.lane(lane).group.step(message) {
+            fx.rare.push(Effect::Contradiction(contradiction));
+        }
+    }
+
     pub(crate) fn peer_gone(&mut self, member: u64, fx: &mut Effects) {
         self.forwarding.member_gone(&mut self.core, member, fx);
-        if let Some(coordinator) = &mut self.coordinator
-            && let Some(message) = coordinator.replacement.member_gone(&mut self.core, member)
-        {
+        let Some(coordinator) = &mut self.coordinator else { return };
+        coordinator.priorities.member_gone(member);
+        if let Some(message) = coordinator.replacement.member_gone(&mut self.core, member) {
             self.peer_message(message.from, PeerMessage::Raft(LaneId(0), message), fx);
         }
     }

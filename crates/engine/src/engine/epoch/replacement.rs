@@ -13,7 +13,9 @@
 //! Each attempt starts with a pre-vote, which fails as long as a majority hears from a leader.
 //!
 //! Several voters can have the same reason at the same time. If they campaigned simultaneously,
-//! each would vote for itself, so they are staggered by member ID.
+//! each would vote for itself, so they are staggered by priority and member ID.
+
+use std::cmp::Reverse;
 
 use raft::eraftpb::MessageType;
 
@@ -126,8 +128,10 @@ fn can_campaign(core: &Core) -> bool {
 /// Returns 0, 1, 3, 7, … depending on how many voters campaign before this one. `without` is not a
 /// candidate.
 fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
-    let (voters, this) = (&core.members.voters.voters, core.members.id);
-    let before = voters.iter().filter(|voter| **voter < this && Some(**voter) != without);
+    let voters = &core.members.voters.voters;
+    let rank = |voter: u64| (Reverse(core.lanes[0].group.priority(voter)), voter);
+    let own_rank = rank(core.members.id);
+    let before = voters.iter().filter(|voter| rank(**voter) < own_rank && Some(**voter) != without);
     // A member that should not be elected goes after all others.
     let before =
         before.count() + if core.lanes[0].group.campaigns_late() { voters.len() } else { 0 };

@@ -84,6 +84,7 @@ impl PeerMessage {
             | PeerMessage::Reply { .. }
             | PeerMessage::Space { .. }
             | PeerMessage::Disk { .. }
+            | PeerMessage::Priority { .. }
             | PeerMessage::Token(_)
             | PeerMessage::Ping(_)
             | PeerMessage::Pong(_) => Ok(()),

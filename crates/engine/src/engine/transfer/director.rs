@@ -16,7 +16,7 @@ pub struct LeaderTransfer {
 }
 
 struct TransferProgress {
-    /// The target, or `None` for the voter with the most entries.
+    /// The target, or `None` for the best voter.
     to: Option<u64>,
     deadline_ms: u64,
     drained: u16,
@@ -47,7 +47,8 @@ impl LeaderTransfer {
             return;
         }
         let others = group.followers().filter(|(member, _)| faster.contains(member));
-        let Some((to, _)) = others.max_by_key(|(_, matched)| *matched) else { return };
+        let best = others.max_by_key(|(member, matched)| (*matched, group.priority(*member)));
+        let Some((to, _)) = best else { return };
         if is_stalled {
             core.step_down_as_leader(Some(to), "a write to its disk has stalled", fx);
             self.progress = None;
@@ -80,7 +81,7 @@ impl LeaderTransfer {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
-            && successor(core, is_full, to).is_some()
+            && successor(core, is_full, to, false).is_some()
         {
             let deadline_ms = core.now_ms() + core.timeouts.drain_ms;
             self.progress = Some(TransferProgress { to, deadline_ms, drained: 0 });
@@ -96,9 +97,9 @@ impl LeaderTransfer {
         }
         // The target may have been removed meanwhile, or its disk may have stalled.
         let last = core.lanes[0].group.last_index();
-        let chosen =
-            successor(core, is_full, *to).filter(|(_, matched)| !is_late || *matched == last);
-        let successor = chosen.or_else(|| successor(core, is_full, None));
+        let chosen = successor(core, is_full, *to, is_late)
+            .filter(|(_, matched)| !is_late || *matched == last);
+        let successor = chosen.or_else(|| successor(core, is_full, None, is_late));
         if successor.is_some_and(|(_, matched)| matched < last) && !is_late {
             return false;
         }
@@ -112,10 +113,16 @@ impl LeaderTransfer {
     }
 }
 
-/// Picks the other voter with the most entries, or exactly `to` if given, and returns it with its
-/// last index. Voters that are caught up, responsive and have disk space are preferred. `None` if
-/// there is no such voter.
-fn successor(core: &Core, is_full: &dyn Fn(u64) -> bool, to: Option<u64>) -> Option<(u64, u64)> {
+/// Picks another voter, or exactly `to` if given, and returns it with its last index. Voters that
+/// are caught up, responsive and have disk space are preferred, then those with a higher priority,
+/// then those with more entries. Once the transfer `is_late`, it cannot wait for a preferred voter's
+/// entries. `None` if there is no such voter.
+fn successor(
+    core: &Core,
+    is_full: &dyn Fn(u64) -> bool,
+    to: Option<u64>,
+    is_late: bool,
+) -> Option<(u64, u64)> {
     let group = &core.lanes[0].group;
     let others = group
         .followers()
@@ -123,5 +130,6 @@ fn successor(core: &Core, is_full: &dyn Fn(u64) -> bool, to: Option<u64>) -> Opt
     let is_good = |member| {
         core.has_caught_up(member) && core.lanes[0].has_responded(member) && !is_full(member)
     };
-    others.max_by_key(|(member, matched)| (is_good(*member), *matched))
+    let priority = |member| if is_late { 0 } else { group.priority(member) };
+    others.max_by_key(|(member, matched)| (is_good(*member), priority(*member), *matched))
 }

@@ -1,5 +1,5 @@
-//! Leadership transfer, on an operator's request, at shutdown, or because of a slow disk. No
-//! request fails unless it takes too long to drain. The cores exchange these messages:
+//! Leadership transfer, on an operator's request, at shutdown, because of a slow disk, or by
+//! priority. No request fails unless it takes too long to drain. The cores exchange these messages:
 //!
 //! ```text
 //! message        sender     when
@@ -19,6 +19,7 @@
 
 pub mod director;
 pub mod disk_comparison;
+pub mod priority;
 pub mod stall_detector;
 
 use std::collections::BTreeSet;

@@ -24,6 +24,8 @@ pub enum LogEvent {
     Memory { member: MemberLabel, is_full: bool },
     /// This member is transferring leadership because its disk is much slower than its peers'.
     SlowDisk { to: MemberLabel, is_stalled: bool },
+    /// This member is transferring leadership to a voter with a higher priority.
+    Preferred { to: MemberLabel, priority: u64 },
     /// This member is campaigning because there is no leader.
     Election {
         term: u64,

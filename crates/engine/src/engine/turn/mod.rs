@@ -68,6 +68,8 @@ pub struct EngineSettings {
     /// The Raft tick interval, a tenth of the election timeout. Must be at least the
     /// [`Input::Tick`] interval.
     pub raft_tick_ms: u64,
+    /// The healthy voter with the highest priority leads.
+    pub priority: u64,
     pub hub: HubConfig,
     /// How much history automatic compaction keeps; `None` disables it.
     pub auto_compaction: Option<Retention>,

@@ -40,7 +40,7 @@ impl Harness {
 
     fn with(w: i64, config: HubConfig) -> Harness {
         let mut hub = Hub::new(CoreId(3), config);
-        hub.set_term(4);
+        hub.set_leader(3, 4);
         let now = Now { watermark: Revision(w), compacted: Revision(0), now_ms: 0 };
         let mut harness = Harness { hub, now, actions: VecDeque::new() };
         harness.input(WatchInput::Open { client: 1, owner: 1 });
@@ -139,7 +139,7 @@ fn on(key: &str) -> pb::WatchCreateRequest {
 }
 
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { cluster_id: 1, member_id: 2, revision, raft_term: 4 })
+    Some(pb::ResponseHeader { cluster_id: 1, member_id: 2, revision, raft_term: 4, leader_id: 3 })
 }
 
 fn revisions(response: &pb::WatchResponse) -> Vec<i64> {

@@ -1,0 +1,199 @@
+//! Moves the leadership to the healthy voter with the highest `--leader-priority`.
+//!
+//! Members report their priorities to each other. Nothing is logged, and no vote or commit depends
+//! on a priority, so a stale one costs at most an election. A cluster in which all members have the
+//! default sends no reports.
+//!
+//! ```text
+//! an election, or a transfer to any voter   higher priorities go first
+//! a better voter has been ready for 10 s    the leader transfers to it; with priority 0, after 1 s
+//! it keeps leading for less than 10 minutes the wait for it doubles, up to 10 minutes
+//! an operator has chosen the leader         it stays for 10 minutes
+//! ```
+//!
+//! raft-rs's own priorities are not used. They reject candidates with an equal log, as every
+//! election in the other lanes has (R5).
+
+use std::collections::BTreeMap;
+
+use cored_store::probe::probe_if;
+
+use crate::engine::core::Core;
+use crate::engine::peer_message::PeerMessage;
+use crate::engine::turn::{Effects, LogEvent};
+use crate::lane::DEFAULT_PRIORITY;
+
+const REPORT_INTERVAL_MS: u64 = 1_000;
+
+/// A report is forgotten after this many election timeouts.
+const REPORT_LIFETIME: u64 = 4;
+
+/// How long a voter must be ready before the first transfer to it.
+const WAIT_MS: u64 = 10_000;
+
+/// The same if the leader has priority 0. It needs a moment to hear whether an operator chose it.
+const ARBITER_WAIT_MS: u64 = 1_000;
+
+/// The longest wait, the tenure that resets it, and how long an operator's choice lasts.
+const SETTLED_MS: u64 = 600_000;
+
+/// The coordinator's knowledge of priorities. It outlives epochs.
+#[derive(Default)]
+pub struct Priorities {
+    own: u64,
+    reports: BTreeMap<u64, Report>,
+    report_due_ms: u64,
+    /// For each member, this one's transfers to it since it last led for [`SETTLED_MS`].
+    attempts: BTreeMap<u64, u32>,
+    leader: Option<u64>,
+    leader_since_ms: u64,
+    /// The last choice that an operator has made through this member.
+    choice: Option<Choice>,
+    /// Until when this member is an operator's choice.
+    chosen_until_ms: u64,
+}
+
+struct Report {
+    priority: u64,
+    received_ms: u64,
+    /// The last tick at which this member did not lead, or the other was not ready to take over.
+    unready_ms: u64,
+}
+
+struct Choice {
+    member: u64,
+    until_ms: u64,
+}
+
+impl Priorities {
+    pub fn new(own: u64) -> Priorities {
+        Priorities { own, ..Priorities::default() }
+    }
+
+    /// Handles a [`PeerMessage::Priority`].
+    pub fn receive(&mut self, core: &Core, from: u64, priority: u64, chosen_ms: u64) {
+        let now_ms = core.now_ms();
+        let unready_ms = self.reports.get(&from).map_or(now_ms, |report| report.unready_ms);
+        self.reports.insert(from, Report { priority, received_ms: now_ms, unready_ms });
+        self.chosen_until_ms = self.chosen_until_ms.max(now_ms + chosen_ms.min(SETTLED_MS));
+    }
+
+    /// Restarts the wait for a member whose process has exited.
+    pub fn member_gone(&mut self, member: u64) {
+        self.reports.remove(&member);
+    }
+
+    pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
+        let now_ms = core.now_ms();
+        let lifetime_ms = REPORT_LIFETIME * core.timeouts.election_ms;
+        self.reports.retain(|_, report| now_ms < report.received_ms + lifetime_ms);
+        self.note_tenure(core);
+        self.report(core, fx);
+
+        let mut priorities = BTreeMap::new();
+        if self.are_in_use() {
+            priorities.extend(self.reports.iter().map(|(member, it)| (*member, it.priority)));
+            priorities.insert(core.members.id, self.own);
+        }
+        core.lanes[0].group.set_priorities(priorities);
+        self.transfer_to_best(core, fx);
+    }
+
+    fn are_in_use(&self) -> bool {
+        self.own != DEFAULT_PRIORITY
+            || self.reports.values().any(|report| report.priority != DEFAULT_PRIORITY)
+    }
+
+    fn note_choice(&mut self, core: &Core) {
+        let Some(member) = core.order.leader().take_choice() else { return };
+        let until_ms = core.now_ms() + SETTLED_MS;
+        if member == core.members.id {
+            self.chosen_until_ms = until_ms;
+        }
+        self.choice = Some(Choice { member, until_ms });
+        self.report_due_ms = 0;
+    }
+
+    fn note_tenure(&mut self, core: &Core) {
+        let leader = core.lanes[0].group.leader();
+        if leader != self.leader {
+            // A choice lasts only as long as that member leads.
+            self.choice.take_if(|choice| Some(choice.member) == self.leader);
+            if self.leader == Some(core.members.id) {
+                self.chosen_until_ms = 0;
+            }
+            self.leader = leader;
+            self.leader_since_ms = core.now_ms();
+        }
+        if core.now_ms() >= self.leader_since_ms + SETTLED_MS {
+            self.attempts.retain(|it, _| Some(*it) != leader && core.members.is_voter(*it));
+        }
+    }
+
+    /// Sends the reports if they are due, or if an operator has just chosen a leader.
+    pub fn report(&mut self, core: &Core, fx: &mut Effects) {
+        self.note_choice(core);
+        let now_ms = core.now_ms();
+        if now_ms < self.report_due_ms || !self.are_in_use() {
+            return;
+        }
+        self.report_due_ms = now_ms + REPORT_INTERVAL_MS;
+        let priority = if self.is_fit(core) { self.own } else { 0 };
+        for member in core.members.others() {
+            let chosen_ms = match &self.choice {
+                Some(choice) if choice.member == member => choice.until_ms.saturating_sub(now_ms),
+                _ => 0,
+            };
+            fx.peers.push((member, PeerMessage::Priority { priority, chosen_ms }));
+        }
+    }
+
+    /// Whether this member could win an election and then serve. The leader cannot see that.
+    fn is_fit(&self, core: &Core) -> bool {
+        let heard = self.reports.keys().filter(|member| core.members.is_voter(**member)).count();
+        heard + 1 >= core.members.quorum()
+            && !core.lanes[0].group.campaigns_late()
+            && !core.order.is_stalled(core.now_ms())
+    }
+
+    fn transfer_to_best(&mut self, core: &mut Core, fx: &mut Effects) {
+        let now_ms = core.now_ms();
+        for (&member, report) in &mut self.reports {
+            let is_ready = core.is_leading()
+                && report.priority > self.own
+                && core.members.is_voter(member)
+                && core.lanes[0].has_responded(member)
+                && core.has_caught_up(member);
+            if !is_ready {
+                report.unready_ms = now_ms;
+            }
+        }
+        let due_ms = |member: u64| self.reports[&member].unready_ms + self.wait_ms(member);
+        // Reports arrive at different times, which must not cause a detour through a worse voter.
+        let candidates = self.reports.iter().filter(|(member, report)| {
+            report.unready_ms < now_ms && due_ms(**member) <= now_ms + 2 * REPORT_INTERVAL_MS
+        });
+        let Some((&best, report)) = candidates.max_by_key(|(_, it)| it.priority) else { return };
+        if now_ms < due_ms(best) {
+            return;
+        }
+        let is_chosen = now_ms < self.chosen_until_ms;
+        probe_if("an operator's choice outranks a priority", is_chosen);
+        if is_chosen || !core.order.leader().offer_to(best) {
+            return;
+        }
+        core.want_turn();
+        fx.log_events.push(LogEvent::Preferred { to: core.named(best), priority: report.priority });
+        *self.attempts.entry(best).or_default() += 1;
+        for report in self.reports.values_mut() {
+            report.unready_ms = now_ms;
+        }
+    }
+
+    fn wait_ms(&self, member: u64) -> u64 {
+        let first_ms = if self.own == 0 { ARBITER_WAIT_MS } else { WAIT_MS };
+        let attempts = self.attempts.get(&member).copied().unwrap_or(0);
+        // A single restart is no sign of a fault.
+        first_ms.saturating_mul(2u64.saturating_pow(attempts.saturating_sub(1))).min(SETTLED_MS)
+    }
+}
