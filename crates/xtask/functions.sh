@@ -35,6 +35,19 @@ promtool_from_debian() (
   dpkg -x ./*.deb . && rm ./*.deb && mv -T "$PWD" "$CACHED/prometheus"
 )
 
+# unpack_debian NAME PACKAGE…: unpacks packages and their missing dependencies into $CACHED/NAME, so that no service starts.
+unpack_debian() (
+  directory=$CACHED/$1
+  shift
+  exec 9> "$CACHED/apt.lock" && flock 9
+  [ ! -d "$directory" ] || exit 0
+  apt-get update
+  cd "$(mktemp -d "$directory.XXXXXX")"
+  apt-get download "$@" $(apt-get -s install --no-install-recommends "$@" | awk '/^Inst / { print $2 }')
+  for package in ./*.deb; do dpkg -x "$package" .; done
+  rm ./*.deb && mv -T "$PWD" "$directory"
+)
+
 # conda NAME PACKAGE…: installs packages from conda-forge into $CACHED/NAME, unless the same versions are there.
 conda() (
   directory=$CACHED/$1

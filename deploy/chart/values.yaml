@@ -1,6 +1,12 @@
-# 1, 3 or 5. The chart cannot resize the cluster later, because each new member needs a membership change:
-# docs/operations/cluster.md.
+# 1, 3 or 5. `helm upgrade` resizes the cluster; `helm rollback` and `kubectl scale` do not.
 members: 3
+
+# The prefix of all names. By default it is the release's name, or RELEASE-cored in a subchart.
+fullnameOverride: ""
+
+# Gives each member of a new cluster a service, so that its address never changes. The chart of 0.4 had none, which
+# `helm upgrade` detects. With other tools, or to reuse the volumes of such a cluster, set it to false.
+memberServices: true
 
 image:
   # Push the release image to your own registry; see release/README.md.
@@ -13,7 +19,7 @@ pullSecrets: []
 # Certificates for clients and between members. Without them, every pod in the cluster can read and write everything.
 tls:
   enabled: true
-  # A secret with ca.crt, tls.crt and tls.key. deploy/README.md shows how to create it. If empty, the chart generates
+  # A secret with ca.crt, tls.crt and tls.key. deploy/README.md lists its host names. If empty, the chart generates
   # ten-year certificates on first installation and keeps them on upgrades. That needs `helm install`: tools that
   # only render templates would generate new ones each time.
   secret: ""
@@ -31,27 +37,43 @@ resources:
   requests: { cpu: "2", memory: 2Gi }
   limits: { memory: 2Gi }
 
-# Extra flags, for example ["--auto-compaction-retention=24h"].
+# How much history is kept (--auto-compaction-retention). 0 keeps all of it, for clients that compact themselves.
+compaction: 1h
+
+# Extra flags, for example ["--quota-backend-bytes=8589934592"].
 flags: []
 
-# Each schedule overwrites its previous backup, so the defaults keep one from the last hour and one from each of the
-# last seven days. The volume must have space for nine backups. Restore one with `coredctl snapshot restore`.
+# Starts a new cluster from the archive at this s3:// URL. It has no effect while any member has data.
+restore:
+  url: ""
+  # For `coredctl snapshot restore`, for example ["--at=2026-12-24T02:15:00Z"]. The default is the archive's end.
+  flags: []
+
+# How the archiver and a restore reach their bucket.
+s3:
+  # Variables such as AWS_REGION and AWS_ENDPOINT_URL.
+  env: {}
+  # A secret with more of them, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secret: ""
+  # Or a service account that has a role in AWS.
+  serviceAccount: ""
+  # Encrypts the objects: a secret whose key `key` has the output of `age-keygen`. Keep a copy outside this cluster.
+  keySecret: ""
+
+# Runs `coredctl archive`, from which any moment of the last days can be restored.
 backup:
+  # s3://BUCKET/PREFIX. No other cluster may use it, except one that was restored from it in place of this one.
+  url: ""
+  keep: 7d
+  resources:
+    requests: { cpu: 10m, memory: 64Mi }
+  # Without a URL, archives to a volume. That needs space for nine snapshots and all writes of eight days.
   enabled: false
-  schedules:
-    hourly: "7 * * * *"
-    monday: "17 3 * * 1"
-    tuesday: "17 3 * * 2"
-    wednesday: "17 3 * * 3"
-    thursday: "17 3 * * 4"
-    friday: "17 3 * * 5"
-    saturday: "17 3 * * 6"
-    sunday: "17 3 * * 0"
   size: 20Gi
   class: ""
-  # If authentication is enabled, the jobs need a user with the root role. With `tls`, that is the certificate's common name:
-  # `coredctl user add cored --no-password` and `coredctl user grant-role cored root`. For another user, give the name of a
-  # secret whose key `user` contains NAME:PASSWORD.
+  # If authentication is enabled, the archiver and a resize need a user with the root role. With `tls`, that is the
+  # certificate's common name: `coredctl user add cored --no-password` and `coredctl user grant-role cored root`. For
+  # another user, give the name of a secret whose key `user` contains NAME:PASSWORD.
   userSecret: ""
 
 # These need the Prometheus operator; the dashboard needs Grafana's sidecar.

@@ -34,7 +34,7 @@ const RULES: &[(&str, &str)] = &[
     ("crates/config/", "drop-in deploy"),
     ("crates/metrics/", "deploy page"),
     ("crates/conditions/", "simulation deploy page network"),
-    ("crates/ctl/", "ctl migration deploy tutorials"),
+    ("crates/ctl/", "ctl migration s3 deploy tutorials"),
     ("src/ crates/os/", "pauses kill-nine drop-in deploy"),
     // The tests.
     ("crates/sim/ crates/random/", "simulation mutants"),
@@ -60,6 +60,9 @@ const RULES: &[(&str, &str)] = &[
     ),
     ("tests/clients/", "clients"),
     ("tests/ctl/", "ctl"),
+    ("tests/s3", "s3"),
+    ("tests/seaweed.py", "s3 kubelet"),
+    ("tests/kubelet/", "kubelet"),
     ("tests/h2spec", "http2"),
     ("tests/cores", "cores"),
     ("tests/capacity perf/capacity.py", "capacity"),
@@ -68,6 +71,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/programs/", "programs"),
     ("tests/page tests/browser.py", "page"),
     // Everything else.
+    ("deploy/chart/", "deploy kubelet"),
     ("deploy/ release/ docs/etcd.md", "deploy"),
     ("docs/recipes.md docs/security.md docs/tenants.md docs/archive.md", "tutorials"),
     ("docs/standby.md perf/README.md loadgen/ tests/readme", "tutorials"),

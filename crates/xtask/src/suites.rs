@@ -60,6 +60,14 @@ const CARGO_DENY: Need = Need {
 const API_SERVER: Need =
     Need { name: "kube-apiserver", steps: &["conda kubernetes kubernetes-server=1.34.3"] };
 const HELM: Need = Need { name: "helm", steps: &["conda helm kubernetes-helm=4.2.0"] };
+const S3: Need = Need { name: "s3-server", steps: &["conda s3 seaweedfs=4.18 age=1.3.1"] };
+const NODE: Need = Need {
+    name: "kubernetes-node",
+    steps: &[
+        "conda node kubernetes-client=1.34.3 coredns",
+        "unpack_debian containers containerd runc containernetworking-plugins iptables",
+    ],
+};
 const PROMTOOL: Need = Need { name: "promtool", steps: &["promtool_from_debian"] };
 const YAML: Need = Need {
     name: "pyyaml",
@@ -203,6 +211,13 @@ pub const SUITES: &[Suite] = &[
         steps: &["tests/clients/languages/run target/debug/cored"],
     },
     Suite {
+        name: "s3",
+        about: "archives and backups in SeaweedFS, while archivers and the store are killed",
+        mode: Mode::Foreground,
+        needs: &[DEBUG, S3],
+        steps: &["PATH=$PATH:$CACHED/s3/bin tests/s3 target/debug"],
+    },
+    Suite {
         name: "ctl",
         about: "coredctl under the names of etcd's tools",
         mode: Mode::Foreground,
@@ -294,6 +309,14 @@ pub const SUITES: &[Suite] = &[
         mode: Mode::Alone,
         needs: &[ROOT, RELEASE, LOADGEN],
         steps: &["tests/capacity target/release"],
+    },
+    Suite {
+        name: "kubelet",
+        about: "the Helm chart on a real Kubernetes node: repairs, resizes, updates and a restore",
+        mode: Mode::Alone,
+        needs: &[ROOT, IP, RELEASE, API_SERVER, HELM, NODE, S3],
+        steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
+            DEBIAN=$CACHED/containers tests/kubelet/node target/release tests/kubelet/chart"],
     },
     Suite {
         name: "network",

@@ -1,30 +1,50 @@
-{{/* Names and URLs shared by several templates. Each takes the root context. */}}
+{{/* Names and URLs. Each takes the root context. Helm shares templates with a parent chart, hence the prefix. */}}
 
-{{- define "labels" -}}
-app.kubernetes.io/name: cored
-app.kubernetes.io/instance: {{ .Release.Name }}
+{{- define "cored.name" -}}
+{{- if .Values.fullnameOverride }}{{ .Values.fullnameOverride }}
+{{- else if contains "/charts/" .Template.BasePath }}{{ .Release.Name }}-{{ .Chart.Name }}
+{{- else }}{{ .Release.Name }}{{ end }}
 {{- end }}
 
-{{- define "scheme" }}{{ if .Values.tls.enabled }}https{{ else }}http{{ end }}{{ end }}
+{{- define "cored.labels" -}}
+app.kubernetes.io/name: cored
+app.kubernetes.io/instance: {{ include "cored.name" . }}
+{{- end }}
 
-{{- define "secret" }}{{ .Values.tls.secret | default (printf "%s-tls" .Release.Name) }}{{ end }}
+{{- define "cored.scheme" }}{{ if .Values.tls.enabled }}https{{ else }}http{{ end }}{{ end }}
 
-{{- define "image" }}{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end }}
+{{- define "cored.secret" }}{{ .Values.tls.secret | default (printf "%s-tls" (include "cored.name" .)) }}{{ end }}
 
-{{- define "members" -}}
+{{- define "cored.endpoint" }}{{ include "cored.scheme" . }}://{{ include "cored.name" . }}-client.{{ .Release.Namespace }}.svc:2379{{ end }}
+
+{{/* What follows a member's name in its host name. Peer URLs identify members, so an installed cluster keeps its own. */}}
+{{- define "cored.domain" -}}
+{{- $name := include "cored.name" . }}
+{{- $ofPods := printf "%s.%s.svc" $name .Release.Namespace }}
+{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if $old }}{{ dig "metadata" "annotations" "cored/domain" $ofPods $old }}
+{{- else if .Values.memberServices }}{{ .Release.Namespace }}.svc
+{{- else }}{{ $ofPods }}{{ end }}
+{{- end }}
+
+{{- define "cored.roster" -}}
+{{- $domain := include "cored.domain" . }}
 {{- $members := list }}
 {{- range $i := until (int .Values.members) }}
-{{- $name := printf "%s-%d" $.Release.Name $i }}
-{{- $members = append $members (printf "%s=%s://%s.%s.%s.svc:2380" $name (include "scheme" $) $name $.Release.Name $.Release.Namespace) }}
+{{- $name := printf "%s-%d" (include "cored.name" $) $i }}
+{{- $members = append $members (printf "%s=%s://%s.%s:2380" $name (include "cored.scheme" $) $name $domain) }}
 {{- end }}
 {{- join "," $members }}
 {{- end }}
 
-{{/* The hosts in the certificate, as JSON. A wildcard would need reverse lookups of the members' addresses. */}}
-{{- define "hosts" -}}
-{{- $hosts := list "localhost" (printf "%s-client.%s.svc" .Release.Name .Release.Namespace) }}
-{{- range $i := until (int .Values.members) }}
-{{- $hosts = append $hosts (printf "%s-%d.%s.%s.svc" $.Release.Name $i $.Release.Name $.Release.Namespace) }}
+{{/* The hosts in the certificate, as JSON. It names five members, so that the cluster can grow. */}}
+{{- define "cored.hosts" -}}
+{{- $name := include "cored.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $client := printf "%s-client" $name }}
+{{- $hosts := list "localhost" $client (printf "%s.%s.svc" $client $namespace) (printf "%s.%s.svc.cluster.local" $client $namespace) }}
+{{- range $i := until 5 }}
+{{- $hosts = concat $hosts (list (printf "%s-%d.%s.svc" $name $i $namespace) (printf "%s-%d.%s.%s.svc" $name $i $name $namespace)) }}
 {{- end }}
 {{- toJson $hosts }}
 {{- end }}

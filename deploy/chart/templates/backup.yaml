@@ -1,9 +1,12 @@
-{{- if .Values.backup.enabled }}
+{{- $name := include "cored.name" . }}
+{{- $url := .Values.backup.url }}
+{{- if or $url .Values.backup.enabled }}
+{{- if not $url }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: {{ .Release.Name }}-backup
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}-backup
+  labels: {{- include "cored.labels" . | nindent 4 }}
   annotations:
     # `helm uninstall` does not delete the backups.
     helm.sh/resource-policy: keep
@@ -14,67 +17,65 @@ spec:
   {{- end }}
   resources:
     requests: { storage: {{ .Values.backup.size }} }
-{{- range $name, $schedule := .Values.backup.schedules }}
 ---
-apiVersion: batch/v1
-kind: CronJob
-metadata:
-  name: {{ $.Release.Name }}-backup-{{ $name }}
-  labels: {{- include "labels" $ | nindent 4 }}
-spec:
-  schedule: {{ $schedule | quote }}
-  concurrencyPolicy: Forbid
-  jobTemplate:
-    spec:
-      backoffLimit: 3
-      template:
-        # Omits the members' labels, so that their services do not select this pod.
-        spec:
-          restartPolicy: Never
-          automountServiceAccountToken: false
-          enableServiceLinks: false
-          {{- with $.Values.pullSecrets }}
-          imagePullSecrets: {{- toYaml . | nindent 12 }}
-          {{- end }}
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 10001
-            runAsGroup: 10001
-            fsGroup: 10001
-            seccompProfile: { type: RuntimeDefault }
-          containers:
-            - name: backup
-              image: {{ include "image" $ }}
-              imagePullPolicy: {{ $.Values.image.pullPolicy }}
-              # The file is renamed into place only once it is complete and verified.
-              command: [coredctl]
-              args: [snapshot, save, /backup/{{ $name }}.snap]
-              env:
-                - { name: ETCDCTL_ENDPOINTS, value: "{{ include "scheme" $ }}://{{ $.Release.Name }}-client.{{ $.Release.Namespace }}.svc:2379" }
-                {{- if $.Values.tls.enabled }}
-                - { name: ETCDCTL_CACERT, value: /etc/cored/ca.crt }
-                - { name: ETCDCTL_CERT, value: /etc/cored/tls.crt }
-                - { name: ETCDCTL_KEY, value: /etc/cored/tls.key }
-                {{- end }}
-                {{- with $.Values.backup.userSecret }}
-                - name: ETCDCTL_USER
-                  valueFrom: { secretKeyRef: { name: {{ . }}, key: user } }
-                {{- end }}
-              securityContext:
-                allowPrivilegeEscalation: false
-                readOnlyRootFilesystem: true
-                capabilities: { drop: [ALL] }
-              volumeMounts:
-                - { name: backup, mountPath: /backup }
-                {{- if $.Values.tls.enabled }}
-                - { name: certificates, mountPath: /etc/cored, readOnly: true }
-                {{- end }}
-          volumes:
-            - name: backup
-              persistentVolumeClaim: { claimName: {{ $.Release.Name }}-backup }
-            {{- if $.Values.tls.enabled }}
-            - name: certificates
-              secret: { secretName: {{ include "secret" $ }} }
-            {{- end }}
 {{- end }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- include "cored.labels" . | nindent 4 }}
+spec:
+  replicas: 1
+  strategy: { type: Recreate }
+  # Not the members' labels, so that their services do not select this pod.
+  selector:
+    matchLabels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name }} }
+  template:
+    metadata:
+      labels: { app.kubernetes.io/name: cored-backup, app.kubernetes.io/instance: {{ $name }} }
+    spec:
+      {{- include "cored.pod" . | nindent 6 }}
+      {{- with .Values.s3.serviceAccount }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      initContainers:
+        # A new archive fails without a cluster, and Kubernetes would delay each restart further.
+        - name: wait
+          {{- include "cored.container" . | nindent 10 }}
+          command: [coredctl, member, list, --command-timeout=24h]
+          env: {{- include "cored.clientVariables" . | nindent 12 }}
+          resources: {{- toYaml .Values.backup.resources | nindent 12 }}
+          volumeMounts: {{- include "cored.mounts" . | nindent 12 }}
+      containers:
+        - name: backup
+          {{- include "cored.container" . | nindent 10 }}
+          command: [coredctl]
+          args:
+            - archive
+            - {{ $url | default "/backup/archive" | quote }}
+            - --keep={{ .Values.backup.keep }}
+            {{- if and $url .Values.s3.keySecret }}
+            - --key-file=/etc/cored-backup/key
+            {{- end }}
+          env:
+            {{- include "cored.clientVariables" . | nindent 12 }}
+            {{- include "cored.s3Variables" . | nindent 12 }}
+          {{- with .Values.s3.secret }}
+          envFrom: [secretRef: { name: {{ . }} }]
+          {{- end }}
+          resources: {{- toYaml .Values.backup.resources | nindent 12 }}
+          volumeMounts:
+            {{- include "cored.mounts" . | nindent 12 }}
+            {{- if not $url }}
+            - { name: backup, mountPath: /backup }
+            {{- else if .Values.s3.keySecret }}
+            - { name: key, mountPath: /etc/cored-backup, readOnly: true }
+            {{- end }}
+      volumes:
+        {{- include "cored.volumes" . | nindent 8 }}
+        {{- if not $url }}
+        - { name: backup, persistentVolumeClaim: { claimName: {{ $name }}-backup } }
+        {{- else if .Values.s3.keySecret }}
+        - { name: key, secret: { secretName: {{ .Values.s3.keySecret }} } }
+        {{- end }}
 {{- end }}

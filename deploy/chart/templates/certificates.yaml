@@ -1,40 +1,65 @@
+{{- $name := include "cored.name" . }}
 {{- if and .Values.tls.enabled (not .Values.tls.secret) }}
-{{- $hosts := include "hosts" . | fromJsonArray }}
+{{- $hosts := include "cored.hosts" . | fromJsonArray }}
 {{- if .Values.tls.issuer }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
-  secretName: {{ include "secret" . }}
+  secretName: {{ include "cored.secret" . }}
   # --peer-cert-allowed-cn
   commonName: cored
   dnsNames: {{- toYaml $hosts | nindent 4 }}
   ipAddresses: [127.0.0.1]
   usages: [server auth, client auth]
   issuerRef: {{- toYaml .Values.tls.issuer | nindent 4 }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-client
+  labels: {{- include "cored.labels" . | nindent 4 }}
+spec:
+  secretName: {{ $name }}-client
+  commonName: client
+  usages: [client auth]
+  issuerRef: {{- toYaml .Values.tls.issuer | nindent 4 }}
 {{- else }}
-{{- $old := lookup "v1" "Secret" .Release.Namespace (include "secret" .) }}
+{{- $old := lookup "v1" "Secret" .Release.Namespace (include "cored.secret" .) }}
+{{- $data := $old.data }}
+{{- if not $old }}
+{{- $ca := genCA (printf "%s-authority" $name) 3650 }}
+{{- $member := genSignedCert "cored" (list "127.0.0.1") $hosts 3650 $ca }}
+{{- $client := genSignedCert "client" list list 3650 $ca }}
+{{- $data = dict "ca.crt" ($ca.Cert | b64enc) "tls.crt" ($member.Cert | b64enc) "tls.key" ($member.Key | b64enc) }}
+{{- $data = merge $data (dict "client.crt" ($client.Cert | b64enc) "client.key" ($client.Key | b64enc)) }}
+{{- end }}
+{{- /* The chart of 0.4 named only the first members. A host name is plain text in the decoded certificate. */}}
+{{- $last := printf "%s-%d.%s" $name (sub .Values.members 1) (include "cored.domain" .) }}
+{{- $decoded := regexFind "[A-Za-z0-9+/=]{100,}" (get $data "tls.crt" | b64dec | nospace) | b64dec }}
+{{- if not (contains $last $decoded) }}
+{{- fail (printf "The certificate in %s lacks the host %s. Provide another with tls.secret." (include "cored.secret" .) $last) }}
+{{- end }}
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "secret" . }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ include "cored.secret" . }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
 type: Opaque
+data: {{- toYaml $data | nindent 2 }}
+---
+# For applications. It does not let them connect as members.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-client
+  labels: {{- include "cored.labels" . | nindent 4 }}
+type: kubernetes.io/tls
 data:
-  {{- if $old }}
-  {{- toYaml $old.data | nindent 2 }}
-  {{- else }}
-  {{- $ca := genCA (printf "%s-authority" .Release.Name) 3650 }}
-  {{- $member := genSignedCert "cored" (list "127.0.0.1") $hosts 3650 $ca }}
-  {{- $client := genSignedCert "client" list list 3650 $ca }}
-  ca.crt: {{ $ca.Cert | b64enc }}
-  tls.crt: {{ $member.Cert | b64enc }}
-  tls.key: {{ $member.Key | b64enc }}
-  # For applications. It does not let them connect as members.
-  client.crt: {{ $client.Cert | b64enc }}
-  client.key: {{ $client.Key | b64enc }}
-  {{- end }}
+  ca.crt: {{ get $data "ca.crt" }}
+  tls.crt: {{ get $data "client.crt" }}
+  tls.key: {{ get $data "client.key" }}
 {{- end }}
 {{- end }}

@@ -1,72 +1,113 @@
-{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- if and $old (ne (int $old.spec.replicas) (int .Values.members)) }}
-{{- fail "The number of members cannot be changed by this chart: see docs/operations/cluster.md" }}
-{{- end }}
+{{- $name := include "cored.name" . }}
+{{- $scheme := include "cored.scheme" . }}
+{{- $domain := include "cored.domain" . }}
+{{- $flags := prepend (.Values.flags | default list) (printf "--cores=%d" (int .Values.cores)) }}
+{{- $slots := until (int (mul 16 (add1 (div (len $flags) 16)))) }}
+# A container reads these each time it starts. A resize therefore restarts no pod, and a member that keeps crashing gets new
+# flags although the update has not reached its pod. Kubernetes cannot expand a list, so unused slots repeat a flag.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-flags
+  labels: {{- include "cored.labels" . | nindent 4 }}
+data:
+  ROSTER: {{ include "cored.roster" . }}
+  {{- range $slots }}
+  FLAG_{{ . }}: {{ if lt . (len $flags) }}{{ index $flags . | quote }}{{ else }}--membership=auto{{ end }}
+  {{- end }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
+  annotations:
+    cored/domain: {{ $domain }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ $name }}
   replicas: {{ .Values.members }}
   # No member is ready until a majority runs, so they must start in parallel. Updates still replace one member at
   # a time.
   podManagementPolicy: Parallel
+  {{- if include "cored.holdsUpdate" . }}
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
+  {{- else }}
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0 } }
+  {{- end }}
   selector:
-    matchLabels: {{- include "labels" . | nindent 6 }}
+    matchLabels: {{- include "cored.labels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "labels" . | nindent 8 }}
+      labels: {{- include "cored.labels" . | nindent 8 }}
+      annotations:
+        # Starts an update when they change.
+        cored/flags: {{ join " " $flags | quote }}
     spec:
-      automountServiceAccountToken: false
-      # Otherwise Kubernetes sets variables such as CORED_PORT, which cored would interpret as flags and warn about.
-      enableServiceLinks: false
-      {{- with .Values.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+      {{- include "cored.pod" . | nindent 6 }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {{- include "labels" . | nindent 18 }}
+                matchLabels: {{- include "cored.labels" . | nindent 18 }}
           {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {{- include "labels" . | nindent 20 }}
+                  matchLabels: {{- include "cored.labels" . | nindent 20 }}
           {{- end }}
-      nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
-      tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
+      {{- if .Values.restore.url }}
+      {{- with .Values.s3.serviceAccount }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      initContainers:
+        - name: restore
+          {{- include "cored.container" . | nindent 10 }}
+          command: [coredctl, snapshot, restore, --bootstrap]
+          args:
+            - {{ printf "--archive=%s" .Values.restore.url | quote }}
+            {{- include "cored.memberFlags" . | nindent 12 }}
+            {{- if .Values.s3.keySecret }}
+            - --key-file=/etc/cored-backup/key
+            {{- end }}
+            {{- range .Values.restore.flags }}
+            - {{ . | quote }}
+            {{- end }}
+          env:
+            {{- include "cored.memberVariables" . | nindent 12 }}
+            {{- include "cored.s3Variables" . | nindent 12 }}
+          envFrom:
+            - configMapRef: { name: {{ $name }}-flags }
+            {{- with .Values.s3.secret }}
+            # Later starts must not depend on what only the restore needs.
+            - secretRef: { name: {{ . }}, optional: true }
+            {{- end }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/cored }
+            {{- include "cored.mounts" . | nindent 12 }}
+            {{- if .Values.s3.keySecret }}
+            - { name: key, mountPath: /etc/cored-backup, readOnly: true }
+            {{- end }}
+      {{- end }}
       containers:
         - name: cored
-          image: {{ include "image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "cored.container" . | nindent 10 }}
           env:
-            - name: POD
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            {{- include "cored.memberVariables" . | nindent 12 }}
+            - { name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://localhost:2379" }
+          envFrom:
+            - configMapRef: { name: {{ $name }}-flags }
           command: [cored]
           args:
-            - --name=$(POD)
-            # A subdirectory, because Kubernetes makes the volume's root accessible to the group.
-            - --data-dir=/var/lib/cored/data
-            - --initial-cluster={{ include "members" . }}
-            - --initial-cluster-token={{ .Release.Namespace }}/{{ .Release.Name }}
-            - --initial-advertise-peer-urls={{ include "scheme" . }}://$(POD).{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2380
-            - --listen-peer-urls={{ include "scheme" . }}://0.0.0.0:2380
-            - --advertise-client-urls={{ include "scheme" . }}://$(POD).{{ .Release.Name }}.{{ .Release.Namespace }}.svc:2379
-            - --listen-client-urls={{ include "scheme" . }}://0.0.0.0:2379
+            {{- include "cored.memberFlags" . | nindent 12 }}
+            - --membership=auto
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - --advertise-client-urls={{ $scheme }}://$(POD).{{ $domain }}:2379
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             {{- if .Values.tls.enabled }}
             - --cert-file=/etc/cored/tls.crt
             - --key-file=/etc/cored/tls.key
@@ -77,29 +118,31 @@ spec:
             - --peer-trusted-ca-file=/etc/cored/ca.crt
             # The same CA signs client certificates. Requiring this name keeps clients from connecting as members.
             - --peer-cert-allowed-cn=cored
+            # A pod's address changes with each start, and no host name has it in time.
+            - --peer-skip-client-san-verification=true
             {{- end }}
             # Probes and Prometheus have no certificate.
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --metrics=extensive
-            - --cores={{ .Values.cores }}
-            {{- range .Values.flags }}
-            - {{ . | quote }}
+            - --auto-compaction-retention={{ .Values.compaction }}
+            {{- range $slots }}
+            - $(FLAG_{{ . }})
             {{- end }}
           ports:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: metrics, containerPort: 2381 }
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          {{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
+          # The service takes a moment to stop sending new connections here.
+          lifecycle: { preStop: { sleep: { seconds: 2 } } }
+          {{- end }}
           # Allows an hour for WAL replay at startup.
           startupProbe:
             httpGet: { port: metrics, path: /livez }
-            periodSeconds: 5
+            periodSeconds: 1
             timeoutSeconds: 10
-            failureThreshold: 720
+            failureThreshold: 3600
           livenessProbe:
             httpGet: { port: metrics, path: /livez }
             periodSeconds: 10
@@ -107,18 +150,18 @@ spec:
             failureThreshold: 8
           readinessProbe:
             httpGet: { port: metrics, path: /readyz }
-            periodSeconds: 5
-            timeoutSeconds: 10
+            periodSeconds: 1
+            timeoutSeconds: 5
+            # Longer than an election.
+            failureThreshold: 5
           volumeMounts:
             - { name: data, mountPath: /var/lib/cored }
-            {{- if .Values.tls.enabled }}
-            - { name: certificates, mountPath: /etc/cored, readOnly: true }
-            {{- end }}
-      {{- if .Values.tls.enabled }}
+            {{- include "cored.mounts" . | nindent 12 }}
       volumes:
-        - name: certificates
-          secret: { secretName: {{ include "secret" . }} }
-      {{- end }}
+        {{- include "cored.volumes" . | nindent 8 }}
+        {{- if and .Values.restore.url .Values.s3.keySecret }}
+        - { name: key, secret: { secretName: {{ .Values.s3.keySecret }}, optional: true } }
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,12 +1,13 @@
+{{- $name := include "cored.name" . }}
 {{- if .Values.monitoring.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- merge (include "labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- merge (include "cored.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
 spec:
   selector:
-    matchLabels: {{- include "labels" . | nindent 6 }}
+    matchLabels: {{- include "cored.labels" . | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
       relabelings:
@@ -16,16 +17,16 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- merge (include "labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- merge (include "cored.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/rules.yaml" | fromYaml | toYaml | nindent 2 }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-dashboard
+  name: {{ $name }}-dashboard
   labels:
-    {{- include "labels" . | nindent 4 }}
+    {{- include "cored.labels" . | nindent 4 }}
     grafana_dashboard: "1"
 data:
   cored.json: |

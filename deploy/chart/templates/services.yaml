@@ -1,26 +1,45 @@
-# Gives each member a DNS name. The members need these names before they are ready.
+{{- $name := include "cored.name" . }}
+# Gives each pod a DNS name, also before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "labels" . | nindent 4 }}
+  selector: {{- include "cored.labels" . | nindent 4 }}
   ports:
     - { name: client, port: 2379 }
     - { name: peer, port: 2380 }
     - { name: metrics, port: 2381 }
+{{- if eq (include "cored.domain" .) (printf "%s.svc" .Release.Namespace) }}
+{{- range $i := until 5 }}
+---
+# An address that outlives the pod, so that no peer waits for a DNS cache. Caches also remember that a name does not exist, so
+# future members have theirs already.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-{{ $i }}
+  labels: {{- include "cored.labels" $ | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector: { statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $i }} }
+  ports:
+    - { name: client, port: 2379 }
+    - { name: peer, port: 2380 }
+{{- end }}
+{{- end }}
 ---
 # For clients: any member that is ready.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-client
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}-client
+  labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
-  selector: {{- include "labels" . | nindent 4 }}
+  selector: {{- include "cored.labels" . | nindent 4 }}
   ports:
     - { name: client, port: 2379 }
 ---
@@ -28,9 +47,9 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{- include "labels" . | nindent 6 }}
+    matchLabels: {{- include "cored.labels" . | nindent 6 }}
