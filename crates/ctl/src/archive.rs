@@ -86,7 +86,8 @@ impl Archive {
         let out = context.out;
         if let Some(bucket) = self.bucket.bucket(&path)? {
             let status = Default::default();
-            return Sessions { bucket, schedule, client, out, status }.run().await;
+            let outcome = Sessions { bucket, schedule, client, out, status }.run().await;
+            return outcome.map_err(|failure| Cache::name_object(failure, &path));
         }
         let directory = Directory::open(&path)?;
         let mut archiver = Archiver::new(directory, Storage::Archive, schedule, client, out)?;

@@ -35,6 +35,9 @@ pub const PART_BYTES: u64 = 8 << 20;
 /// S3 allows 10,000 parts, and encryption adds a few. Above 70 GiB, the parts therefore grow.
 const PARTS_MAX: u64 = 9_000;
 
+/// For one request, unless `AWS_TIMEOUT` is set. A part takes this long at 70 kB/s.
+const TIMEOUT: &str = "120s";
+
 /// The flags of the commands that accept an `s3://` URL.
 #[derive(Args, Clone, Debug, Default)]
 pub struct BucketFlags {
@@ -48,7 +51,8 @@ impl BucketFlags {
     /// otherwise become a directory on this machine.
     pub fn bucket(&self, argument: &Path) -> Result<Option<Bucket>, Failure> {
         let url = argument.to_string_lossy();
-        let Some((scheme, rest)) = url.split_once("://") else {
+        let mistyped = url.starts_with("s3:").then_some(("s3", ""));
+        let Some((scheme, rest)) = url.split_once("://").or(mistyped) else {
             if self.key_file.is_some() {
                 return Err(Failure::bad_args("--key-file requires an s3:// URL"));
             }
@@ -93,9 +97,21 @@ impl BucketFlags {
 }
 
 fn s3() -> Result<AmazonS3Builder, Failure> {
-    let mut retry = RetryConfig { retry_timeout: Duration::from_secs(40), ..Default::default() };
-    retry.backoff.max_backoff = Duration::from_secs(1);
-    let mut builder = AmazonS3Builder::from_env().with_retry(retry);
+    let retry_timeout = Duration::from_secs(40);
+    let mut retry = RetryConfig { max_retries: 6, retry_timeout, ..RetryConfig::default() };
+    retry.backoff.max_backoff = Duration::from_millis(500);
+    let timeout = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
+    let mut builder = AmazonS3Builder::new().with_retry(retry).with_config(timeout, TIMEOUT);
+    // Unlike `from_env`, this copes with empty variables, and with the newline of a secret's file.
+    for (name, value) in std::env::vars_os() {
+        let value = value.to_string_lossy();
+        if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_"))
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+            && !value.trim().is_empty()
+        {
+            builder = builder.with_config(key, value.trim());
+        }
+    }
     let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
     let Some(endpoint) = keys.iter().find_map(|key| builder.get_config_value(key)) else {
         return Ok(builder);
@@ -134,6 +150,14 @@ impl Bucket {
             }
         }
         Ok(listed)
+    }
+
+    pub async fn has(&self, path: &Path) -> Result<bool, Failure> {
+        match self.store.head(&self.location(path)).await {
+            Ok(_) => Ok(true),
+            Err(Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.failure(path)(error)),
+        }
     }
 
     /// Uploads a file in one request, unless its object exists. Returns whether it did not. A retry
@@ -198,6 +222,10 @@ impl Bucket {
             let range = Some((done_bytes..done_bytes + PART_BYTES).into());
             let options = GetOptions { range, if_match, ..GetOptions::default() };
             let response = self.store.get_opts(&self.location(path), options).await;
+            if response.as_ref().is_err_and(|error| error.to_string().contains("416 Range")) {
+                let why = "it is empty".to_owned();
+                return Err(Failure::Corrupt { path: self.url_of(path).into(), why });
+            }
             let response = response.map_err(self.failure(path))?;
             let object = response.meta.clone();
             done_bytes = response.range.end;
@@ -221,6 +249,10 @@ impl Bucket {
         let locations: Vec<_> = paths.iter().map(|path| Ok(self.location(path))).collect();
         let deleted = self.store.delete_stream(Box::pin(futures_util::stream::iter(locations)));
         deleted.try_for_each(async |_| Ok(())).await.map_err(self.failure(Path::new("")))
+    }
+
+    pub fn timed_out(&self, path: &Path) -> Failure {
+        self.failure(path)(Error::Generic { store: "S3", source: "the request timed out".into() })
     }
 
     fn location(&self, path: &Path) -> ObjectPath {

@@ -9,9 +9,9 @@ use cored_proto::coredpb::ReportBackupRequest;
 
 use super::bucket::{Bucket, Cache};
 use super::client::Client;
-use super::failure::Failure;
-use super::file;
+use super::failure::{Code, Failure};
 use super::progress::Progress;
+use super::{file, process};
 
 /// Downloads a backup to `path`, replacing any existing file. Returns the server's storage version,
 /// which is empty for older servers.
@@ -39,11 +39,19 @@ pub async fn save_to_bucket(
 ) -> Result<String, Failure> {
     let cache = Cache::create()?;
     let path = cache.path().join(name);
-    // The member counts a complete download in etcd's format as a backup.
-    bucket.check_access(&path).await?;
-    let version = save(client, format, &path).await?;
-    bucket.upload(&path).await?;
-    Ok(version)
+    let saved = async {
+        // The member counts a complete download in etcd's format as a backup.
+        bucket.check_access(&path).await?;
+        let version = save(client, format, &path).await?;
+        bucket.upload(&path).await?;
+        Ok(version)
+    };
+    // The default action of these signals would leave the cache behind.
+    let interrupted = async {
+        process::stopped().await?;
+        Err(Failure::new(Code::Interrupted, "interrupted"))
+    };
+    futures_lite::future::or(interrupted, saved).await
 }
 
 /// Tells the endpoints that a backup or an archive is up to date, or else how far it is behind.

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::archive::{self, RestorePoint, RestoreTarget};
-use crate::bucket::BucketFlags;
+use crate::bucket::{BucketFlags, Cache};
 use crate::failure::{Code, Failure};
 use crate::file::BackupFile;
 use crate::flags::Context;
@@ -95,7 +95,11 @@ impl Snapshot {
                 out.bytes(shown.ok_or_else(|| out.unsupported())?.as_bytes())
             }
             Snapshot::Restore(restore) => {
-                let text = restore.run(&context, name).await?;
+                let of_file = restore.file.as_ref().and_then(|file| file.parent());
+                let place =
+                    restore.archive.as_deref().or(of_file).map(PathBuf::from).unwrap_or_default();
+                let text = restore.run(&context, name).await;
+                let text = text.map_err(|failure| Cache::name_object(failure, &place))?;
                 // etcdutl prints nothing.
                 match name {
                     Name::Coredctl => out.line(text),

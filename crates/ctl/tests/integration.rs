@@ -10,6 +10,7 @@ fn a_mistaken_url_or_key_is_rejected_and_creates_nothing() {
     let directory = tempfile::tempdir().expect("a directory");
     for (arguments, text) in [
         ("archive gs://bucket/prefix", "expected a path or s3://"),
+        ("archive s3:/bucket/prefix", "expected a path or s3://"),
         ("archive s3:///prefix", "expected a path or s3://"),
         ("archive s3://bucket/a//b", "empty path segment"),
         ("archive local --key-file /dev/null", "requires an s3:// URL"),

@@ -219,8 +219,8 @@ impl Archiver {
                     self.directory.end(&mut chain.writer)?;
                 }
                 Err(StopReason::Diverged(error)) => {
-                    if !self.was_source_restored(&chain).await? {
-                        let text = format!("the archive needs a new directory: {error}");
+                    if !self.was_source_restored().await? {
+                        let text = format!("the archive needs a new directory or prefix: {error}");
                         return Err(Failure::Rejected(text));
                     }
                     eprintln!("Warning: the source was restored. The archive has a gap there");
@@ -231,15 +231,25 @@ impl Archiver {
         }
     }
 
-    /// Whether an archive in a bucket may continue with a source that has another history. A restore
-    /// has then raised its revision beyond the archive's, so no revision has two meanings. A source
-    /// that is merely new must not hide the archive's end behind its empty store.
-    async fn was_source_restored(&self, chain: &Chain) -> Result<bool, Failure> {
+    /// Whether the source was restored from the end of this archive in a bucket: it has those keys
+    /// at the revision to which a restore raises them. It may then continue the archive. A copy of
+    /// a running cluster may not, because the archive has gone on since.
+    async fn was_source_restored(&self) -> Result<bool, Failure> {
         if self.storage == Storage::Archive {
             return Ok(false);
         }
-        let latest = latest_revision(&self.client).await?.revision;
-        Ok(latest / DEFAULT_BUMP > chain.writer.extent.last / DEFAULT_BUMP)
+        let Ok(end) = RestorePoint::find(self.directory.path(), RestoreTarget::End) else {
+            return Ok(false);
+        };
+        let raised = end.revision + DEFAULT_BUMP;
+        if latest_revision(&self.client).await?.revision < raised {
+            return Ok(false);
+        }
+        match merge::compare(&Remote::Retrying(&self.client), &end, raised).await? {
+            Ok(()) => Ok(true),
+            Err(FollowError::Overtaken(_) | FollowError::Diverged(_)) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Syncs the changes so far, and lets those of a cache be uploaded.
@@ -355,7 +365,8 @@ impl Archiver {
         for target in ahead.chain([last]).map(RestoreTarget::Revision) {
             // No change can be restored on top of a revision that cannot be restored itself.
             let Ok(point) = RestorePoint::find(self.directory.path(), target) else { continue };
-            let compared = merge::compare(&Remote::Retrying(&self.client), &point).await?;
+            let compared =
+                merge::compare(&Remote::Retrying(&self.client), &point, point.revision).await?;
             compared.map_err(|error| match error {
                 FollowError::Overtaken(at) => {
                     StopReason::Gap(format!("the source has compacted revision {at}"))

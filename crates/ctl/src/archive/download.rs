@@ -70,7 +70,7 @@ pub async fn restore_point(
 
 /// Downloads the changes from the last snapshot before `target` up to it. Returns `objects`
 /// without the change files that are not in the directory.
-pub async fn changes_for(
+async fn changes_for(
     bucket: &Bucket,
     objects: &Files,
     target: RestoreTarget,

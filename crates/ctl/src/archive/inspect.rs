@@ -45,10 +45,11 @@ impl Inspect {
         if files.snapshots.is_empty() {
             return Err(Failure::NotABackup { path, why: "no archive snapshot found".into() });
         }
+        let name_object = |failure| Cache::name_object(failure, &path);
         if !verifies {
-            return list(&files, out);
+            return list(&files, out).map_err(name_object);
         }
-        verify(&files)?;
+        verify(&files).map_err(name_object)?;
         list(&files, out)?;
         out.line("intact")
     }

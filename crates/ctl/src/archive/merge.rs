@@ -77,11 +77,12 @@ impl<'a> MergedKeys<'a> {
     }
 }
 
-/// Compares all keys that `point` would restore with those that the source has at that revision.
+/// Compares all keys that `point` would restore with those that the source has at `revision`.
 /// The outer error concerns the archive's files, and the inner one is that of [`compare_page`].
 pub async fn compare(
     source: &impl Remote,
     point: &RestorePoint,
+    revision: i64,
 ) -> Result<Result<(), Error>, Failure> {
     let (file, later) = (BackupFile::open(&point.snapshot)?, point.later()?);
     let own;
@@ -104,7 +105,7 @@ pub async fn compare(
                 first = Some([latest.key, &[0]].concat().into());
             }
         }
-        let at = Revision(point.revision);
+        let at = Revision(revision);
         if let Err(error) = compare_page(source, key, first.clone(), &page, at).await {
             return Ok(Err(error));
         }

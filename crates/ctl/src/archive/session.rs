@@ -19,13 +19,14 @@ use object_store::Error;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::archiver::{Archiver, REPORT_INTERVAL, Schedule, Storage};
-use super::directory::{Directory, Files};
+use super::directory::{Directory, Files, remove_all};
 use super::download;
-use super::restore_point::{RestorePoint, RestoreTarget};
+use super::restore_point::RestoreTarget;
 use super::upload::{Stop, UploadStatus, Uploader, retry};
 use crate::bucket::{Bucket, Cache};
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::file::BackupFile;
 use crate::print::{Outcome, Printer};
 use crate::process;
 use crate::save::report_backup;
@@ -59,15 +60,22 @@ impl Sessions {
     async fn run_sessions(&self) -> Outcome {
         let mut stopped = pin!(process::stopped());
         let mut is_overtaken = false;
+        let url = &self.bucket.url;
         loop {
             match self.run_session(is_overtaken, stopped.as_mut()).await {
                 Ok(()) => return Ok(()),
                 Err(Stop::Failed(failure)) => return Err(failure),
-                Err(Stop::Overtaken) => is_overtaken = true,
+                Err(Stop::Overtaken) => {
+                    is_overtaken = true;
+                    eprintln!("Warning: another archiver is writing to {url}; standing by");
+                }
+                Err(Stop::Incomplete) => {
+                    is_overtaken = false;
+                    eprintln!("Warning: objects of {url} were deleted; reading it again");
+                }
             }
             self.status.restorable.set(None);
             self.status.failing_since.set(None);
-            eprintln!("Warning: another archiver is writing to {}; standing by", self.bucket.url);
         }
     }
 
@@ -82,6 +90,7 @@ impl Sessions {
                 let mut next = 0;
                 while retry(since, async || Ok(self.is_served(&mut next).await?)).await? {}
             } else {
+                since.set(Some(Instant::now()));
                 retry(since, async || Ok(self.check_bucket().await?)).await?;
             }
             retry(since, async || Ok(self.download_end().await?)).await.map(Some)
@@ -101,10 +110,13 @@ impl Sessions {
         let flushed = async { Ok(uploader.flushed().await?) };
         let flushed = timeout(FLUSH_TIMEOUT, or(flushed, async { match uploads.await? {} })).await;
         outcome?;
+        if uploader.restorable().is_none() {
+            eprintln!("Warning: the archive's end cannot be restored until it has a snapshot");
+        }
         match flushed {
             Ok(Ok(()) | Err(Stop::Overtaken)) => Ok(()),
-            Ok(Err(failed)) => Err(failed),
-            Err(_) => Err(Failure::Rejected("the last files were not uploaded".into()).into()),
+            Ok(Err(failed @ Stop::Failed(_))) => Err(failed),
+            _ => Err(Failure::Rejected("the last files were not uploaded".into()).into()),
         }
     }
 
@@ -133,13 +145,29 @@ impl Sessions {
     async fn download_end(&self) -> Result<(Cache, Uploader<'_>), Failure> {
         let cache = Cache::create()?;
         let objects = download::index(&self.bucket, cache.path()).await?;
-        let present = download::changes_for(&self.bucket, &objects, RestoreTarget::End).await?;
-        // If the end cannot be restored, the archiver takes a new snapshot.
-        let end = RestorePoint::among(present, RestoreTarget::End);
-        if let Ok(end) = &end {
-            self.bucket.download(&end.snapshot).await?;
-        }
-        let uploader = Uploader::new(&self.bucket, &self.status, &objects, end.is_ok())?;
+        let checked = async {
+            let end = download::restore_point(&self.bucket, &objects, RestoreTarget::End).await?;
+            end.later()?;
+            let snapshot = BackupFile::open(&end.snapshot)?;
+            snapshot.digest(true)?;
+            snapshot.backup().map(drop)
+        };
+        let can_restore = match checked.await {
+            Ok(()) => true,
+            Err(
+                failure @ (Failure::Bucket { .. } | Failure::File { .. } | Failure::Newer { .. }),
+            ) => {
+                return Err(failure);
+            }
+            Err(_) if objects.snapshots.is_empty() => false,
+            Err(failure) => {
+                let failure = Cache::name_object(failure, self.bucket.url.as_ref());
+                eprintln!("Warning: {failure}; saving a new snapshot");
+                remove_all(&Files::list(cache.path())?.superseded_by(i64::MAX - 1))?;
+                false
+            }
+        };
+        let uploader = Uploader::new(&self.bucket, &self.status, &objects, can_restore)?;
         Ok((cache, uploader))
     }
 
@@ -154,6 +182,8 @@ impl Sessions {
         let before = *next;
         *next = self.next_name(before).await?;
         Ok(match source {
+            // The archive has another history, which the next session reports.
+            Ok(header) if before > header.revision + 1 => false,
             Ok(header) => *next > before || *next == header.revision + 1,
             Err(error) => !error.is_rejection(),
         })

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_lite::future::or;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::archiver::Schedule;
 use super::changes::ChangeFile;
@@ -27,10 +27,19 @@ use crate::print::{Outcome, Printer};
 /// How often the cache is listed, and a failed request is retried.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the uploader checks that the last snapshot still exists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// For a change file, plus a second for each MiB, so that a dead connection is soon replaced. It
+/// doubles while it is too short.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT_MAX: Duration = Duration::from_secs(128);
 
 /// Why the uploads have stopped.
 pub enum Stop {
     Overtaken,
+    /// An object that the archive needs was deleted.
+    Incomplete,
     Failed(Failure),
 }
 
@@ -51,13 +60,16 @@ pub struct UploadStatus {
     pub failing_since: Cell<Option<Instant>>,
 }
 
-/// Two loops share this state, so that changes do not wait for a snapshot.
+/// Several loops share this state, so that changes do not wait for a snapshot.
 pub struct Uploader<'a> {
     bucket: &'a Bucket,
     status: &'a UploadStatus,
     cache: PathBuf,
     /// The name of the next change file: the last uploaded revision plus one, or 0.
     next: Cell<i64>,
+    /// The name of the one before it.
+    previous: Cell<Option<i64>>,
+    timeout: Cell<Duration>,
     /// No snapshot before this revision can restore the last one.
     chain_start: Cell<i64>,
     /// The numbers of the last files in the bucket, or 0.
@@ -76,13 +88,16 @@ impl<'a> Uploader<'a> {
         can_restore_end: bool,
     ) -> Result<Uploader<'a>, Failure> {
         let next = objects.next_name()?;
+        let snapshot = objects.snapshots.last().filter(|_| can_restore_end);
         Ok(Uploader {
             bucket,
             status,
             cache: objects.path().to_owned(),
             next: Cell::new(next),
-            chain_start: Cell::new(if can_restore_end { 1 } else { (next - 1).max(1) }),
-            snapshot: Cell::new(objects.snapshots.last().copied().unwrap_or(0)),
+            previous: Cell::new(objects.changes.last().copied()),
+            timeout: Cell::new(FIRST_TIMEOUT),
+            chain_start: Cell::new(1),
+            snapshot: Cell::new(snapshot.copied().unwrap_or(0)),
             users: Cell::new(objects.users.last().copied().unwrap_or(0)),
             has_unsaved_users: Cell::new(objects.unsaved_users().exists()),
         })
@@ -93,8 +108,7 @@ impl<'a> Uploader<'a> {
             loop {
                 self.status.waiting_since.set(Some(Instant::now()));
                 retry(&self.status.waiting_since, async || self.upload_changes().await).await?;
-                let can_restore = self.snapshot.get() >= self.chain_start.get();
-                self.status.restorable.set(can_restore.then(|| self.next.get() - 1));
+                self.status.restorable.set(self.restorable());
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -105,7 +119,23 @@ impl<'a> Uploader<'a> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        or(changes, snapshots).await
+        let checks = async {
+            let names = Files::of(&self.cache, Vec::new());
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                let snapshot = self.snapshot.get();
+                let found = self.bucket.has(&names.snapshot(snapshot)).await;
+                if snapshot > 0 && snapshot == self.snapshot.get() && matches!(found, Ok(false)) {
+                    return Err(Stop::Incomplete);
+                }
+            }
+        };
+        or(or(changes, snapshots), checks).await
+    }
+
+    /// The last uploaded revision, if the bucket has a snapshot from which it can be restored.
+    pub fn restorable(&self) -> Option<i64> {
+        (self.snapshot.get() >= self.chain_start.get()).then(|| self.next.get() - 1)
     }
 
     /// Waits until [`Uploader::run`] has uploaded all that it can.
@@ -133,18 +163,35 @@ impl<'a> Uploader<'a> {
             if !path.exists() {
                 return Ok(());
             }
-            // The name is free again if another archiver's file with it has expired.
-            let later = self.bucket.list(&format!("{:019}", self.next.get() + 1)).await?;
-            if !Files::of(&self.cache, later).changes.is_empty() {
-                return Err(Stop::Overtaken);
-            }
-            self.create(&path).await?;
             let file = ChangeFile::open(&path, true)?;
+            let limit = self.timeout.get() + Duration::from_secs(file.valid_bytes >> 20);
+            let Ok(outcome) = timeout(limit, self.append(&path)).await else {
+                self.timeout.update(|it| TIMEOUT_MAX.min(2 * it));
+                return Err(self.bucket.timed_out(&path).into());
+            };
+            outcome?;
+            self.timeout.update(|it| FIRST_TIMEOUT.max(it * 7 / 8));
+            self.previous.set(Some(self.next.get()));
             if file.first != self.next.get() {
                 self.chain_start.set(file.extent.last);
             }
             self.next.set(file.extent.last + 1);
         }
+    }
+
+    /// Creates the next change file, if the previous one is still the last. A free name does not
+    /// prove that, because another archiver's file with it may have expired.
+    async fn append(&self, path: &Path) -> Result<(), Stop> {
+        let previous = self.previous.get();
+        let listed = self.bucket.list(&format!("{:019}", previous.unwrap_or(0))).await?;
+        let found = Files::of(&self.cache, listed).changes;
+        if found.iter().any(|name| *name > self.next.get()) {
+            return Err(Stop::Overtaken);
+        }
+        if found.is_empty() && previous.is_some() {
+            return Err(Stop::Incomplete);
+        }
+        self.create(path).await
     }
 
     async fn upload_users(&self, names: &Files) -> Result<(), Stop> {

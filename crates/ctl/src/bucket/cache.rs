@@ -35,6 +35,18 @@ impl Cache {
         Ok(Cache { directory, _lock: lock })
     }
 
+    /// Makes an error about the content of a cached file name its object, which is under `url`.
+    pub fn name_object(mut failure: Failure, url: &Path) -> Failure {
+        if let Failure::Corrupt { path, .. }
+        | Failure::Newer { path, .. }
+        | Failure::NotABackup { path, .. } = &mut failure
+            && path.to_string_lossy().contains(PREFIX)
+        {
+            *path = url.join(path.file_name().unwrap_or_default());
+        }
+        failure
+    }
+
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
