@@ -81,6 +81,8 @@ impl LeaderTransfer {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
+            // Once it has begun, it would end with a leader that nobody has asked for.
+            && to.is_none_or(|to| !core.lanes[0].is_silent(to))
             && successor(core, is_full, to, false).is_some()
         {
             let deadline_ms = core.now_ms() + core.timeouts.drain_ms;

@@ -51,6 +51,8 @@ pub struct Priorities {
     choice: Option<Choice>,
     /// Until when this member is an operator's choice.
     chosen_until_ms: u64,
+    /// When this member last made a choice, or heard that it is one.
+    choice_seen_ms: u64,
 }
 
 struct Report {
@@ -75,7 +77,10 @@ impl Priorities {
         let now_ms = core.now_ms();
         let unready_ms = self.reports.get(&from).map_or(now_ms, |report| report.unready_ms);
         self.reports.insert(from, Report { priority, received_ms: now_ms, unready_ms });
-        self.chosen_until_ms = self.chosen_until_ms.max(now_ms + chosen_ms.min(SETTLED_MS));
+        if chosen_ms > 0 {
+            self.chosen_until_ms = now_ms + chosen_ms.min(SETTLED_MS);
+            self.choice_seen_ms = now_ms;
+        }
     }
 
     /// Restarts the wait for a member whose process has exited.
@@ -111,6 +116,7 @@ impl Priorities {
             self.chosen_until_ms = until_ms;
         }
         self.choice = Some(Choice { member, until_ms });
+        self.choice_seen_ms = core.now_ms();
         self.report_due_ms = 0;
     }
 
@@ -124,6 +130,13 @@ impl Priorities {
             }
             self.leader = leader;
             self.leader_since_ms = core.now_ms();
+        }
+        // If the chosen member does not lead by now, the operator has got an error.
+        if core.now_ms() >= self.choice_seen_ms + core.timeouts.request_ms {
+            self.choice.take_if(|choice| Some(choice.member) != leader);
+            if leader != Some(core.members.id) {
+                self.chosen_until_ms = 0;
+            }
         }
         if core.now_ms() >= self.leader_since_ms + SETTLED_MS {
             self.attempts.retain(|it, _| Some(*it) != leader && core.members.is_voter(*it));
