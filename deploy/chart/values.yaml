@@ -1,4 +1,4 @@
-# 1, 3 or 5. `helm upgrade` resizes the cluster; `helm rollback` and `kubectl scale` do not.
+# 1, 3 or 5. `helm upgrade` resizes the cluster.
 members: 3
 
 # The prefix of all names. By default it is the release's name, or RELEASE-cored in a subchart.
@@ -65,6 +65,7 @@ backup:
   # s3://BUCKET/PREFIX. No other cluster may use it, except one that was restored from it in place of this one.
   url: ""
   keep: 7d
+  # Also for the jobs that resize the cluster.
   resources:
     requests: { cpu: 10m, memory: 64Mi }
   # Without a URL, archives to a volume. That needs space for nine snapshots and all writes of eight days.

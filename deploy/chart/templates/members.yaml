@@ -12,6 +12,9 @@ metadata:
   labels: {{- include "cored.labels" . | nindent 4 }}
 data:
   ROSTER: {{ include "cored.roster" . }}
+  {{- with .Values.restore.url }}
+  RESTORE_URL: {{ . | quote }}
+  {{- end }}
   {{- range $slots }}
   FLAG_{{ . }}: {{ if lt . (len $flags) }}{{ index $flags . | quote }}{{ else }}--membership=auto{{ end }}
   {{- end }}
@@ -68,7 +71,7 @@ spec:
           {{- include "cored.container" . | nindent 10 }}
           command: [coredctl, snapshot, restore, --bootstrap]
           args:
-            - {{ printf "--archive=%s" .Values.restore.url | quote }}
+            - --archive=$(RESTORE_URL)
             {{- include "cored.memberFlags" . | nindent 12 }}
             {{- if .Values.s3.keySecret }}
             - --key-file=/etc/cored-backup/key

@@ -1,15 +1,31 @@
-{{- $installed := int (include "cored.installed" .) }}
-{{- if and $installed (ne $installed (int .Values.members)) }}
-{{- $shrinks := gt $installed (int .Values.members) }}
-{{- $down := include "cored.down" . | fromJsonArray }}
-{{- if and $shrinks $down }}
-{{- fail (printf "The cluster cannot shrink while a member that stays is not ready: %s" (join ", " $down)) }}
+{{/* A pod that applies the roster. Takes a list of the root context and a flag. */}}
+{{- define "cored.applyRoster" -}}
+{{- $flag := last . }}
+{{- with first . -}}
+# Omits the members' labels, so that their services do not select this pod.
+spec:
+  {{- include "cored.pod" . | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - name: resize
+      {{- include "cored.container" . | nindent 6 }}
+      command: [coredctl, member, apply, {{ include "cored.roster" . | quote }}, {{ $flag }}]
+      resources: {{- toYaml .Values.backup.resources | nindent 8 }}
+      env: {{- include "cored.clientVariables" . | nindent 8 }}
+      volumeMounts: {{- include "cored.mounts" . | nindent 8 }}
+  volumes: {{- include "cored.volumes" . | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{- if gt (int (include "cored.installed" .)) (int .Values.members) }}
+{{- with include "cored.down" . | fromJsonArray }}
+{{- fail (printf "The cluster cannot shrink while a member that stays is not ready: %s" (join ", " .)) }}
 {{- end }}
 # Runs before the number of pods changes, so that no pod of a voter is deleted. If it fails, so does the upgrade.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "cored.name" . }}-resize
+  name: {{ include "cored.name" . }}-shrink
   labels: {{- include "cored.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-upgrade
@@ -18,16 +34,15 @@ spec:
   backoffLimit: 2
   # Less than Helm's timeout, so that it does not run after the upgrade has failed.
   activeDeadlineSeconds: 240
-  template:
-    # Omits the members' labels, so that their services do not select this pod.
-    spec:
-      {{- include "cored.pod" . | nindent 6 }}
-      restartPolicy: Never
-      containers:
-        - name: resize
-          {{- include "cored.container" . | nindent 10 }}
-          command: [coredctl, member, apply, {{ include "cored.roster" . | quote }}{{ if $shrinks }}, --wait{{ end }}]
-          env: {{- include "cored.clientVariables" . | nindent 12 }}
-          volumeMounts: {{- include "cored.mounts" . | nindent 12 }}
-      volumes: {{- include "cored.volumes" . | nindent 8 }}
+  template: {{- include "cored.applyRoster" (list . "--wait") | nindent 4 }}
+---
 {{- end }}
+# Makes the membership follow `members`, however they came to differ. It is no hook, because an upgrade must be able to repair
+# a cluster without a quorum. A job cannot be changed, so each revision has its own.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "cored.name" . }}-roster-{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 5 }}
+  labels: {{- include "cored.labels" . | nindent 4 }}
+spec:
+  template: {{- include "cored.applyRoster" (list . "--command-timeout=1h") | nindent 4 }}
