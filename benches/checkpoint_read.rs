@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cored_store::mvcc::build::{Build, MemorySink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Contents, Source, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Contents, ValueSettings,
 };
 use cored_store::mvcc::{Store, VersionRef};
 use cored_store::types::{KeyRange, LeaseId, Revision};
@@ -41,7 +41,7 @@ fn build(store: &Store, settings: &ValueSettings, memory: &mut MemorySink) -> Co
 
 fn loader<'a>(
     contents: &Contents,
-    file: &Arc<dyn Source>,
+    file: &Arc<dyn CheckpointFile>,
     settings: &'a ValueSettings,
 ) -> CheckpointLoader<'a> {
     let at = Revision(KEYS as i64 + 2);
@@ -66,7 +66,7 @@ fn scan(checkpoint: &Checkpoint, start: &[u8], at: Revision, limit: usize) -> us
 fn reads(c: &mut Criterion) {
     let (settings, mut memory) = (ValueSettings::default(), sink(320 << 20));
     let contents = build(&frozen(KEYS), &settings, &mut memory);
-    let file: Arc<dyn Source> = Arc::new(memory.bytes);
+    let file: Arc<dyn CheckpointFile> = Arc::new(memory.bytes);
     let checkpoint = loader(&contents, &file, &settings).finish().expect("intact");
     println!(
         "{} blocks, {} bytes for {}",

@@ -22,7 +22,7 @@ use std::thread;
 
 use bytes::Bytes;
 use cored_api::BoxFuture;
-use cored_api::services::backup::{Backup, Source};
+use cored_api::services::backup::{Backup, BackupProvider};
 use cored_api::status::Status;
 use cored_disk::backup::bbolt::{Layout, Writer};
 use cored_disk::backup::{self, etcd};
@@ -150,7 +150,7 @@ impl Backups {
     }
 }
 
-impl Source for Backups {
+impl BackupProvider for Backups {
     fn open(&self, format: Format) -> BoxFuture<'_, io::Result<Box<dyn Backup>>> {
         Box::pin(self.begin(format))
     }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Instant;
 
 use cored_conditions::{Finding, Kind, of_member};
-use cored_engine::{Input, LoadId};
+use cored_engine::{Input, ValueReadId};
 use cored_metrics::CoreMetrics;
 use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
@@ -19,8 +19,8 @@ use super::worker::yield_to_cores;
 use crate::allocator;
 
 /// A read with the time at which it was requested, and its result.
-type Job = (LoadId, Instant, ValueRead);
-type Completion = (LoadId, Instant, Option<HeldValues>);
+type Job = (ValueReadId, Instant, ValueRead);
+type Completion = (ValueReadId, Instant, Option<HeldValues>);
 
 pub(crate) struct Readers {
     jobs: (Sender<Job>, Arc<Mutex<Receiver<Job>>>),
@@ -38,7 +38,7 @@ impl Readers {
         Readers { jobs, completions: mpsc::channel(), wake, threads: 0, in_flight: 0 }
     }
 
-    pub(crate) fn submit(&mut self, id: LoadId, read: ValueRead) {
+    pub(crate) fn submit(&mut self, id: ValueReadId, read: ValueRead) {
         self.in_flight += 1;
         if self.threads < self.in_flight {
             match self.start_thread() {

@@ -67,7 +67,7 @@ use cored_config::{
     Config, ETCD_VERSION, INITIAL_CORRUPT_CHECK, UNUSABLE_DATA_VARIABLE, Url, VERSION,
 };
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::checkpoints::transfer::Source;
+use cored_disk::checkpoints::transfer::CheckpointSender;
 use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
 use cored_disk::disk_reserve::DiskReserve;
@@ -307,7 +307,7 @@ fn start_background(
 
 fn start_links(
     shared: &Shared,
-    source: Source,
+    source: CheckpointSender,
     listeners: Vec<cored_peer::Listener>,
     tls: &Arc<Tls>,
     bell: CoreWaker<CoreMessage>,

@@ -6,7 +6,7 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a core reads a missing value itself",
         rule: "R17",
-        file: "crates/store/src/mvcc/loads.rs",
+        file: "crates/store/src/mvcc/value_reads.rs",
         replace: "let found = checkpoint.cache().get(value.id());",
         with: "let found = checkpoint.reader().read(&value).ok().map(|it| Arc::from(&it[..]));",
     },
@@ -20,14 +20,14 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a read responds without its missing values",
         rule: "R17",
-        file: "crates/engine/src/engine/core/loads.rs",
+        file: "crates/engine/src/engine/core/value_reads.rs",
         replace: "Some(missing) => Attempt::Missing(found, missing),",
         with: "Some(_) => Attempt::Done(found),",
     },
     Mutant {
         name: "an operation whose read has failed gets no response",
         rule: "R17",
-        file: "crates/engine/src/engine/core/loads.rs",
+        file: "crates/engine/src/engine/core/value_reads.rs",
         replace: "parked.in_flight == 0 && parked.unsent.is_empty()",
         with: "parked.in_flight == 0 && parked.unsent.is_empty() && parked.held.is_some()",
     },
@@ -59,14 +59,14 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a leader whose reads stall keeps leading",
         rule: "R17",
         file: "crates/engine/src/engine/reports.rs",
-        replace: "if core.loads.take_progress() {",
+        replace: "if core.value_reads.take_progress() {",
         with: "if true {",
     },
     Mutant {
         name: "a write that waits for a value outlives its epoch",
         rule: "R17",
         file: "crates/engine/src/engine/dispatch/role_change.rs",
-        replace: "self.core.loads.leave();",
+        replace: "self.core.value_reads.leave();",
         with: "",
     },
     Mutant {

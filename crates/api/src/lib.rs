@@ -63,7 +63,7 @@ use admission::timing::SlowFilter;
 use auth::passwords::Passwords;
 use auth::tokens::{Issuer, SignedToken, TokenCache};
 use request_queue::RequestQueue;
-use services::backup::Source;
+use services::backup::BackupProvider;
 use shares::response_memory::Account;
 use status::{Code, Status};
 use stream::Requests;
@@ -166,7 +166,7 @@ pub struct Api {
     queue: Rc<RequestQueue>,
     tokens: TokenCache,
     /// Provides backups. If `None`, `Snapshot` returns `Unimplemented`.
-    source: Option<Rc<dyn Source>>,
+    source: Option<Rc<dyn BackupProvider>>,
     metrics: Arc<cored_metrics::CoreMetrics>,
     slow_filter: Cell<SlowFilter>,
 }
@@ -175,7 +175,7 @@ impl Api {
     pub fn new(
         settings: Settings,
         queue: Rc<RequestQueue>,
-        source: Option<Rc<dyn Source>>,
+        source: Option<Rc<dyn BackupProvider>>,
         metrics: Arc<cored_metrics::CoreMetrics>,
     ) -> Rc<Api> {
         let tokens = TokenCache::new(Arc::clone(&settings.issuer), settings.cached_tokens_max);

@@ -63,7 +63,7 @@ impl From<Error> for EarlyExit {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Source {
+enum Provenance {
     Default,
     File,
     Environment,
@@ -72,7 +72,7 @@ enum Source {
 
 /// The values of all flags, with validated syntax.
 #[derive(Debug)]
-pub(super) struct Values(BTreeMap<&'static str, (String, Source)>);
+pub(super) struct Values(BTreeMap<&'static str, (String, Provenance)>);
 
 impl Values {
     pub(super) fn text(&self, flag: &str) -> &str {
@@ -97,7 +97,7 @@ impl Values {
     /// explicit.
     pub(super) fn list(&self, flag: &str) -> Vec<String> {
         match &self.0[flag] {
-            (text, Source::File) => {
+            (text, Provenance::File) => {
                 text.split_terminator(file::ITEM_END).map(str::to_owned).collect()
             }
             (text, _) => {
@@ -107,12 +107,12 @@ impl Values {
     }
 
     pub(super) fn is_set(&self, flag: &str) -> bool {
-        self.0[flag].1 != Source::Default
+        self.0[flag].1 != Provenance::Default
     }
 
     /// Whether the flag was set on the command line or in the environment.
     pub(super) fn is_given(&self, flag: &str) -> bool {
-        matches!(self.0[flag].1, Source::Environment | Source::CommandLine)
+        matches!(self.0[flag].1, Provenance::Environment | Provenance::CommandLine)
     }
 }
 
@@ -151,7 +151,7 @@ pub fn read(
 }
 
 fn defaults() -> Values {
-    let default = |flag: &Flag| (flag.name, (flag.default.to_owned(), Source::Default));
+    let default = |flag: &Flag| (flag.name, (flag.default.to_owned(), Provenance::Default));
     Values(FLAGS.iter().chain([&CLIENT_ALLOWED_CN]).map(default).collect())
 }
 
@@ -196,7 +196,7 @@ fn configuration_file(
     notices: &mut Vec<Notice>,
 ) -> Result<Vec<IgnoredSetting>, Error> {
     let file::Content { settings, ignored } = file::read(&path)?;
-    values.0.extend(settings.into_iter().map(|(flag, it)| (flag, (it.text, Source::File))));
+    values.0.extend(settings.into_iter().map(|(flag, it)| (flag, (it.text, Provenance::File))));
     notices.push(Notice {
         level: Level::Info,
         text: "loaded server configuration, other configuration command line flags and environment \
@@ -227,7 +227,7 @@ fn command_line(
             let line = format!("invalid {kind} {text:?} for {article}-{name}: {reason}");
             return Err(usage(&line));
         }
-        values.0.insert(flag.name, (text, Source::CommandLine));
+        values.0.insert(flag.name, (text, Provenance::CommandLine));
     }
     if let Some(rest) = matches.get_many::<String>("rest").and_then(|mut rest| rest.next()) {
         return Err(Error::NotAFlag(rest.clone()).into());
@@ -373,7 +373,7 @@ fn variables(
                         key: "variable",
                         value: format!("{variable}={}", flag.shown(&value)),
                     });
-                    values.0.insert(flag.name, (value, Source::Environment));
+                    values.0.insert(flag.name, (value, Provenance::Environment));
                     continue;
                 }
             },

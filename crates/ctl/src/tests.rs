@@ -12,7 +12,7 @@ use cored_engine::replay::CheckpointState;
 use cored_store::format_version::Release;
 use cored_store::mvcc::build::{BulkBuild, MemorySink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, FileId, Format as CheckpointFormat, Source, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, FileId, Format as CheckpointFormat, ValueSettings,
 };
 use cored_store::redo::Auth;
 use cored_store::types::{KeyRange, Revision};
@@ -82,7 +82,7 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
 
 /// Loads a checkpoint, given the content of each file.
 fn load(manifest: &Manifest, read: impl Fn(FileId) -> Vec<u8>) -> Checkpoint {
-    let open = |file| Ok(Arc::new(read(file)) as Arc<dyn Source>);
+    let open = |file| Ok(Arc::new(read(file)) as Arc<dyn CheckpointFile>);
     let settings = ValueSettings::default();
     let loader =
         CheckpointLoader::new(manifest.at, manifest.contents.clone(), (&settings, None), &open);

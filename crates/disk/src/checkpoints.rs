@@ -23,7 +23,8 @@ use cored_engine::CheckpointBuild;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Corruption, FileId, Format, ReadError, Source, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Corruption, FileId, Format, ReadError,
+    ValueSettings,
 };
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::DecodeError;
@@ -121,7 +122,7 @@ pub struct Checkpoints {
     next: u64,
     settings: ValueSettings,
     /// Files that only earlier checkpoints use. They must not be truncated while those exist.
-    retired: BTreeMap<FileId, Weak<dyn Source>>,
+    retired: BTreeMap<FileId, Weak<dyn CheckpointFile>>,
     /// The segments that an interrupted copy has completed.
     copied: transfer::CopiedSegments,
     hurry: ThrottleOverride,
@@ -345,7 +346,7 @@ impl Checkpoints {
         )
     }
 
-    fn open_file(&self, file: FileId) -> io::Result<Arc<dyn Source>> {
+    fn open_file(&self, file: FileId) -> io::Result<Arc<dyn CheckpointFile>> {
         DirectFile::open(&*self.fs, &self.file(file))
     }
 

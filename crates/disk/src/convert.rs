@@ -29,7 +29,7 @@ use super::restore::{InitialState, restore_as};
 use super::{checkpoints, files, sizing};
 use crate::Error;
 use crate::backup::etcd::Snapshot;
-use source::Source;
+use source::EtcdDirectory;
 
 /// The staging directory inside `member`, where the new files are built.
 const STAGING: &str = "converting";
@@ -47,7 +47,7 @@ pub fn convert(config: &Config) -> Result<(), Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
     let staging = member.join(STAGING);
     if data_dir::has_etcd_db(&member) {
-        let source = Source::lock(config)?;
+        let source = EtcdDirectory::lock(config)?;
         prepare(config, &source).inspect_err(|_| {
             // Ignore a failed cleanup, so that the error from `prepare` is reported.
             let _ = fs::remove_dir_all(&staging);
@@ -70,7 +70,7 @@ pub fn convert(config: &Config) -> Result<(), Error> {
     }
 }
 
-fn prepare(config: &Config, source: &Source) -> Result<(), Error> {
+fn prepare(config: &Config, source: &EtcdDirectory) -> Result<(), Error> {
     let corrupt = |error| rejected(config, format!("{DB}: {error}"));
     let snapshot = Snapshot::open(source.db()).map_err(corrupt)?;
     let members = source.members(&snapshot, config)?;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use cored_net::fair_queue::{FairQueue, Source};
+use cored_net::fair_queue::{ClientAddress, FairQueue};
 use cored_net::tcp::last_data;
 
 /// Eviction starts when this many connection slots remain (or a sixteenth of the limit, if less),
@@ -51,13 +51,13 @@ struct Connections {
     /// limits.
     served: HashMap<u64, ServedConnection>,
     /// The keys of `served` by address, ordered by last known activity.
-    silent: FairQueue<Source, Reverse<(Instant, u64)>, ()>,
+    silent: FairQueue<ClientAddress, Reverse<(Instant, u64)>, ()>,
     logged: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct ServedConnection {
-    source: Source,
+    source: ClientAddress,
     /// The last known activity, which is part of this connection's key in `silent`.
     since: Instant,
     socket: RawFd,
@@ -70,7 +70,7 @@ pub(super) struct Admission {
     /// The open-connection counter of this connection's core.
     core: Arc<AtomicUsize>,
     number: u64,
-    source: Source,
+    source: ClientAddress,
 }
 
 impl ConnectionTracker {
@@ -87,7 +87,7 @@ impl ConnectionTracker {
     /// one first. Returns `None` if that fails.
     pub(super) fn admit(
         self: &Arc<ConnectionTracker>,
-        source: Source,
+        source: ClientAddress,
         core: &Arc<AtomicUsize>,
     ) -> Option<Admission> {
         let mut connections = self.connections();
@@ -162,7 +162,7 @@ impl Connections {
         }
     }
 
-    fn log(&mut self, source: Source, silent: Duration) {
+    fn log(&mut self, source: ClientAddress, silent: Duration) {
         if self.logged.is_some_and(|logged| logged.elapsed() < LOG_INTERVAL) {
             return;
         }
@@ -221,7 +221,7 @@ mod tests {
         let (open, core) = (ConnectionTracker::new(1000), Arc::default());
         let connect = || {
             let (client, server) = UnixStream::pair().expect("descriptors");
-            let admission = open.admit(Source::from(None), &core)?;
+            let admission = open.admit(ClientAddress::from(None), &core)?;
             Some((client, admission.watch(server.as_raw_fd()), server))
         };
         let mut connections: Vec<_> = (0..40).map(|_| connect().expect("few")).collect();

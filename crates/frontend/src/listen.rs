@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use atomic_waker::AtomicWaker;
-use cored_net::fair_queue::{ConnectionRate, Source};
+use cored_net::fair_queue::{ClientAddress, ConnectionRate};
 use cored_net::tls::{self, Handshakes, Priority};
 
 use super::FrontLimits;
@@ -165,7 +165,7 @@ impl Shared {
         handshakes: Option<&Handshakes>,
     ) {
         let core = self.placement.for_new(Instant::now());
-        let source = Source::from(stream.peer_addr().ok());
+        let source = ClientAddress::from(stream.peer_addr().ok());
         let Some(admission) = self.open.admit(source, &self.placement.open[core]) else { return };
         let (shared, offer) = (Arc::clone(self), listener.offer);
         let hand_off = move |stream, session| {

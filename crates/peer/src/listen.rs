@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_handshake::{Applicant, CHECKPOINT, CORES_MAX, JOIN};
-use cored_net::fair_queue::Source;
+use cored_net::fair_queue::ClientAddress;
 use cored_net::tls::{self, Handshakes, Priority, Session};
 use cored_store::format_version::Release;
 use socket2::SockRef;
@@ -82,7 +82,7 @@ pub(super) struct Acceptor {
     sockets: Vec<TcpListener>,
     service: Service,
     is_closed: AtomicBool,
-    greeting: Arc<ConnectionLimit<Source>>,
+    greeting: Arc<ConnectionLimit<ClientAddress>>,
     /// Checkpoint transfers, by requesting member ID.
     copies: Arc<ConnectionLimit<u64>>,
     /// The session ID from each peer's latest hello. A change means that the peer has restarted.
@@ -199,7 +199,7 @@ impl Acceptor {
         &self,
         socket: TcpStream,
         session: Option<Box<Session>>,
-        place: ConnectionSlot<Source>,
+        place: ConnectionSlot<ClientAddress>,
         member: &mut u64,
     ) -> Result<(), Error> {
         let mut connection = Connection::new(socket, session, self.list.timeouts)?;

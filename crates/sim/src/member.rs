@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use cored_disk::Error;
 use cored_disk::checkpoints::Checkpoints;
-use cored_disk::checkpoints::transfer::{Senders, Source};
+use cored_disk::checkpoints::transfer::{CheckpointSender, Senders};
 use cored_disk::data_dir::Identity;
 use cored_disk::logs::{CoreLog, Logs};
 use cored_engine::lane::LogRecord;
 use cored_engine::order::Order;
 use cored_engine::request::{Request, RequestId};
 use cored_engine::{
-    CoreMessage, Effect, Effects, Engine, EngineSettings, Input, LoadId, Memory, Pressure,
+    CoreMessage, Effect, Effects, Engine, EngineSettings, Input, Memory, Pressure, ValueReadId,
 };
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -53,7 +53,7 @@ pub(super) struct Core {
     pub(super) inputs: VecDeque<Input>,
     pub(super) inbox: VecDeque<(CoreId, CoreMessage)>,
     /// The reads of values that its disk has yet to carry out.
-    pub(super) reads: Vec<(LoadId, ValueRead)>,
+    pub(super) reads: Vec<(ValueReadId, ValueRead)>,
     pub(super) woken: bool,
     /// The IDs of the requests to this core. As in the server, its engine knows them by numbers that
     /// restart with the process: request `n` is at index `n - 1`.
@@ -207,7 +207,7 @@ pub(super) struct Member {
     pub(super) jobs: VecDeque<Job>,
     pub(super) senders: Senders,
     /// The peer whose checkpoint the next startup copies if its own index is corrupt.
-    pub(super) repair_source: Option<Source>,
+    pub(super) repair_source: Option<CheckpointSender>,
     pub(super) sizes: Sizes,
     pub(super) clock: Clock,
     pub(super) is_full: bool,

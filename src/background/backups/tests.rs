@@ -25,7 +25,7 @@ fn checkpoint(change: impl FnOnce(&mut Vec<u8>)) -> LatestCheckpoint {
     }
     let contents = builder.finish().expect("memory");
     change(&mut memory.bytes);
-    let file: Arc<dyn checkpoint::Source> = Arc::new(memory.bytes);
+    let file: Arc<dyn checkpoint::CheckpointFile> = Arc::new(memory.bytes);
     let (at, settings) = (Revision(1 + 2 * KEYS), ValueSettings::default());
     let loader =
         CheckpointLoader::new(at, contents.clone(), (&settings, None), &|_| Ok(file.clone()));

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
 
-use cored_net::fair_queue::{FairQueue, Source};
+use cored_net::fair_queue::{ClientAddress, FairQueue};
 use futures_channel::oneshot;
 use futures_lite::future;
 
@@ -55,7 +55,7 @@ impl Logins {
 
     fn add(&self, client: Option<SocketAddr>, sender: oneshot::Sender<()>) -> Entry<'_> {
         let port = client.map(|client| client.port().to_string()).unwrap_or_default();
-        let owners = [Source::from(client).to_string(), port];
+        let owners = [ClientAddress::from(client).to_string(), port];
         let InProgress { logins, last } = &mut *self.lock();
         *last += 1;
         logins.add(&owners, *last, sender);

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::{Condvar, Mutex, MutexGuard};
 
-use cored_net::fair_queue::{FairQueue, Source};
+use cored_net::fair_queue::{ClientAddress, FairQueue};
 
 /// User names are truncated to this length, because the client chooses them.
 const USER_BYTES_MAX: usize = 64;
@@ -28,7 +28,7 @@ impl<J> WorkQueue<J> {
     /// Queues a job. Returns one that is rejected to make room for it, possibly the same.
     pub(crate) fn add(&self, user: &str, client: Option<SocketAddr>, job: J) -> Option<J> {
         let owners = [
-            Source::from(client).to_string(),
+            ClientAddress::from(client).to_string(),
             user[..user.floor_char_boundary(USER_BYTES_MAX)].to_owned(),
             client.map(|client| client.port().to_string()).unwrap_or_default(),
         ];

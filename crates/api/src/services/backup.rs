@@ -1,6 +1,6 @@
 //! `Maintenance.Snapshot`: streams a backup the way etcd does, so that `etcdctl snapshot save`
 //! works. Each response carries a blob of at most 32 KiB and the number of remaining bytes. A final
-//! blob holds the SHA-256 of all earlier ones. The bytes come from a [`Source`].
+//! blob holds the SHA-256 of all earlier ones. The bytes come from a [`BackupProvider`].
 
 use std::io;
 
@@ -20,7 +20,7 @@ use crate::{Api, BoxFuture, ETCD_CLUSTER_VERSION, encode};
 const BLOB_BYTES: usize = 32 << 10;
 
 /// Provides backups from the member's latest checkpoint, or from memory in tests.
-pub trait Source {
+pub trait BackupProvider {
     /// Opens the latest backup. It stays readable even if a newer checkpoint replaces it.
     ///
     /// Fails if there is no backup, or too many are open.

@@ -26,7 +26,7 @@ use std::rc::{Rc, Weak};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cored_net::fair_queue::Source;
+use cored_net::fair_queue::ClientAddress;
 use cored_store::pool::{Account, Pool};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -76,7 +76,7 @@ impl<T> Pools<T> {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum OwnerKey {
-    Address(Source),
+    Address(ClientAddress),
     User(Arc<str>),
     Strangers,
 }

@@ -25,7 +25,7 @@ use crate::auth::sessions::Sessions;
 use crate::auth::tokens::Issuer;
 use crate::http::endpoints::Page;
 use crate::request_queue::{Identity, Inbox, RequestQueue};
-use crate::services::backup::Source;
+use crate::services::backup::BackupProvider;
 use crate::status::Status;
 use crate::stream::{Requests, Responses, pair};
 use crate::{Api, Caller, Response, Settings};
@@ -112,11 +112,11 @@ impl World {
     }
 
     /// A member with a backup source.
-    pub fn with_source(source: Option<Rc<dyn Source>>) -> World {
+    pub fn with_source(source: Option<Rc<dyn BackupProvider>>) -> World {
         World::make(settings(), source)
     }
 
-    fn make(settings: Settings, source: Option<Rc<dyn Source>>) -> World {
+    fn make(settings: Settings, source: Option<Rc<dyn BackupProvider>>) -> World {
         let queue = RequestQueue::new(IDENTITY);
         queue.publish(|view| {
             view.term = TERM;

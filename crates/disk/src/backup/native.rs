@@ -9,7 +9,8 @@ use bytes::Bytes;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_store::mvcc::build::{BulkBuild, Sink};
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Contents, Corruption, Format, ReadError, Source, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Contents, Corruption, Format, ReadError,
+    ValueSettings,
 };
 use cored_store::mvcc::{Digest, VersionRef, push_record};
 use cored_store::redo::DecodeError;
@@ -61,7 +62,7 @@ impl From<ReadError> for Error {
 /// Is read without copying, because the blocks of an old backup contain all values.
 struct MappedFile(Bytes);
 
-impl Source for MappedFile {
+impl CheckpointFile for MappedFile {
     fn len_bytes(&self) -> u64 {
         self.0.len() as u64
     }
@@ -83,7 +84,7 @@ impl Snapshot {
         }
         let Manifest { control, at, compacted, contents, .. } = manifest;
         let backup = Backup::of_control(&control, at, compacted)?;
-        let source: Arc<dyn Source> = Arc::new(MappedFile(file.clone()));
+        let source: Arc<dyn CheckpointFile> = Arc::new(MappedFile(file.clone()));
         let settings = ValueSettings::default();
         let checkpoint =
             CheckpointLoader::new(at, contents, (&settings, None), &|_| Ok(source.clone()))?

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::checkpoint_format::ALIGN_BYTES;
 use cored_store::mvcc::checkpoint::{
-    BlockRef, Checkpoint, Contents, Corruption, CorruptionKind, FileId, ReadError, SegmentRef,
-    Source,
+    BlockRef, Checkpoint, CheckpointFile, Contents, Corruption, CorruptionKind, FileId, ReadError,
+    SegmentRef,
 };
 
 use crate::file_system::{Access, Advice, File, FileSystem};
@@ -132,7 +132,7 @@ pub(super) struct DirectFile {
 }
 
 impl DirectFile {
-    pub(super) fn open(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn Source>> {
+    pub(super) fn open(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn CheckpointFile>> {
         let file = fs.open(path, Access::Read)?;
         // In case the file system ignores `O_DIRECT`.
         file.advise(Advice::ReadFromDisk);
@@ -141,7 +141,7 @@ impl DirectFile {
     }
 }
 
-impl Source for DirectFile {
+impl CheckpointFile for DirectFile {
     fn len_bytes(&self) -> u64 {
         self.len_bytes
     }

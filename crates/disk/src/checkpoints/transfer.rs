@@ -47,7 +47,7 @@ mod upload;
 
 use request::{LOST_BYTES_MAX, SegmentCopy};
 pub use request::{Purpose, Request};
-pub use upload::{BUILD_TIMEOUT_MS, Source, Upload, UploadStep};
+pub use upload::{BUILD_TIMEOUT_MS, CheckpointSender, Upload, UploadStep};
 
 /// How much of a segment is received and written in one step.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -23,16 +23,16 @@ use crate::checkpoints;
 use crate::data_dir::{self, DB, IDENTITY, SNAP};
 
 /// A locked etcd data directory. etcd cannot start on it while this value lives.
-pub(super) struct Source {
+pub(super) struct EtcdDirectory {
     db: Mmap,
     segments: Vec<wal::Segment>,
     _lock: FileLock,
 }
 
-impl Source {
+impl EtcdDirectory {
     /// Fails with [`Error::Locked`] if etcd is running, and with [`Error::Etcd`] if the
     /// directory cannot be converted.
-    pub(super) fn lock(config: &Config) -> Result<Source, Error> {
+    pub(super) fn lock(config: &Config) -> Result<EtcdDirectory, Error> {
         let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
         let path = member.join(DB);
         let lock = data_dir::lock_db(&member)?;
@@ -59,7 +59,7 @@ impl Source {
         } else {
             // SAFETY: etcd and its tools change the file only while they hold its lock.
             let db = unsafe { Mmap::map(lock.file()) }.map_err(Error::directory(&path))?;
-            return Ok(Source { db, segments, _lock: lock });
+            return Ok(EtcdDirectory { db, segments, _lock: lock });
         };
         Err(rejected(config, why))
     }
@@ -69,7 +69,7 @@ impl Source {
     }
 
     /// Returns the membership of the converted cluster. `snapshot` must have been read from
-    /// [`Source::db`]. All IDs are etcd's, except the cluster ID of a restored multi-member
+    /// [`EtcdDirectory::db`]. All IDs are etcd's, except the cluster ID of a restored multi-member
     /// cluster. Fails with [`Error::Etcd`] if the database may be missing data.
     pub(super) fn members(
         &self,

@@ -98,7 +98,7 @@ pub use peer_message::{Frontier, InvalidMessage, NeedsCheckpoint, PeerMessage, R
 pub use stats::CoreStats;
 pub use turn::{
     Application, BackgroundWork, CheckpointBuild, Decision, Effect, Effects, EngineSettings, Input,
-    Invitation, LoadId, LogEvent, MembershipChange, Memory, Pressure, Setup, Step,
+    Invitation, LogEvent, MembershipChange, Memory, Pressure, Setup, Step, ValueReadId,
 };
 
 /// The reported size of an empty store. As in etcd, it is not 0, because scripts divide by it and
@@ -233,7 +233,7 @@ impl Engine {
                 self.coordinate(|it, _| _ = it.releases.insert(member, release));
             }
             Input::Persisted(turn) => self.log.persisted(core, turn, fx),
-            Input::Read(id, values) => core.loads.read_done(id, values),
+            Input::Read(id, values) => core.value_reads.read_done(id, values),
             Input::Tick { logged_bytes, busy_us } => {
                 self.reports.busy_us += busy_us;
                 self.growth.logged(logged_bytes);
@@ -275,7 +275,7 @@ impl Engine {
         if self.core.is_stopping() && self.is_finished() {
             self.log.end(&mut self.core, fx);
         }
-        self.core.loads.schedule(&self.core.limits, fx);
+        self.core.value_reads.schedule(&self.core.limits, fx);
         self.core.events_sent(fx);
         self.reports.usage(&mut self.core);
         self.core.lanes.deactivate_settled();
@@ -283,7 +283,7 @@ impl Engine {
         // watermark may already have reached it. Reads of keys that just moved here may also be
         // pending.
         let is_settled =
-            self.update_awaited() && self.work.is_empty() && !self.core.loads.has_ready();
+            self.update_awaited() && self.work.is_empty() && !self.core.value_reads.has_ready();
         let has_entries = self.coordinator.as_ref().is_some_and(|it| it.follower.has_new_entries);
         if !is_settled || self.has_batch() || has_entries || self.core.replies.has_drained() {
             self.core.want_turn();
@@ -432,7 +432,7 @@ impl Engine {
             && self.log.is_idle()
             && self.backpressure.is_empty()
             && self.work.is_empty()
-            && self.core.loads.is_empty()
+            && self.core.value_reads.is_empty()
             && self.forwarding.can_exit(&self.core)
             && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
     }

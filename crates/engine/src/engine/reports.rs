@@ -34,7 +34,7 @@ impl Reports {
     /// tick of each second. Returns whether this is that tick.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         // A transaction that waits for a value can block all writes, and then none reveals a stall.
-        if core.loads.take_progress() {
+        if core.value_reads.take_progress() {
             core.order.activity().note_tick(core.id);
         }
         if core.now_ms() < self.load_due_ms {

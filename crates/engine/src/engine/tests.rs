@@ -23,16 +23,16 @@ mod imports;
 mod large_ranges;
 mod large_revisions;
 mod leases;
-mod loads;
 mod members;
 mod pages;
 mod roles;
 mod tenants;
 mod turns;
+mod value_reads;
 
 use cored_store::mvcc::ValueRead;
 use cored_store::mvcc::build::MemorySink;
-use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, Source, ValueSettings};
+use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointFile, CheckpointLoader, ValueSettings};
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
 use cored_store::watch::{HubConfig, StreamId, WatchInput};
@@ -54,7 +54,7 @@ struct Node {
     /// For each core, the turns whose records are written but not yet reported as durable.
     written: Vec<VecDeque<u64>>,
     /// The reads of values that each core has requested. The harness runs none by itself.
-    reads: VecDeque<(usize, LoadId, ValueRead)>,
+    reads: VecDeque<(usize, ValueReadId, ValueRead)>,
     replies: BTreeMap<(u16, u64), Result<Reply, Error>>,
     /// The values of [`Effects::failed`].
     failed: Vec<(RequestId, Error)>,
@@ -364,7 +364,7 @@ fn build_checkpoint_with(
     let mut file = MemorySink::new(last.map_or(1, |last| last.checkpoint + 1));
     let contents = build.contents(&mut file, &settings, u64::MAX).expect("memory has no errors");
     corrupt_file(&mut file.bytes);
-    let file: Arc<dyn Source> = Arc::new(file.bytes);
+    let file: Arc<dyn CheckpointFile> = Arc::new(file.bytes);
     let loader = CheckpointLoader::new(build.at.revision, contents, (&settings, previous), &|_| {
         Ok(file.clone())
     });

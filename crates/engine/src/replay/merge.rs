@@ -51,7 +51,7 @@ struct Lane {
 }
 
 /// The entry that holds a record, and the record's bytes in it.
-pub type Source<'a> = (&'a Bytes, Range<usize>);
+pub type RecordLocation<'a> = (&'a Bytes, Range<usize>);
 
 /// The place of a record in a lane's `entries`.
 #[derive(Clone, Copy, Debug)]
@@ -147,7 +147,7 @@ impl Merge {
     pub fn step(
         &mut self,
         upto: Position,
-        mut visit: impl FnMut(RecordRef<'_>, Source<'_>) -> bool,
+        mut visit: impl FnMut(RecordRef<'_>, RecordLocation<'_>) -> bool,
     ) -> bool {
         while self.step_in_epoch(upto, &mut visit) {
             let Some(epoch) = self.epochs.get(1).filter(|it| it.resume == self.at) else {
@@ -174,7 +174,7 @@ impl Merge {
     fn step_in_epoch(
         &mut self,
         upto: Position,
-        visit: &mut impl FnMut(RecordRef<'_>, Source<'_>) -> bool,
+        visit: &mut impl FnMut(RecordRef<'_>, RecordLocation<'_>) -> bool,
     ) -> bool {
         let term = self.epoch().number;
         let end = self.epochs.get(1).map_or(Position::MAX, |next| next.resume);

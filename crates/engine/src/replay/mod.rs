@@ -5,7 +5,7 @@ mod merge;
 pub mod new_cluster;
 mod recovery;
 
-pub use merge::{Merge, OutOfOrder, Source};
+pub use merge::{Merge, OutOfOrder, RecordLocation};
 pub use recovery::{CheckpointState, CommittedState, InitialState, RecoverError, Recovery};
 
 #[cfg(test)]

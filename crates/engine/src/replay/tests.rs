@@ -111,7 +111,7 @@ fn replayed(recovery: &Recovery) -> (String, Position) {
         }
     }
     let (end, mut seen) = (merge.drained().at(), Vec::new());
-    let mut show = |record: RecordRef<'_>, _: super::Source<'_>| {
+    let mut show = |record: RecordRef<'_>, _: super::RecordLocation<'_>| {
         match record {
             RecordRef::Write { writes, .. } => {
                 seen.extend(writes.map(|(key, _)| key.escape_ascii().to_string()))

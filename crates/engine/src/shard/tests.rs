@@ -6,7 +6,7 @@ use cored_random::Random;
 use cored_store::lease::Table;
 use cored_store::limits::Limits;
 use cored_store::mvcc::build::{Build, MemorySink};
-use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, Source, ValueSettings};
+use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointFile, CheckpointLoader, ValueSettings};
 use cored_store::redo::{ChangeRef, Reader, RecordRef};
 use cored_store::txn::reads::TxnReads;
 use cored_store::txn::{self, Footprint, TxnError};
@@ -289,7 +289,7 @@ fn take_checkpoint(shard: &mut Shard, at: i64) -> Arc<Checkpoint> {
     let checkpoint = shard.store().checkpoint().map(|checkpoint| &**checkpoint);
     let settings = ValueSettings::default();
     let contents = Build::new(checkpoint, &[&*frozen], Revision::ZERO, &settings).run(&mut file);
-    let file: Arc<dyn Source> = Arc::new(file.bytes);
+    let file: Arc<dyn CheckpointFile> = Arc::new(file.bytes);
     let loader = CheckpointLoader::new(
         Revision(at),
         contents.expect("one block"),

@@ -10,7 +10,9 @@ use cored_engine::replay::{CheckpointState, Recovery};
 use cored_engine::{CheckpointBuild, CoreMessage, Effects, Engine, EngineSettings, Input, Setup};
 use cored_store::limits::Limits;
 use cored_store::mvcc::build::MemorySink;
-use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointLoader, FileId, Source, ValueSettings};
+use cored_store::mvcc::checkpoint::{
+    Checkpoint, CheckpointFile, CheckpointLoader, FileId, ValueSettings,
+};
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, LaneId, Position};
 use cored_store::watch::HubConfig;
@@ -37,7 +39,7 @@ pub struct Core {
 #[derive(Clone, Default)]
 pub struct StoredCheckpoint {
     pub manifest: Option<Manifest>,
-    files: BTreeMap<u64, Arc<dyn Source>>,
+    files: BTreeMap<u64, Arc<dyn CheckpointFile>>,
 }
 
 impl StoredCheckpoint {

@@ -1,9 +1,9 @@
-//! Detects sources (client IP addresses, see `Source`) that connect unusually often.
+//! Detects sources (client IP addresses, see `ClientAddress`) that connect unusually often.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::Source;
+use super::ClientAddress;
 
 /// A source that connects more than [`USUAL_MAX`] times in one period counts as too frequent for
 /// the rest of that period.
@@ -16,13 +16,13 @@ const SOURCES_MAX: usize = 100_000;
 /// How often each source has connected in the current period.
 #[derive(Debug, Default)]
 pub struct ConnectionRate {
-    counts: HashMap<Source, u32>,
+    counts: HashMap<ClientAddress, u32>,
     ends: Option<Instant>,
 }
 
 impl ConnectionRate {
     /// Counts a connection, and returns whether its source connects too often.
-    pub fn is_too_frequent(&mut self, source: Source, now: Instant) -> bool {
+    pub fn is_too_frequent(&mut self, source: ClientAddress, now: Instant) -> bool {
         if self.ends.is_none_or(|ends| ends <= now) || self.counts.len() >= SOURCES_MAX {
             self.counts.clear();
             self.ends = Some(now + PERIOD);
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn a_source_is_frequent_for_a_limited_time() {
         let (mut visits, now) = (ConnectionRate::default(), Instant::now());
-        let [busy, other] = [1, 2].map(|last| Source::from(IpAddr::from([10, 0, 0, last])));
+        let [busy, other] = [1, 2].map(|last| ClientAddress::from(IpAddr::from([10, 0, 0, last])));
         let usual = (0..500).filter(|_| !visits.is_too_frequent(busy, now)).count();
         assert_eq!(usual, USUAL_MAX as usize);
         assert!(!visits.is_too_frequent(other, now));

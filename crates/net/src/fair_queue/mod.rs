@@ -8,14 +8,14 @@
 //!                            evicted first: a4, the last item of the owner with the most items
 //! ```
 
+mod client_address;
 mod connection_rate;
-mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
+pub use client_address::ClientAddress;
 pub use connection_rate::ConnectionRate;
-pub use source::Source;
 
 /// A queue of items with unique keys `K`. Each item belongs to an *owner* `O`, such as a client,
 /// and owners are served round-robin. Owners can be nested, and each level is served round-robin.

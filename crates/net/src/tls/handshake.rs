@@ -30,7 +30,7 @@ use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use rustls::ServerConnection;
 
 use super::{Server, Session};
-use crate::fair_queue::{FairQueue, Source};
+use crate::fair_queue::{ClientAddress, FairQueue};
 
 const THREADS: usize = 2;
 
@@ -172,7 +172,7 @@ struct AcceptedConnection {
 
 struct Handshake {
     accepted: AcceptedConnection,
-    source: Source,
+    source: ClientAddress,
     deadline: Instant,
 }
 
@@ -185,9 +185,9 @@ struct HandshakeQueues<'a> {
     /// Handshakes waiting for their client.
     silent: BTreeMap<usize, Handshake>,
     /// The keys of `silent` by source.
-    silent_by_source: FairQueue<Source, Reverse<usize>, ()>,
+    silent_by_source: FairQueue<ClientAddress, Reverse<usize>, ()>,
     /// Handshakes waiting for the CPU.
-    ready: FairQueue<Source, usize, Handshake>,
+    ready: FairQueue<ClientAddress, usize, Handshake>,
 }
 
 fn work(mut poll: Poll, inbox: &Receiver<AcceptedConnection>, mut waiting: HandshakeQueues<'_>) {

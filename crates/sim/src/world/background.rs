@@ -9,7 +9,7 @@ use std::io::ErrorKind::UnexpectedEof;
 use std::path::Path;
 use std::sync::Arc;
 
-use cored_disk::checkpoints::transfer::{Purpose, Request, Source, Upload, UploadStep};
+use cored_disk::checkpoints::transfer::{CheckpointSender, Purpose, Request, Upload, UploadStep};
 use cored_disk::checkpoints::{BuildError, Checkpoints, Part};
 use cored_disk::file_system::{Access, FileSystem as _};
 use cored_engine::{BackgroundWork, CheckpointBuild, Input, NeedsCheckpoint};
@@ -359,7 +359,7 @@ impl Member {
     }
 
     /// Whether `source` would send its checkpoint right now, if this member's were corrupt.
-    pub(super) fn can_be_repaired_by(&mut self, source: &Source) -> bool {
+    pub(super) fn can_be_repaired_by(&mut self, source: &CheckpointSender) -> bool {
         // Like a repair, this asks for any checkpoint that is not older than the member's own.
         let Some(request) = self.checkpoints.request(Purpose::Join { must_lead: false }) else {
             return false;

@@ -22,7 +22,9 @@ mod tests;
 mod values;
 
 pub use cursor::{Cursor, KeyRef};
-pub use files::{Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef, Source};
+pub use files::{
+    CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
+};
 pub use history::{History, HistoryMerge};
 pub use open::{CheckpointLoader, Contents, Format, ValueSettings};
 pub use row::{BlockRef, LongKey};
@@ -65,7 +67,7 @@ pub struct Checkpoint {
     /// One for each of the checkpoint's blocks.
     loaded: Vec<LoadedBlock>,
     segments: BTreeMap<u32, Segment>,
-    files: BTreeMap<FileId, Arc<dyn Source>>,
+    files: BTreeMap<FileId, Arc<dyn CheckpointFile>>,
     settings: ValueSettings,
     /// The number of live keys before each block, followed by the total.
     live_before: Vec<u64>,
@@ -122,7 +124,7 @@ impl Checkpoint {
     }
 
     /// The open files. They must stay on the disk while anything else holds them.
-    pub fn files(&self) -> &BTreeMap<FileId, Arc<dyn Source>> {
+    pub fn files(&self) -> &BTreeMap<FileId, Arc<dyn CheckpointFile>> {
         &self.files
     }
 

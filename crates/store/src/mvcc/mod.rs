@@ -38,7 +38,6 @@ mod history;
 mod index;
 mod key_chunk;
 mod known_counts;
-mod loads;
 mod merge;
 mod owned_checkpoint;
 mod revisions;
@@ -50,6 +49,7 @@ mod tests;
 #[allow(unsafe_code)]
 mod thin_bytes;
 mod value;
+mod value_reads;
 mod version;
 
 pub use cache::ValueCache;
@@ -58,8 +58,8 @@ pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, rev
 pub use key_chunk::KeyChunk;
 pub use known_counts::KeySetRevision;
 pub use layer::Layer;
-pub use loads::{HeldValues, MissingValues, ValueRead};
 pub use value::{Place, StoredValue, Value};
+pub use value_reads::{HeldValues, MissingValues, ValueRead};
 pub use version::{VersionId, VersionRef};
 
 use std::cell::Cell;
@@ -73,10 +73,10 @@ use frozen::{FrozenPart, FrozenView};
 use index::InsertPath;
 use known_counts::KnownCounts;
 use layer::LowerVersion;
-use loads::Attempt;
 use owned_checkpoint::OwnedCheckpoint;
 use slots::{KeyEntry, SlotId};
 use tallies::Tallies;
+use value_reads::Attempt;
 use version::Version;
 
 /// Memory overhead per version, excluding key and value. Measured with 16-byte keys: from 77 bytes

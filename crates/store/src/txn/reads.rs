@@ -231,9 +231,11 @@ impl TxnReads {
         let compare = &self.compares[visit.begun - 1];
         let verdict = self.verdicts.of(compare);
         let mut add = |row| verdict.add_metered(compare, &row, meter);
-        let loads =
-            Loads { needs_value: &|_| super::compare::reads_value(compare), rows_max: usize::MAX };
-        visit.unread.extend(loads.scan(store, (&part, None), meter, &mut add));
+        let needed = NeededValues {
+            needs_value: &|_| super::compare::reads_value(compare),
+            rows_max: usize::MAX,
+        };
+        visit.unread.extend(needed.scan(store, (&part, None), meter, &mut add));
         false
     }
 
@@ -429,10 +431,10 @@ impl OperationRead {
         let needs_value = |row: &VersionRef<'_>| {
             !request.keys_only && super::passes_filters(request, row.create, row.modified)
         };
-        let loads = Loads { needs_value: &needs_value, rows_max: super::read_max(request) };
+        let needed = NeededValues { needs_value: &needs_value, rows_max: super::read_max(request) };
         let can_continue = || !meter.is_turn_over() && !store.has_missed();
         while wants_more && scanned < parts.len() && (scanned == 0 || can_continue()) {
-            rest = loads.scan(store, (&parts[scanned], self.revision()), meter, &mut |row| {
+            rest = needed.scan(store, (&parts[scanned], self.revision()), meter, &mut |row| {
                 wants_more = selection.add(row);
                 wants_more
             });
@@ -453,13 +455,13 @@ impl OperationRead {
 }
 
 /// Which values a scan loads.
-struct Loads<'f> {
+struct NeededValues<'f> {
     needs_value: &'f dyn Fn(&VersionRef<'_>) -> bool,
     /// How many rows the caller can use at most.
     rows_max: usize,
 }
 
-impl Loads<'_> {
+impl NeededValues<'_> {
     /// Like [`Store::scan_metered`], but also pauses at the first row whose value is missing. It
     /// then requests the values of the next rows too, so that they are read together.
     fn scan<'a>(

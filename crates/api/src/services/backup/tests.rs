@@ -28,7 +28,7 @@ impl ChunkedBackup {
     }
 }
 
-impl Source for ChunkedBackup {
+impl BackupProvider for ChunkedBackup {
     fn open(&self, _: Format) -> BoxFuture<'_, io::Result<Box<dyn Backup>>> {
         let backup: Box<dyn Backup> = Box::new(self.clone());
         Box::pin(async { Ok(backup) })

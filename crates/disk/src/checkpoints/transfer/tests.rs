@@ -13,12 +13,12 @@ use crate::checkpoints::tests::{
 
 const JOIN: Purpose = Purpose::Join { must_lead: false };
 
-fn source_of(checkpoints: &Checkpoints) -> Source {
+fn source_of(checkpoints: &Checkpoints) -> CheckpointSender {
     checkpoints.source(Arc::new(Order::new(2, 1, Position::START)))
 }
 
 /// The whole response, if no build completes in time.
-fn response(source: &Source, request: &Request) -> Vec<u8> {
+fn response(source: &CheckpointSender, request: &Request) -> Vec<u8> {
     let (mut upload, mut now_ms) = (source.upload(request.clone(), Release::OWN, 0), 0);
     let mut sent = Vec::new();
     loop {

@@ -25,19 +25,19 @@ const ENTRY_RETENTION_MS: u64 = 30_000;
 
 /// What a member needs to send its checkpoints while another thread builds new ones.
 #[derive(Clone)]
-pub struct Source {
+pub struct CheckpointSender {
     latest: LatestCheckpoint,
     hurry: ThrottleOverride,
     order: Arc<Order>,
 }
 
 impl Checkpoints {
-    pub fn source(&self, order: Arc<Order>) -> Source {
-        Source { latest: self.shared(), hurry: self.hurry(), order }
+    pub fn source(&self, order: Arc<Order>) -> CheckpointSender {
+        CheckpointSender { latest: self.shared(), hurry: self.hurry(), order }
     }
 }
 
-impl Source {
+impl CheckpointSender {
     /// Reads a request from a peer that runs `release`, and sends the response. Blocks. `ring`
     /// wakes the core that schedules checkpoints.
     pub fn serve(
@@ -76,7 +76,7 @@ impl Source {
 
 /// The response to one request.
 pub struct Upload {
-    source: Source,
+    source: CheckpointSender,
     request: Request,
     /// The peer's release.
     release: Release,
@@ -152,7 +152,7 @@ impl Upload {
 
     /// Starts to send the latest checkpoint if it will do, or else requests a new one.
     fn choose(&mut self, now_ms: u64, until_ms: u64) -> UploadStep {
-        let Source { latest, order, hurry, .. } = &self.source;
+        let CheckpointSender { latest, order, hurry, .. } = &self.source;
         let (stage, bytes) = match latest.get().filter(|found| self.is_enough(found)) {
             Some(found) if !self.request.values.is_empty() => {
                 (Stage::SendingValues(found.checkpoint, 0), vec![CHECKPOINT_FOLLOWS])

@@ -4,11 +4,11 @@
 pub mod lane;
 pub mod lane_election;
 mod lanes;
-pub mod loads;
 pub mod membership;
 pub mod pending;
 pub mod proposals;
 pub mod replies;
+pub mod value_reads;
 pub mod wait_queue;
 pub mod work;
 
@@ -34,8 +34,8 @@ use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
 use crate::timeouts::Timeouts;
 use lanes::Lanes;
-use loads::Loads;
 use replies::Replies;
+use value_reads::ValueReads;
 use wait_queue::WaitQueue;
 use work::TurnMeter;
 
@@ -95,7 +95,7 @@ pub(super) struct Core {
     pub(super) lanes: Lanes,
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
-    pub(super) loads: Loads,
+    pub(super) value_reads: ValueReads,
     pub(super) meter: TurnMeter,
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
@@ -145,7 +145,7 @@ impl Core {
             lanes: Lanes::new(lanes),
             replies: Replies::new(),
             waiting: WaitQueue::default(),
-            loads: Loads::default(),
+            value_reads: ValueReads::default(),
             meter: TurnMeter::new(&limits),
             mailbox: Mailbox::default(),
             outgoing: OutgoingEvents::default(),

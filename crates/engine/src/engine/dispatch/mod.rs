@@ -4,11 +4,11 @@
 mod commits;
 mod control_records;
 mod epoch_steps;
-mod loads;
 mod peers;
 mod role_change;
 mod routing;
 mod timers;
+mod value_reads;
 mod work;
 
 pub use role_change::RoleChange;

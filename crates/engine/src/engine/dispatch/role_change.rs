@@ -69,7 +69,7 @@ impl Engine {
         probe_if("a lane is lost before its epoch starts", !is_new);
         if is_new {
             self.work.leave();
-            self.core.loads.leave();
+            self.core.value_reads.leave();
             self.reads.leave();
         }
         let mut kept = Vec::new();

@@ -28,7 +28,7 @@ use crate::engine::{
     turn::{Effect, Effects},
 };
 use crate::lane::{CommittedEntry, Contradiction, Cut};
-use crate::replay::{CommittedState, Merge, OutOfOrder, Source};
+use crate::replay::{CommittedState, Merge, OutOfOrder, RecordLocation};
 
 /// The coordinator's follower state.
 pub struct Follower {
@@ -250,7 +250,7 @@ impl Follower {
 }
 
 /// Adds a record to a core's batch, unless it is already the last one there.
-fn add(batch: &mut Vec<Records>, (entry, bytes): &Source<'_>) {
+fn add(batch: &mut Vec<Records>, (entry, bytes): &RecordLocation<'_>) {
     match batch.last_mut() {
         Some(last) if last.entry.as_ptr() == entry.as_ptr() && last.bytes.end >= bytes.start => {
             last.bytes.end = bytes.end;

@@ -8,7 +8,7 @@ use cored_store::lease::AttachedKey;
 use cored_store::types::{LaneId, LeaseId};
 
 use crate::engine::core::lane::LatchWaiter;
-use crate::engine::core::loads::{Attempt, LoadWaiter};
+use crate::engine::core::value_reads::{Attempt, ValueWaiter};
 use crate::engine::message::operations::{ClaimResult, KeyLimit, Message, RecordToApply, Want};
 use crate::engine::requests::writes::{KeyLocation, ranges_of};
 use crate::engine::{core::Core, turn::Effects};
@@ -74,8 +74,8 @@ impl Core {
                     });
                     match attempt {
                         Attempt::Missing((), missing) if reads.rejection().is_none() => {
-                            let waiter = LoadWaiter::Claim(op, Want::Reads(reads));
-                            return self.loads.park(lane, waiter, missing);
+                            let waiter = ValueWaiter::Claim(op, Want::Reads(reads));
+                            return self.value_reads.park(lane, waiter, missing);
                         }
                         Attempt::Done(()) | Attempt::Missing(..) => ClaimResult::Reads(reads),
                     }

@@ -8,7 +8,7 @@ use cored_store::mvcc::{HashWalk, VersionId};
 use cored_store::types::{CoreId, LeaseId, Revision};
 
 use super::all_shards::{can_list, digest_basis};
-use crate::engine::core::loads::{Attempt, LoadWaiter};
+use crate::engine::core::value_reads::{Attempt, ValueWaiter};
 use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, turn::Effects};
 
@@ -129,9 +129,9 @@ impl ShardsQueries {
                 Attempt::Done(()) => {}
                 Attempt::Missing((), missing) => {
                     let query = ShardsQuery::Records { at, kept_at, began };
-                    core.loads.park(
+                    core.value_reads.park(
                         core.lanes[index].lane(),
-                        LoadWaiter::Digest(from, op, query),
+                        ValueWaiter::Digest(from, op, query),
                         missing,
                     );
                     self.digests.insert(op, DigestProgress { walks, records });

@@ -9,7 +9,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId, Revision};
 
 use super::writes::{KeyLocation, ranges_of};
 use crate::engine::core::lane::LatchWaiter;
-use crate::engine::core::loads::{Attempt, LoadWaiter};
+use crate::engine::core::value_reads::{Attempt, ValueWaiter};
 use crate::engine::core::work::TurnMeter;
 use crate::engine::message::Origin;
 use crate::engine::message::reads::{self, PartRead, ShardRead, ShardReadReply};
@@ -70,7 +70,7 @@ pub fn process(
         // The slices will read the values.
         Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => reply,
         Attempt::Missing(_, missing) => {
-            return core.loads.park(lane, LoadWaiter::Request(origin, request), missing);
+            return core.value_reads.park(lane, ValueWaiter::Request(origin, request), missing);
         }
     };
     core.respond(origin, reply, fx);
@@ -122,7 +122,7 @@ pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effe
                 ) => found,
                 Attempt::Missing(_, missing) => {
                     let part = PartRead { op, part, lane, range, read };
-                    return core.loads.park(lane, LoadWaiter::Part(from, part), missing);
+                    return core.value_reads.park(lane, ValueWaiter::Part(from, part), missing);
                 }
             }
         }

@@ -9,7 +9,7 @@ use cored_store::types::{KeyRange, LaneId};
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
-use crate::engine::core::loads::LoadWaiter;
+use crate::engine::core::value_reads::ValueWaiter;
 use crate::engine::message::requests::Message;
 use crate::engine::message::{Origin, operations};
 use crate::engine::{core::Core, turn::Effects};
@@ -146,7 +146,7 @@ impl Core {
     ) {
         let needs_one = matches!(request, Request::Put(_));
         if needs_one || missing.needed_bytes() < self.limits.held_value_bytes {
-            self.loads.park(lane, LoadWaiter::Request(origin, request), missing);
+            self.value_reads.park(lane, ValueWaiter::Request(origin, request), missing);
         } else {
             probe("a write needs more values than it may hold");
             self.send(self.id, operations::Message::CrossShard { origin, request }, fx);

@@ -78,7 +78,7 @@ pub struct EngineSettings {
 
 /// Names the operation that a read of values belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LoadId(pub(crate) u64);
+pub struct ValueReadId(pub(crate) u64);
 
 /// The leader's offer of a place in the cluster to whatever runs at these URLs (R18).
 #[derive(Clone, Debug)]
@@ -130,7 +130,7 @@ pub enum Input {
     /// All records up to and including this turn are durable.
     Persisted(u64),
     /// The result of one of [`Effects::reads`], or `None` if it has failed.
-    Read(LoadId, Option<HeldValues>),
+    Read(ValueReadId, Option<HeldValues>),
     /// Sent about every 100 ms.
     Tick {
         /// Bytes written to this core's log since the last tick, including padding.
@@ -166,7 +166,7 @@ pub struct Effects {
     pub turn: Option<u64>,
     /// Values to read from the disk on other threads (R17). The drive loop must send one
     /// [`Input::Read`] for each, in any order.
-    pub reads: Vec<(LoadId, ValueRead)>,
+    pub reads: Vec<(ValueReadId, ValueRead)>,
     /// Messages to other cores. They must be sent in this order, even across destinations, so that
     /// a write's watch events are queued before any core learns that the write was applied (R11).
     pub mesh: Vec<(CoreId, CoreMessage)>,

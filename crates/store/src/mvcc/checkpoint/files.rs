@@ -11,7 +11,7 @@ use twox_hash::XxHash3_64;
 use super::super::version::VersionId;
 
 /// A file that never changes.
-pub trait Source: Send + Sync {
+pub trait CheckpointFile: Send + Sync {
     fn len_bytes(&self) -> u64;
 
     /// Reads `part`, and blocks meanwhile. Fails with [`io::ErrorKind::InvalidData`] if the disk
@@ -20,7 +20,7 @@ pub trait Source: Send + Sync {
 }
 
 /// A file in memory, such as a mapped backup.
-impl<T: AsRef<[u8]> + Send + Sync> Source for T {
+impl<T: AsRef<[u8]> + Send + Sync> CheckpointFile for T {
     fn len_bytes(&self) -> u64 {
         self.as_ref().len() as u64
     }
@@ -34,7 +34,7 @@ impl<T: AsRef<[u8]> + Send + Sync> Source for T {
 /// Stands for a segment whose file is missing. All its values are lost.
 pub(super) struct MissingFile;
 
-impl Source for MissingFile {
+impl CheckpointFile for MissingFile {
     fn len_bytes(&self) -> u64 {
         0
     }
@@ -179,7 +179,7 @@ impl From<ReadError> for io::Error {
 
 /// Reads `part` of the file named `file`.
 pub(super) fn read(
-    source: &dyn Source,
+    source: &dyn CheckpointFile,
     file: FileId,
     part: Range<u64>,
 ) -> Result<Bytes, ReadError> {

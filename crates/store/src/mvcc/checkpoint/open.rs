@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::super::cache::ValueCache;
 use super::files::{
-    self, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef, Source,
+    self, CheckpointFile, Corruption, CorruptionKind, FileId, MissingFile, ReadError, SegmentRef,
 };
 use super::loaded::LoadedBlock;
 use super::values::{Faults, Segment};
@@ -103,7 +103,7 @@ pub struct CheckpointLoader<'a> {
     pub(super) contents: Contents,
     pub(super) settings: &'a ValueSettings,
     pub(super) previous: Option<&'a Checkpoint>,
-    pub(super) files: BTreeMap<FileId, Arc<dyn Source>>,
+    pub(super) files: BTreeMap<FileId, Arc<dyn CheckpointFile>>,
     /// The segments whose files are missing or too short.
     lost: Vec<Corruption>,
     pub(super) loaded: Vec<OnceLock<LoadedBlock>>,
@@ -122,7 +122,7 @@ impl<'a> CheckpointLoader<'a> {
         at: Revision,
         contents: Contents,
         (settings, previous): (&'a ValueSettings, Option<&'a Checkpoint>),
-        open: &dyn Fn(FileId) -> io::Result<Arc<dyn Source>>,
+        open: &dyn Fn(FileId) -> io::Result<Arc<dyn CheckpointFile>>,
     ) -> Result<CheckpointLoader<'a>, ReadError> {
         let mut files = BTreeMap::new();
         let mut lost = Vec::new();

@@ -11,8 +11,8 @@ use std::sync::{Arc, LazyLock};
 use cored_random::Random;
 
 use super::{
-    BlockRef, Checkpoint, CheckpointLoader, Contents, Corruption, FileId, ReadError, Source,
-    ValueSettings,
+    BlockRef, Checkpoint, CheckpointFile, CheckpointLoader, Contents, Corruption, FileId,
+    ReadError, ValueSettings,
 };
 use crate::mvcc::build::{Builder, MemorySink};
 use crate::mvcc::tests::{Row, row};
@@ -151,7 +151,7 @@ fn loader(
     bytes: Vec<u8>,
 ) -> Result<CheckpointLoader<'static>, ReadError> {
     static SETTINGS: LazyLock<ValueSettings> = LazyLock::new(ValueSettings::default);
-    let file: Arc<dyn Source> = Arc::new(bytes);
+    let file: Arc<dyn CheckpointFile> = Arc::new(bytes);
     let open = |id: FileId| match id.checkpoint {
         1 => Ok(Arc::clone(&file)),
         _ => Err(io::ErrorKind::NotFound.into()),

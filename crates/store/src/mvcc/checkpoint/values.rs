@@ -16,7 +16,7 @@ use super::super::value::{Place, StoredValue, ValueId};
 use super::super::version::VersionRef;
 use super::block::SegmentUse;
 use super::files::{
-    self, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef, Source,
+    self, CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
 };
 use super::{BlockRef, Checkpoint};
 use crate::types::Revision;
@@ -94,7 +94,7 @@ impl Faults {
     /// The faults of `previous` that concern `files`.
     pub(super) fn inherit(
         previous: Option<&Checkpoint>,
-        files: &BTreeMap<FileId, Arc<dyn Source>>,
+        files: &BTreeMap<FileId, Arc<dyn CheckpointFile>>,
     ) -> Faults {
         let faults = Faults::default();
         let Some(Checkpoint { faults: before, .. }) = previous else { return faults };

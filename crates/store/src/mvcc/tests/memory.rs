@@ -12,7 +12,8 @@ use cored_random::Random;
 use crate::mvcc::Layer;
 use crate::mvcc::build::{Build, Cleaning, Sink};
 use crate::mvcc::checkpoint::{
-    Checkpoint, CheckpointLoader, Contents, FileId, ReadError, SegmentId, Source, ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Contents, FileId, ReadError, SegmentId,
+    ValueSettings,
 };
 use crate::types::Revision;
 
@@ -126,7 +127,7 @@ impl Checkpoints {
     }
 
     fn loader(&self, at: Revision, contents: Contents) -> CheckpointLoader<'_> {
-        let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn Source>);
+        let open = |id| Ok(Arc::clone(&self.disk.files[&id]) as Arc<dyn CheckpointFile>);
         CheckpointLoader::new(at, contents, (&self.settings, self.checkpoint.as_deref()), &open)
             .expect("all files exist")
     }
@@ -199,7 +200,7 @@ struct File {
     reads: AtomicUsize,
 }
 
-impl Source for File {
+impl CheckpointFile for File {
     fn len_bytes(&self) -> u64 {
         self.bytes.lock().unwrap().len_bytes()
     }

@@ -1,6 +1,6 @@
 //! Resumes the operations whose values have been read from the disk (R17).
 
-use crate::engine::core::loads::{LoadWaiter, ParkedOperation};
+use crate::engine::core::value_reads::{ParkedOperation, ValueWaiter};
 use crate::engine::message::operations::{self, ClaimResult};
 use crate::engine::message::reads::{self, PartRead, ShardReadReply, ShardsReply};
 use crate::engine::requests::shard::{self, Arrival};
@@ -13,7 +13,7 @@ impl Engine {
     pub(super) fn resume_loaded(&mut self, fx: &mut Effects) {
         let Engine { core, queries, .. } = self;
         while core.meter.has_budget()
-            && let Some(ParkedOperation { lane, waiter, held, .. }) = core.loads.next_ready()
+            && let Some(ParkedOperation { lane, waiter, held, .. }) = core.value_reads.next_ready()
         {
             let Some(held) = held else {
                 fail(core, waiter, fx);
@@ -22,13 +22,13 @@ impl Engine {
             core.meter.begin_step();
             core.lane(lane).shard.hold(held);
             match waiter {
-                LoadWaiter::Request(origin, request) => {
+                ValueWaiter::Request(origin, request) => {
                     shard::process(core, origin, lane, request, Arrival::WithValues, fx)
                 }
-                LoadWaiter::Part(from, part) => shard::process_read(core, from, part, fx),
+                ValueWaiter::Part(from, part) => shard::process_read(core, from, part, fx),
                 // The keys are already latched.
-                LoadWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
-                LoadWaiter::Digest(from, op, query) => {
+                ValueWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
+                ValueWaiter::Digest(from, op, query) => {
                     core.meter.spend(ReadLimits::RANGE.keys / 4, 0);
                     queries.reply(core, from, op, query, fx);
                 }
@@ -41,18 +41,18 @@ impl Engine {
 }
 
 /// Fails an operation that needs a value that could not be read.
-fn fail(core: &mut Core, waiter: LoadWaiter, fx: &mut Effects) {
+fn fail(core: &mut Core, waiter: ValueWaiter, fx: &mut Effects) {
     match waiter {
-        LoadWaiter::Request(origin, _) => core.respond(origin, Err(Error::Corrupt), fx),
-        LoadWaiter::Part(from, PartRead { op, part, .. }) => {
+        ValueWaiter::Request(origin, _) => core.respond(origin, Err(Error::Corrupt), fx),
+        ValueWaiter::Part(from, PartRead { op, part, .. }) => {
             let found = ShardReadReply::Corrupt;
             core.send(from, reads::Message::ReadReply { op, part, found }, fx);
         }
-        LoadWaiter::Claim(op, _) => {
+        ValueWaiter::Claim(op, _) => {
             let result = ClaimResult::Corrupt;
             core.send(op.core, operations::Message::Claimed { op, result }, fx);
         }
-        LoadWaiter::Digest(from, op, _) => {
+        ValueWaiter::Digest(from, op, _) => {
             core.send(from, reads::Message::All { op, found: ShardsReply::Corrupt }, fx);
         }
     }

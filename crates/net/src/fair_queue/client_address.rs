@@ -6,25 +6,25 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 /// A connection's origin: an IPv4 address or an IPv6 /64 prefix. The prefix is used because a
 /// client can usually pick any address in its /64. All Unix socket clients count as one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Source(Option<IpAddr>);
+pub struct ClientAddress(Option<IpAddr>);
 
-impl From<IpAddr> for Source {
-    fn from(address: IpAddr) -> Source {
-        Source(Some(match address.to_canonical() {
+impl From<IpAddr> for ClientAddress {
+    fn from(address: IpAddr) -> ClientAddress {
+        ClientAddress(Some(match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         }))
     }
 }
 
-impl From<Option<SocketAddr>> for Source {
+impl From<Option<SocketAddr>> for ClientAddress {
     /// `None` stands for a Unix socket.
-    fn from(address: Option<SocketAddr>) -> Source {
-        address.map_or(Source(None), |address| address.ip().into())
+    fn from(address: Option<SocketAddr>) -> ClientAddress {
+        address.map_or(ClientAddress(None), |address| address.ip().into())
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for ClientAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(IpAddr::V4(address)) => write!(f, "{address}"),
@@ -49,8 +49,8 @@ mod tests {
             ("[2001:db8:0:2::7]:1", "2001:db8:0:2::/64"),
         ] {
             let address: SocketAddr = address.parse().expect("an address");
-            assert_eq!(Source::from(Some(address)).to_string(), source);
+            assert_eq!(ClientAddress::from(Some(address)).to_string(), source);
         }
-        assert_eq!(Source::from(None).to_string(), "unix");
+        assert_eq!(ClientAddress::from(None).to_string(), "unix");
     }
 }

@@ -22,7 +22,7 @@ use super::Core;
 use crate::engine::message::Origin;
 use crate::engine::message::operations::Want;
 use crate::engine::message::reads::{PartRead, ShardsQuery};
-use crate::engine::turn::{Effects, LoadId};
+use crate::engine::turn::{Effects, ValueReadId};
 use crate::request::Request;
 use crate::route::ClaimId;
 
@@ -30,19 +30,19 @@ use crate::route::ClaimId;
 const SMALL_READS_MAX: usize = 8;
 const SMALL_BYTES_MAX: u64 = 256 << 10;
 
-/// Indexes of [`Loads::queues`].
+/// Indexes of [`ValueReads::queues`].
 const SMALL: usize = 0;
 const LARGE: usize = 1;
 
 /// The result of an operation that reads a shard.
 pub enum Attempt<T> {
     Done(T),
-    /// The result is incomplete or meaningless. [`Loads::park`] gets the values.
+    /// The result is incomplete or meaningless. [`ValueReads::park`] gets the values.
     Missing(T, MissingValues),
 }
 
 /// What to run again.
-pub enum LoadWaiter {
+pub enum ValueWaiter {
     Request(Origin, Request),
     /// A part of the given core's operation.
     Part(CoreId, PartRead),
@@ -54,7 +54,7 @@ pub enum LoadWaiter {
 
 pub struct ParkedOperation {
     pub lane: LaneId,
-    pub waiter: LoadWaiter,
+    pub waiter: ValueWaiter,
     /// `None` once a read has failed.
     pub held: Option<HeldValues>,
     unsent: VecDeque<ValueRead>,
@@ -67,22 +67,22 @@ pub struct ParkedOperation {
 }
 
 impl ParkedOperation {
-    /// Its part of [`Loads::large_bytes`].
+    /// Its part of [`ValueReads::large_bytes`].
     fn large_bytes(&self) -> u64 {
         if self.is_large && self.has_begun { self.bytes } else { 0 }
     }
 }
 
 #[derive(Default)]
-pub struct Loads {
-    parked: BTreeMap<LoadId, ParkedOperation>,
+pub struct ValueReads {
+    parked: BTreeMap<ValueReadId, ParkedOperation>,
     /// The small and the large operations that have unsent reads.
-    queues: [VecDeque<LoadId>; 2],
+    queues: [VecDeque<ValueReadId>; 2],
     /// The queue from which the last read was taken.
     last_queue: usize,
     /// Includes the reads of operations that were dropped.
     in_flight: usize,
-    /// Whether a read has completed since the last [`Loads::take_progress`].
+    /// Whether a read has completed since the last [`ValueReads::take_progress`].
     has_completed: bool,
     ready: VecDeque<ParkedOperation>,
     /// The bytes of the large operations whose reads have begun.
@@ -92,16 +92,16 @@ pub struct Loads {
     next_id: u64,
 }
 
-impl Loads {
+impl ValueReads {
     pub fn is_empty(&self) -> bool {
         self.parked.is_empty() && self.ready.is_empty()
     }
 
     /// Keeps `waiter` until the values that it lacked in the shard of `lane` are read.
-    pub fn park(&mut self, lane: LaneId, waiter: LoadWaiter, mut missing: MissingValues) {
-        let is_digest = matches!(waiter, LoadWaiter::Digest(..));
+    pub fn park(&mut self, lane: LaneId, waiter: ValueWaiter, mut missing: MissingValues) {
+        let is_digest = matches!(waiter, ValueWaiter::Digest(..));
         missing.reads.iter_mut().for_each(|read| read.fills_cache = !is_digest);
-        let continues = is_digest || matches!(waiter, LoadWaiter::Claim(..));
+        let continues = is_digest || matches!(waiter, ValueWaiter::Claim(..));
         let starts_over = missing.is_retry && !continues;
         let needed_bytes = if starts_over { missing.needed_bytes() } else { missing.read_bytes() };
         let is_large = missing.reads.len() > SMALL_READS_MAX
@@ -114,7 +114,7 @@ impl Loads {
             missing.held = HeldValues::default();
         }
         self.next_id += 1;
-        let id = LoadId(self.next_id);
+        let id = ValueReadId(self.next_id);
         let queue = &mut self.queues[if is_large { LARGE } else { SMALL }];
         if keeps_place {
             probe("an operation waits for values again");
@@ -168,7 +168,7 @@ impl Loads {
     }
 
     /// Adds the result of a read, which is `None` if it has failed.
-    pub fn read_done(&mut self, id: LoadId, values: Option<HeldValues>) {
+    pub fn read_done(&mut self, id: ValueReadId, values: Option<HeldValues>) {
         (self.in_flight, self.has_completed) = (self.in_flight - 1, true);
         let Some(parked) = self.parked.get_mut(&id) else {
             return probe("a value arrives after a role change");
@@ -202,7 +202,7 @@ impl Loads {
     /// Drops the operations of the role that has ended. Their requests fail or start over.
     pub fn leave(&mut self) {
         let outlives = |it: &ParkedOperation| {
-            matches!(it.waiter, LoadWaiter::Part(..) | LoadWaiter::Digest(..))
+            matches!(it.waiter, ValueWaiter::Part(..) | ValueWaiter::Digest(..))
         };
         self.parked.retain(|_, parked| outlives(parked));
         self.ready.retain(outlives);
