@@ -31,7 +31,7 @@ const MODULE_ORDER: &[(&str, &str, &str)] = &[
         "crate::",
         // `fields`, `variants` and `written_as` are `redo`'s macros, which Rust exports at the
         // root.
-        "probe pool types limits work sizes format_version fields variants written_as tenants standby redo cluster \
+        "probe pool types limits work format_version fields variants written_as tenants standby redo cluster \
          auth lease mvcc txn watch message_fields",
     ),
     (

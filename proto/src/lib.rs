@@ -7,8 +7,10 @@
 
 pub mod backup;
 pub mod call;
+pub mod compaction;
 pub mod history;
 pub mod shape;
+pub mod sizes;
 
 #[allow(missing_docs, clippy::all)]
 mod packages {

@@ -9,8 +9,8 @@ use cored_config::discovery::{Discovery, Service};
 use cored_config::{Config, Url};
 use cored_net::dns;
 use cored_net::tls;
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_store::cluster::Members;
-use cored_store::sizes::MESSAGE_BYTES_MAX;
 
 /// A discovery error. Those that also exist in etcd use etcd's wording.
 #[derive(Debug, thiserror::Error)]

@@ -126,7 +126,7 @@ pub(super) struct ClientPools {
 impl ClientPools {
     pub(super) fn new(config: &cored_config::Config, memory_bytes: u64) -> ClientPools {
         let part = |divisor: u64| (memory_bytes / divisor / u64::from(config.cores)) as usize;
-        let message_bytes = cored_store::sizes::message_bytes(config.max_request_bytes);
+        let message_bytes = cored_proto::sizes::message_bytes(config.max_request_bytes);
         ClientPools {
             connections: Pools {
                 requests: part(16).min(256 << 20).max(16 * message_bytes),

@@ -25,7 +25,7 @@ use std::time::Duration;
 use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 pub use cored_proto::history::{ALL, Changes, Error, Step, read_at};
 use cored_proto::mvccpb::Event;
-use cored_store::watch::{NO_MEMORY, TOO_LARGE};
+use cored_proto::sizes::{NO_MEMORY, TOO_LARGE};
 use futures_lite::future::or;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -28,7 +28,7 @@ mod yaml;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use cored_store::types::Retention;
+pub use cored_proto::compaction::Retention;
 pub use features::{Features, INITIAL_CORRUPT_CHECK};
 pub use file::Error as FileError;
 pub use log::{Level, LogConfig, LogFormat, Rotation};
@@ -92,7 +92,7 @@ pub struct Config {
     /// Removes all other members at startup.
     pub force_new_cluster: bool,
     pub cluster_token: String,
-    /// At most [`REQUEST_BYTES_MAX`](cored_store::sizes::REQUEST_BYTES_MAX).
+    /// At most [`REQUEST_BYTES_MAX`](cored_proto::sizes::REQUEST_BYTES_MAX).
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
     /// Per connection.

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cored_store::sizes;
+use cored_proto::sizes;
 
 use super::discovery;
 use super::features::{COMPACT_HASH_CHECK, Features, INITIAL_CORRUPT_CHECK};

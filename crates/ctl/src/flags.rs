@@ -194,7 +194,7 @@ impl Context {
             receive_bytes_max: bytes(
                 flags.max_recv_bytes,
                 "max-recv-bytes",
-                cored_store::sizes::MESSAGE_BYTES_MAX,
+                cored_proto::sizes::MESSAGE_BYTES_MAX,
             )?,
         })
     }

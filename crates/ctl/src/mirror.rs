@@ -103,7 +103,7 @@ impl MakeMirror {
             credentials: credentials(self.dest_user.take(), self.dest_password.take(), prompt)?,
             token: None,
             // No client-side limit, because the source has already accepted these values.
-            send_bytes_max: cored_store::sizes::MESSAGE_BYTES_MAX,
+            send_bytes_max: cored_proto::sizes::MESSAGE_BYTES_MAX,
             ..source.settings().clone()
         });
         if self.exact {

@@ -44,7 +44,7 @@ pub use startup::{Logs, Startup};
 use super::data_dir::{DataDirectory, Identity};
 use crate::Error;
 
-const _: () = assert!(2 * cored_store::sizes::REQUEST_BYTES_MAX <= cored_wal::PAYLOAD_BYTES_MAX);
+const _: () = assert!(2 * cored_proto::sizes::REQUEST_BYTES_MAX <= cored_wal::PAYLOAD_BYTES_MAX);
 
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 

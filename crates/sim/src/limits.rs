@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use cored_engine::request::Request;
+use cored_proto::compaction::Retention;
 use cored_proto::etcdserverpb as pb;
 use cored_store::limits::Limits;
 use cored_store::mvcc::checkpoint::ValueSettings;
-use cored_store::types::{Retention, Revision};
+use cored_store::types::Revision;
 use cored_store::watch::HubConfig;
 use pb::request_op::Request as Op;
 

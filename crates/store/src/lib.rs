@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! types           revisions, IDs, key ranges         limits   bounds on the work of one turn
-//! format_version  which release knows which format   sizes    the largest requests and messages
+//! format_version  which release knows which format
 //! redo            the replicated records             mvcc     keys and their versions
 //! txn             evaluates transactions             watch    watchers and their events
 //! lease           leases and their deadlines         auth     users, roles and permissions
@@ -34,7 +34,6 @@ pub mod mvcc;
 pub mod pool;
 pub mod probe;
 pub mod redo;
-pub mod sizes;
 pub mod standby;
 pub mod tenants;
 pub mod txn;

@@ -17,9 +17,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use cored_proto::sizes;
 use cored_proto::{Kind, Method};
 use cored_store::auth::{Permit, Store};
-use cored_store::sizes;
 use cored_store::standby::State;
 use futures_lite::future;
 

@@ -14,7 +14,7 @@ use cored_engine::request::{
     Error, LargeRange, RangeReply, ReadLimits, Slice, SliceOutput, SliceReply,
 };
 use cored_proto::etcdserverpb as pb;
-use cored_store::sizes::MESSAGE_BYTES_MAX;
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};

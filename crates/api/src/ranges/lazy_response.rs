@@ -8,7 +8,7 @@ use std::rc::Rc;
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_engine::request::{LargeRange, RangeReply};
 use cored_proto::etcdserverpb as pb;
-use cored_store::sizes::MESSAGE_BYTES_MAX;
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::stream;
 use prost::encoding::{WireType, decode_varint, encode_varint};
 

@@ -226,17 +226,6 @@ impl fmt::Display for DisplayKey<'_> {
     }
 }
 
-/// How much history automatic compaction keeps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retention {
-    Period {
-        /// Never 0.
-        ms: u64,
-    },
-    /// Always positive.
-    Revisions(i64),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -205,7 +205,7 @@ impl Hub {
     }
 
     /// Sets how much more memory the member can use. A watcher is canceled with
-    /// [`NO_MEMORY`](super::NO_MEMORY) if a single revision's events need more.
+    /// [`NO_MEMORY`](cored_proto::sizes::NO_MEMORY) if a single revision's events need more.
     pub fn set_spare_memory_bytes(&mut self, bytes: u64) {
         self.spare_memory_bytes = bytes;
     }

@@ -79,10 +79,3 @@ pub enum WatchInput {
     /// The stream was closed. Nothing more may be sent on it.
     Close,
 }
-
-/// The cancel reason for a revision that does not fit in a gRPC message.
-pub const TOO_LARGE: &str =
-    "the events of one revision exceed 2 GiB; watch with the option fragment";
-
-/// The cancel reason for a revision whose events the member cannot hold at the same time.
-pub const NO_MEMORY: &str = "the events of one revision do not fit in the memory of this member";

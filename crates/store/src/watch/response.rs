@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::Event;
 use super::run::{id_len, put_id};
-use crate::sizes::MESSAGE_BYTES_MAX;
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 
 /// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
 const COPIED_BYTES_MAX: usize = 8 << 20;

@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-use cored_store::types::{Retention, Revision};
+use cored_proto::compaction::Retention;
+use cored_store::types::Revision;
 
 /// Interval between checks in revision mode.
 const REVISIONS_INTERVAL_MS: u64 = 5 * 60 * 1000;

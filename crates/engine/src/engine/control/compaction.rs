@@ -1,9 +1,10 @@
 //! Runs compactions on the coordinator, for clients and on the automatic schedule: validates the
 //! revision, logs a control record, and responds. `gc` then removes the old versions.
 
+use cored_proto::compaction::Retention;
 use cored_store::redo::Control;
 use cored_store::txn::TxnError;
-use cored_store::types::{CoreId, Retention, Revision};
+use cored_store::types::{CoreId, Revision};
 
 use super::auto_compact::AutoCompact;
 use super::records::{ControlRecords, OnEffect};

@@ -1,6 +1,6 @@
 //! Automatic compaction and its log events.
 
-use cored_store::types::Retention;
+use cored_proto::compaction::Retention;
 
 use super::*;
 use crate::engine::control::auto_compact::AutoCompact;

@@ -1,10 +1,11 @@
 //! Engine events, which the drive loop writes to the server log, or which change a condition.
 
+use cored_proto::compaction::Retention;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
 use cored_store::format_version::ClusterVersion;
 use cored_store::mvcc::checkpoint::Corruption;
-use cored_store::types::{KeyRange, LaneId, Retention, Revision};
+use cored_store::types::{KeyRange, LaneId, Revision};
 
 use crate::request::Error;
 

@@ -7,13 +7,14 @@ mod memory;
 
 use std::sync::Arc;
 
+use cored_proto::compaction::Retention;
 use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 use cored_store::limits::Limits;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{HeldValues, ReplacedLayers, ValueRead};
 use cored_store::redo::Configuration;
-use cored_store::types::{CoreId, KeyRange, LaneId, Retention};
+use cored_store::types::{CoreId, KeyRange, LaneId};
 use cored_store::watch::{HubConfig, MessageRun, StreamId, SuspendedStream, WatchInput};
 
 use crate::engine::message::CoreMessage;

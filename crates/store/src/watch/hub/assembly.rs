@@ -6,9 +6,9 @@
 
 use super::super::response::LargeResponse;
 use super::super::watcher::Phase;
-use super::super::{Event, NO_MEMORY, TOO_LARGE, WatcherId};
+use super::super::{Event, WatcherId};
 use super::{Action, Hub, send};
-use crate::sizes;
+use cored_proto::sizes::{self, NO_MEMORY, TOO_LARGE};
 
 /// A revision of up to this size is delivered however short the memory is.
 const GUARANTEED_BYTES: usize = 2 << 20;

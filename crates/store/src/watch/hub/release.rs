@@ -11,8 +11,8 @@ use super::super::watcher::{Phase, Stream, WatchOptions, Watcher};
 use super::super::{Event, MatchedEvent, MessageRun, StreamId};
 use super::{Action, Hub, NO_WATCH_ID, Now, pb, send};
 use crate::probe::{probe, probe_if};
-use crate::sizes;
 use crate::types::Revision;
+use cored_proto::sizes;
 
 /// Target size of a multi-revision response. Clients often accept at most 4 MiB, and only a single
 /// revision may exceed that.

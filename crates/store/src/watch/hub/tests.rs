@@ -451,7 +451,7 @@ fn filters_and_prev_kv_apply_per_watcher() {
 fn a_large_response_is_fragmented_only_on_request() {
     let config = HubConfig { max_request_bytes: 1000, ..HubConfig::default() };
     let mut harness = Harness::with(5, config);
-    let limit = crate::sizes::message_bytes(1000);
+    let limit = cored_proto::sizes::message_bytes(1000);
     let whole = harness.live(on("a"));
     let fragmented = harness.live(pb::WatchCreateRequest { fragment: true, ..on("a") });
     let value = "v".repeat(limit / 2 - 100);
