@@ -76,7 +76,7 @@ const EXECUTORS: &[(&str, &[&str])] = &[
             "crates/client/",
             "crates/ctl/",
             "crates/http2/src/client.rs",
-            "crates/net/src/testing.rs",
+            "crates/net/src/testing/mod.rs",
             "loadgen/",
             // The standby's replicator, which is also a client, and the channel to it.
             "src/standby/",

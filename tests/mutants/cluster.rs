@@ -272,14 +272,14 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a new leader gives leases less than their logged TTL",
         rule: "R13",
-        file: "crates/store/src/lease/clock.rs",
+        file: "crates/store/src/lease/clock/mod.rs",
         replace: "Lease::new(logged.ttl_s, logged.left_s, now_ms)",
         with: "Lease::new(logged.ttl_s.min(1), logged.left_s, now_ms)",
     },
     Mutant {
         name: "a copied checkpoint is published before its blocks are durable",
         rule: "R16",
-        file: "crates/disk/src/checkpoints/transfer.rs",
+        file: "crates/disk/src/checkpoints/transfer/mod.rs",
         replace: "self.file.sync().map_err(failed_in(self.path))?;",
         with: "",
     },
@@ -300,14 +300,14 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "the next membership change does not wait for all lanes",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "if self.pending_lanes > 0 {",
         with: "if self.pending_lanes == u16::MAX {",
     },
     Mutant {
         name: "a joining member never becomes a voter",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "if has_started && core.lanes.iter().all(|state| state.group.has_caught_up(member)) {",
         with: "if core.lanes.is_empty() {",
     },
@@ -321,7 +321,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "two membership changes run concurrently",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "while self.pending_lanes == 0",
         with: "while true",
     },
@@ -335,7 +335,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a leader removes itself",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "if !changed.members.iter().any(|member| member.id == core.members.id) {",
         with: "if changed.members.is_empty() {",
     },

@@ -30,7 +30,7 @@ pub const BUGS: &[(&str, &str)] = &[
 pub const SINGLE: &[Mutant] = &[Mutant {
     name: "a manifest is published before the name of its block file is durable",
     rule: "R15",
-    file: "crates/disk/src/checkpoints.rs",
+    file: "crates/disk/src/checkpoints/mod.rs",
     replace: "self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;",
     with: "",
 }];
@@ -47,7 +47,7 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "a leader adopts the membership of a peer",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "if !core.is_leading() && !core.lanes.first().is_some_and(",
         with: "if true || !core.lanes.first().is_some_and(",
     },
@@ -68,7 +68,7 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "a new member is removed by a membership from before it was added",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "theirs.version >= own.version && !own.replaces(theirs)",
         with: "!own.replaces(theirs)",
     },

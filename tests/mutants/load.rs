@@ -14,7 +14,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "writes are not throttled while a checkpoint is built",
         rule: "load",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "let mut limit = limit.filter(|_| is_building);",
         with: "let mut limit = limit.filter(|_| is_building && false);",
     },

@@ -49,7 +49,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "cuts are not held for a checkpoint",
         rule: "R16",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "core.order.hold_cuts(true);",
         with: "",
     },
@@ -70,14 +70,14 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a range is handed over while the shards freeze",
         rule: "R10",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "Stage::Freezing { .. } | Stage::Swapping { .. }",
         with: "Stage::Swapping { .. }",
     },
     Mutant {
         name: "a range is handed over while the shards swap",
         rule: "R10",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "Stage::Freezing { .. } | Stage::Swapping { .. }",
         with: "Stage::Freezing { .. }",
     },

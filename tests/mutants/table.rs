@@ -114,7 +114,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a checkpoint omits its epoch",
         rule: "R6",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "redo::encode_control(&mut control, at, &record, release);",
         with: "if !matches!(record, redo::Control::Epoch(_)) {
                 redo::encode_control(&mut control, at, &record, release);
@@ -331,7 +331,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a checkpoint is taken at a position above the watermark",
         rule: "R13",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "(core.position(), core.order.pins());",
         with: "(core.position().max(core.order.counter()), core.order.pins());",
     },

@@ -28,7 +28,7 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a watcher is created although auth has changed since it was authorized",
         rule: "R13",
-        file: "crates/store/src/watch/hub.rs",
+        file: "crates/store/src/watch/hub/mod.rs",
         replace: "else if !auth.may_watch(stream.principal.as_ref(), &range)",
         with: "else if auth.is_enabled() && stream.principal.is_none()",
     },
@@ -77,7 +77,7 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a renewal ignores a remaining TTL that is still being logged",
         rule: "R13",
-        file: "crates/store/src/lease/clock.rs",
+        file: "crates/store/src/lease/clock/mod.rs",
         replace: "lease.logging_s.map_or(lease.logged_s, |s| s.min(lease.logged_s))",
         with: "lease.logged_s",
     },
@@ -91,14 +91,14 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a checkpoint drops history that a pinned read still needs",
         rule: "R16",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "let compacted = pins.limit_collection(core.control.compacted);",
         with: "let compacted = core.control.compacted;",
     },
     Mutant {
         name: "a checkpoint request joins a checkpoint that is already frozen",
         rule: "R16",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "self.next.push(origin);",
         with: "self.waiting.push(origin);",
     },
@@ -116,7 +116,7 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "a checkpoint records the membership from before its cuts",
         rule: "R14",
-        file: "crates/engine/src/engine/checkpoint/director.rs",
+        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
         replace: "for record in core.control.controls() {",
         with: "let members = Record::Members((*core.members.configuration).clone());
         redo::encode(&mut control, &members, release);
@@ -125,14 +125,14 @@ pub const CLUSTER: &[Mutant] = &[
     Mutant {
         name: "a voter without a leader never tells its peers of a new address",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "group.misses_leader() ||",
         with: "!core.members.has_vote() && group.misses_leader() ||",
     },
     Mutant {
         name: "a new address is acknowledged before a quorum has logged its commit",
         rule: "R14",
-        file: "crates/engine/src/engine/members.rs",
+        file: "crates/engine/src/engine/members/mod.rs",
         replace: "while self.pending_lanes == 0
 ",
         with: "if self.pending_lanes == 0 {

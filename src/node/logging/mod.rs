@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn the_caller_names_its_module_or_crate() {
         assert_eq!(caller("src/node/mod.rs", 7), "node/mod.rs:7");
-        assert_eq!(caller("crates/disk/src/logs.rs", 7), "disk/logs.rs:7");
+        assert_eq!(caller("crates/disk/src/logs/mod.rs", 7), "disk/logs.rs:7");
         assert_eq!(caller("crates/net/src/tls/files.rs", 7), "tls/files.rs:7");
     }
 
