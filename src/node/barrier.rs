@@ -87,7 +87,6 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
     use std::task::Context;
     use std::thread::{self, JoinHandle};
-    use std::time::Duration;
 
     use cored_net::runtime;
     use cored_net::testing::driver;
@@ -98,7 +97,7 @@ mod tests {
     fn spawn<T: Send + 'static, F: Future<Output = T>>(
         task: impl FnOnce() -> F + Send + 'static,
     ) -> JoinHandle<T> {
-        thread::spawn(|| runtime::run(driver(), None, Duration::ZERO, task()).expect("an executor"))
+        thread::spawn(|| runtime::run(driver(), None, task()).expect("an executor"))
     }
 
     #[test]

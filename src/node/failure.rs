@@ -166,7 +166,7 @@ mod tests {
         }
         exit_on_panic();
         let core = std::thread::spawn(|| {
-            runtime::run(driver(), None, Duration::ZERO, async {
+            runtime::run(driver(), None, async {
                 runtime::spawn(async { panic!("a task has a defect") });
                 std::future::pending::<()>().await;
             })

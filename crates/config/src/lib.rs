@@ -135,8 +135,6 @@ pub struct Config {
     /// `None` if `--value-cache-bytes` was not set, so that the size follows the memory limit.
     pub value_cache_bytes: Option<u64>,
     pub io: Io,
-    /// How long an idle core polls for work before sleeping.
-    pub spin: Duration,
 }
 
 impl Config {

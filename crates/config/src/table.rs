@@ -562,14 +562,6 @@ pub const FLAGS: &[Flag] = &[
          threads, 'auto' for io_uring where available. ('epoll+uring', with epoll for sockets and\n\
          io_uring for the WAL, is meant for benchmarks.)",
     ),
-    own(
-        "spin",
-        "0s",
-        Form::Duration,
-        "How long an idle core polls for work before sleeping. On dedicated CPUs, 50us speeds up\n\
-         requests that involve several cores, at the cost of more CPU time. On shared CPUs,\n\
-         it slows requests down. Requires io_uring.",
-    ),
     no_effect("initial-election-tick-advance", "true", Form::Bool, FIXED),
     no_effect("strict-reconfig-check", "true", Form::Bool, FIXED),
     no_effect("pre-vote", "true", Form::Bool, FIXED),

@@ -194,7 +194,6 @@ pub(super) fn config(
             "epoll+uring" => Io::Mixed,
             _ => Io::Auto,
         },
-        spin: duration(values, "spin"),
     })
 }
 

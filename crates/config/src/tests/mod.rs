@@ -286,14 +286,16 @@ impl<const N: usize> SortedUrls for [String; N] {
 
 #[test]
 fn durations_are_parsed_as_in_go() {
-    let spin = |text: &str| with(&["--spin", text], &[]).map(|(config, _)| config.spin);
-    assert_eq!(spin("1h30m"), Ok(Duration::from_secs(5400)));
-    assert_eq!(spin("1.5s"), Ok(Duration::from_millis(1500)));
-    assert_eq!(spin("100us"), Ok(Duration::from_micros(100)));
-    assert_eq!(spin("0"), Ok(Duration::ZERO));
-    assert_eq!(spin("-1s"), Ok(Duration::ZERO));
+    let parse = |text: &str| {
+        with(&["--grpc-keepalive-timeout", text], &[]).map(|(config, _)| config.keepalive_timeout)
+    };
+    assert_eq!(parse("1h30m"), Ok(Duration::from_secs(5400)));
+    assert_eq!(parse("1.5s"), Ok(Duration::from_millis(1500)));
+    assert_eq!(parse("100us"), Ok(Duration::from_micros(100)));
+    assert_eq!(parse("0"), Ok(Duration::ZERO));
+    assert_eq!(parse("-1s"), Ok(Duration::ZERO));
     for wrong in ["", "1", "s", "1x", "--1s", "1s2", "99999999999h", "."] {
-        assert!(spin(wrong).is_err(), "{wrong:?}");
+        assert!(parse(wrong).is_err(), "{wrong:?}");
     }
 }
 

@@ -9,7 +9,6 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cored_api::http::endpoints::Page;
@@ -198,17 +197,16 @@ impl TestServer {
             let of_echo = Arc::clone(&heard);
             let (limits, finished) = (limits.clone(), finished.clone());
             std::thread::spawn(move || {
-                let served =
-                    runtime::run(cored_net::testing::driver(), None, Duration::ZERO, async move {
-                        let config = Config {
-                            limits,
-                            access: Access::default(),
-                            metrics: Box::new(|| "up 1\n".into()),
-                            vars: Box::new(|| "{}\n".into()),
-                            meters: Rc::new(Meters { core, measures_durations: false }),
-                        };
-                        serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
-                    });
+                let served = runtime::run(cored_net::testing::driver(), None, async move {
+                    let config = Config {
+                        limits,
+                        access: Access::default(),
+                        metrics: Box::new(|| "up 1\n".into()),
+                        vars: Box::new(|| "{}\n".into()),
+                        meters: Rc::new(Meters { core, measures_durations: false }),
+                    };
+                    serve(config, incoming, Rc::new(Echo { heard: of_echo })).await;
+                });
                 served.expect("an executor");
                 // Not every test waits for this.
                 let _ = finished.send(());

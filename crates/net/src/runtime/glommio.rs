@@ -87,7 +87,7 @@ pub fn prepare() {
     let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
 }
 
-pub(super) fn run<F: Future>(cpu: Option<usize>, spin: Duration, main: F) -> io::Result<F::Output> {
+pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Output> {
     let glommio = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
         .preempt_timer(NEVER)
         .io_memory(0)
@@ -98,7 +98,7 @@ pub(super) fn run<F: Future>(cpu: Option<usize>, spin: Duration, main: F) -> io:
     let signal = EventFd::new(&executor.ring, executor.inbox.eventfd.try_clone()?);
     EXECUTOR.set(Some(Rc::clone(&executor)));
     let output = glommio.run(async {
-        enqueue(Rc::clone(&executor).run_poller(signal, spin));
+        enqueue(Rc::clone(&executor).run_poller(signal));
         let output = Task::new(main).await;
         executor.stop();
         output
@@ -177,38 +177,26 @@ impl Executor {
     }
 
     /// glommio's queue is FIFO. So if no task was woken during a yield, none is runnable.
-    async fn run_poller(self: Rc<Executor>, mut signal: EventFd, spin: Duration) {
-        let (mut polled, mut worked) = (Instant::now(), Instant::now());
-        // Whether no task has run since the last poll, as while spinning.
-        let mut was_idle = false;
+    async fn run_poller(self: Rc<Executor>, mut signal: EventFd) {
+        let mut polled = Instant::now();
         while !self.is_stopping.get() {
             self.take_inbox();
             let now = Instant::now();
             let is_busy = self.has_woken.get();
-            if is_busy {
-                worked = now;
-                was_idle = false;
-            }
             if !is_busy || now - polled >= BUSY_POLL_INTERVAL {
                 // Restarts the read, if the last signal has completed it.
                 let _ = signal.poll_event(&mut Context::from_waker(Waker::noop()));
-                let spins = !spin.is_zero() && now - worked < spin;
                 let is_idle = !is_busy && self.paused.borrow().is_empty();
-                if spins || !is_idle {
-                    self.ring.poll(Duration::ZERO);
-                } else {
+                if is_idle {
                     self.sleep(now);
+                } else {
+                    self.ring.poll(Duration::ZERO);
                 }
-                let idle_since = if was_idle { polled } else { now };
                 polled = Instant::now();
                 if is_idle {
-                    add_idle_time(polled - idle_since);
+                    add_idle_time(polled - now);
                 }
                 self.wake_due(polled);
-                was_idle = is_idle && !self.has_woken.get();
-                if self.has_woken.get() {
-                    worked = polled;
-                }
             }
             self.has_woken.set(false);
             yield_now().await;

@@ -39,7 +39,7 @@ thread_local! {
     static IDLE_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The total time for which this thread's executor has slept or spun, because no task was runnable.
+/// The total time for which this thread's executor has slept because no task was runnable.
 /// Unlike with CPU time, a thread that is preempted counts as busy: its clients wait all the same.
 pub fn idle_time() -> Duration {
     IDLE_TIME.get()
@@ -56,17 +56,10 @@ fn current() -> Driver {
 /// Runs `main` to completion on a new executor on this thread, then drops all other tasks. Pins the
 /// thread to `cpu`, if given. Fails if the executor cannot be created or the thread cannot be
 /// pinned.
-///
-/// An idle executor busy-polls for `spin` before it sleeps. [`Driver::Epoll`] ignores `spin`.
-pub fn run<F: Future>(
-    driver: Driver,
-    cpu: Option<usize>,
-    spin: Duration,
-    main: F,
-) -> io::Result<F::Output> {
+pub fn run<F: Future>(driver: Driver, cpu: Option<usize>, main: F) -> io::Result<F::Output> {
     DRIVER.set(Some(driver));
     match driver {
-        Driver::Uring => glommio::run(cpu, spin, main),
+        Driver::Uring => glommio::run(cpu, main),
         Driver::Epoll => epoll::run(cpu, main),
     }
 }

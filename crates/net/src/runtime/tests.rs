@@ -19,7 +19,7 @@ use crate::testing::{drivers, task};
 fn on_each<F: Future<Output = ()>>(test: impl Fn() -> F) {
     for driver in drivers() {
         println!("{driver:?}");
-        run(driver, None, Duration::ZERO, test()).expect("an executor");
+        run(driver, None, test()).expect("an executor");
     }
 }
 

@@ -149,7 +149,7 @@ fn members(own_id: u64, urls: &[&String]) -> Members {
 }
 
 fn run(test: impl Future<Output = ()>) {
-    runtime::run(driver(), None, Duration::ZERO, test).expect("an executor");
+    runtime::run(driver(), None, test).expect("an executor");
 }
 
 fn fetch_entries(term: u64) -> PeerMessage {

@@ -192,9 +192,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                 }
                 driven
             };
-            std::thread::spawn(move || {
-                runtime::run(driver(), None, Duration::ZERO, live()).expect("an executor")
-            })
+            std::thread::spawn(move || runtime::run(driver(), None, live()).expect("an executor"))
         })
         .collect();
     executors.into_iter().map(|executor| executor.join().expect("no panic")).collect()
