@@ -139,7 +139,7 @@ pub(super) fn start(
     };
     let main = move || {
         let live = live(&shared, setup, events.clone());
-        let result = runtime::run(shared.io.sockets, cpu, live);
+        let result = runtime::run(shared.io.sockets(), cpu, live);
         let result = result.map_err(failed("run an executor for")).and_then(|result| {
             result.map_err(|source| cored_disk::Error::Log { log, source }.into())
         });

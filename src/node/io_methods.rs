@@ -9,24 +9,26 @@ use super::failure::Failure;
 use super::limits;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct IoMethods {
-    pub sockets: Driver,
-    pub log: IoBackend,
+pub(crate) enum IoMethods {
+    Uring,
+    /// epoll for sockets, and writer threads for the logs.
+    Threads,
 }
-
-const URING: IoMethods = IoMethods { sockets: Driver::Uring, log: IoBackend::Ring };
-const THREADS: IoMethods = IoMethods { sockets: Driver::Epoll, log: IoBackend::Threads };
-const MIXED: IoMethods = IoMethods { sockets: Driver::Epoll, log: IoBackend::Ring };
 
 impl IoMethods {
     /// Chooses according to `--io`, and logs the result. Fails if `--io` requires io_uring and it
     /// is unavailable.
     pub(crate) fn choose(requested: Io) -> Result<IoMethods, Failure> {
         let (io, uring_error) = match requested {
-            Io::Auto => limits::uring().map_or_else(|why| (THREADS, Some(why)), |()| (URING, None)),
-            Io::Uring => limits::uring().map(|()| (URING, None))?,
-            Io::Threads => (THREADS, None),
-            Io::Mixed => limits::uring().map(|()| (MIXED, None))?,
+            Io::Auto => match limits::uring() {
+                Ok(()) => (IoMethods::Uring, None),
+                Err(why) => (IoMethods::Threads, Some(why)),
+            },
+            Io::Uring => {
+                limits::uring()?;
+                (IoMethods::Uring, None)
+            }
+            Io::Threads => (IoMethods::Threads, None),
         };
         let (sockets, logs) = io.names();
         let why = uring_error.map(tracing::field::display);
@@ -34,15 +36,25 @@ impl IoMethods {
         Ok(io)
     }
 
+    pub(crate) fn sockets(self) -> Driver {
+        match self {
+            IoMethods::Uring => Driver::Uring,
+            IoMethods::Threads => Driver::Epoll,
+        }
+    }
+
+    pub(crate) fn log(self) -> IoBackend {
+        match self {
+            IoMethods::Uring => IoBackend::Ring,
+            IoMethods::Threads => IoBackend::Threads,
+        }
+    }
+
+    /// The names of the methods for sockets and for logs.
     pub(crate) fn names(self) -> (&'static str, &'static str) {
-        let sockets = match self.sockets {
-            Driver::Uring => "io_uring",
-            Driver::Epoll => "epoll",
-        };
-        let logs = match self.log {
-            IoBackend::Ring => "io_uring",
-            IoBackend::Threads => "threads",
-        };
-        (sockets, logs)
+        match self {
+            IoMethods::Uring => ("io_uring", "io_uring"),
+            IoMethods::Threads => ("epoll", "threads"),
+        }
     }
 }

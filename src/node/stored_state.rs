@@ -110,7 +110,7 @@ impl StoredState {
         let checkpoint = checkpoints.checkpoint().cloned();
         // As in etcd, the flag has no effect on a member's first startup.
         let is_forced = config.force_new_cluster && data_dir.has_data();
-        let directory = WalDirectory::open(&config.wal_dir, io.log)?;
+        let directory = WalDirectory::open(&config.wal_dir, io.log())?;
         let mut open = || {
             open_logs(&mut data_dir, config, &directory, (&state, checkpoint.as_ref()), is_forced)
         };
@@ -158,7 +158,7 @@ fn repair(
     let fs = Arc::new(OsFileSystem);
     let mut checkpoints = Checkpoints::open_for_repair(fs, data_dir.path(), data_dir.identity())?;
     // The logs may have a later membership than the checkpoint.
-    let directory = WalDirectory::open(&config.wal_dir, io.log)?;
+    let directory = WalDirectory::open(&config.wal_dir, io.log())?;
     let logs = data_dir.startup(config, &directory, &checkpoints.state()?, None).open()?;
     let members = data_dir.members(config, &logs.recovery.start)?;
     logs.close(data_dir.identity())?;

@@ -117,7 +117,7 @@ fn writes_are_retried_when_the_kernel_is_out_of_memory() {
     let (data, mut disk) = (server.place.data(), None);
     server.restart_with(|command| {
         disk = Some(Disk::of(command, &data));
-        command.env("CORED_IO", "epoll+uring");
+        command.env("CORED_IO", "uring");
     });
     disk.expect("just created").set(Health::Busy);
     for n in 0..100 {

@@ -168,8 +168,6 @@ pub enum Io {
     Uring,
     /// epoll for sockets, and writer threads for the logs.
     Threads,
-    /// epoll for sockets, and io_uring for the logs.
-    Mixed,
 }
 
 /// `--auth-token`: the kind of token issued on authentication.

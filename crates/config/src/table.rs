@@ -557,10 +557,9 @@ pub const FLAGS: &[Flag] = &[
     own(
         "io",
         "auto",
-        Form::OneOf(&["auto", "uring", "threads", "epoll+uring"]),
+        Form::OneOf(&["auto", "uring", "threads"]),
         "I/O backend for sockets and the WAL: 'uring' for io_uring, 'threads' for epoll with WAL writer\n\
-         threads, 'auto' for io_uring where available. ('epoll+uring', with epoll for sockets and\n\
-         io_uring for the WAL, is meant for benchmarks.)",
+         threads, 'auto' for io_uring where available.",
     ),
     no_effect("initial-election-tick-advance", "true", Form::Bool, FIXED),
     no_effect("strict-reconfig-check", "true", Form::Bool, FIXED),

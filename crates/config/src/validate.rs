@@ -191,7 +191,6 @@ pub(super) fn config(
         io: match values.text("io") {
             "uring" => Io::Uring,
             "threads" => Io::Threads,
-            "epoll+uring" => Io::Mixed,
             _ => Io::Auto,
         },
     })
