@@ -10,7 +10,7 @@
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
 //! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, limit, mirror, check
-//! load, top, report  diagnostics; links shows who reaches whom
+//! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
 //! replace, recover   after the loss of a member, or of a majority
 //! probe              what those know about a member that seems down
 //! space              storage use by key prefix
@@ -29,6 +29,7 @@ mod file;
 
 mod args;
 mod flags;
+mod metrics;
 mod paging;
 mod print;
 mod probe;
@@ -56,7 +57,6 @@ mod recover;
 mod replace;
 mod report;
 mod space;
-mod top;
 mod txn;
 mod users;
 mod watch;
@@ -110,7 +110,6 @@ enum Command {
     Space(space::Space),
     Hot(load::Hot),
     Slow(load::Slow),
-    Top(top::Top),
     Report(report::Report),
     Recover(recover::Recover),
     #[command(subcommand)]
@@ -259,7 +258,6 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
         Command::Space(space) => space.run(context).await,
         Command::Hot(hot) => hot.run(context).await,
         Command::Slow(slow) => slow.run(context).await,
-        Command::Top(top) => top.run(context).await,
         Command::Report(report) => report.run(context).await,
         Command::Recover(recover) => recover.run(context).await,
         Command::Follow(follow) => follow.run(context).await,

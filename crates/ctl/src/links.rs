@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cored_proto::etcdserverpb::Member;
 
 use crate::load::time;
+use crate::metrics::{SILENT_S, Sample};
 use crate::print::{size, table};
-use crate::top::{SILENT_S, Sample};
 
 /// A link is reported if it was stalled, or saturated, for this part of the time.
 const STALLED_PART: f64 = 0.1;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
-use crate::top::{SILENT_S, Sample};
+use crate::metrics::{SILENT_S, Sample};
 
 /// Probes with a client's settings.
 pub enum Prober<'a> {

@@ -63,7 +63,7 @@ impl Printer {
     }
 
     /// Whether the output is for a human rather than a script.
-    pub fn is_terminal(&self) -> bool {
+    fn is_terminal(&self) -> bool {
         self.format == Format::Terminal
     }
 

@@ -28,9 +28,9 @@ use crate::failure::Failure;
 use crate::flags::Context;
 use crate::links::Links;
 use crate::load::slow_table;
+use crate::metrics::Sample;
 use crate::print::Outcome;
 use crate::probe::{Prober, conditions, label, page};
-use crate::top::{self, Sample};
 use archive::Archive;
 use verdict::{Condition, Facts, Verdict, verdict};
 
@@ -225,17 +225,9 @@ fn first_page(time: &str, members: &[Member], found: &[MemberReport]) -> FirstPa
     let links = Links::new(samples.map(|(before, now)| (before, now)), members);
     let Verdict { lines, do_writes_fail } = verdict(&facts, &links, &slow, machine::seconds());
     let mut text = lines.iter().map(|line| format!("- {line}")).collect::<Vec<_>>().join("\n");
-    let endpoints: Vec<String> = facts.iter().map(|facts| facts.endpoint.clone()).collect();
-    let samples = |is_later: bool| {
-        let one = |facts: &Facts| {
-            let (before, now) = facts.samples.clone().ok_or(Failure::AlreadyPrinted)?;
-            Ok(if is_later { now } else { before })
-        };
-        facts.iter().map(one).collect()
-    };
     let summary = format!("{text}\n\n{}", links.table());
     text += &format!("\n\n{time} UTC, coredctl {}\n\nMembers\n", env!("CARGO_PKG_VERSION"));
-    text += &top::show(&endpoints, members, &samples(false), &samples(true));
+    text += &links.table();
     for facts in &facts {
         let why = facts.down.as_ref().map(|down| format!(", {down}")).unwrap_or_default();
         text += &format!("{}: {} {}{why}\n", facts.name, facts.endpoint, facts.release);

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::links::Links;
 use crate::load::time;
-use crate::top::Sample;
+use crate::metrics::Sample;
 
 /// A member this many revisions behind is reported as lagging.
 const LAG_MAX: f64 = 1000.0;
