@@ -1,4 +1,4 @@
-# Runs the gate with one job per suite (docs/proof.md). A tag runs all suites and builds the release.
+# Runs the gate with one job per suite (docs/proof.md). A tag runs all suites and all mutants, and publishes the release.
 on:
   push:
     branches: [main]
@@ -64,6 +64,33 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
+      - run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid | sed 's/.*[@#]//')"
       - run: sudo apt-get install -y debian-archive-keyring && release/make target/release-files
       - uses: actions/upload-artifact@v4
         with: { name: release, path: target/release-files }
+  mutants:
+    if: startsWith(github.ref, 'refs/tags/v')
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+      - run: CORED_MUTANTS_RECORD=1 cargo test --locked --workspace --test mutants -- --ignored --nocapture
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with: { name: mutants, path: target/tmp/mutants.md }
+  # Attaches the binaries, the packages, the image and the chart. The only job that may write, and it builds nothing.
+  publish:
+    needs: [gate, make, mutants]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with: { name: release, path: files }
+      - env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { inside = $2 == version; next } inside' CHANGELOG.md |
+            sed -E "s|\]\(([^):]+)\)|]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/\1)|g" > notes.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md files/*

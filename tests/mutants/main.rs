@@ -14,7 +14,7 @@
 //! CORED_MUTANT_SECONDS   the CPU-seconds after which a mutant counts as not found
 //! CORED_MUTANT_SEED      the first seed, which also draws the sample; by default, 0
 //! CORED_MUTANT_PROFILE   cargo's profile; by default, `sim`. `dev` reuses the build of the tests
-//! CORED_MUTANTS_RECORD   if set, the results of all mutants are written into docs/
+//! CORED_MUTANTS_RECORD   if set, the results are written to target/tmp/mutants.md and docs/proof.md
 //! ```
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Writes the benchmark's results into the documentation: all of them into `docs/mutants.md`, and
+//! Writes the benchmark's results: all of them into `target/tmp/mutants.md`, and
 //! those of the fixed bugs into the last column of their table in `docs/proof.md`.
 
 use std::fmt::Write as _;
@@ -44,7 +44,7 @@ pub fn record(measured: &mut [Measurement], search: &Search) {
     };
     let found = measured.iter().filter(|it| it.found.is_some()).count();
     let mut page = format!(
-        "# Mutants\n\nThe CPU-seconds of simulation until each [mutant](proof.md#mutants) is \
+        "# Mutants\n\nThe CPU-seconds of simulation until each mutant is \
          found, starting at seed {first_seed}, in the profile `{profile}`. {found} of {} are found \
          within {budget_s} s, half of all within {:.1} s. `tests/mutants` generates this page.\n\n\
          ## Survivors\n\n",
@@ -60,7 +60,7 @@ pub fn record(measured: &mut [Measurement], search: &Search) {
         let (name, rule, flags) = (it.mutant.name, it.mutant.rule, it.simulation.flags.join(" "));
         writeln!(page, "| {name} | {rule} | {flags} | {} |", cell(it)).expect("a string");
     }
-    fs::write(tree().join("docs/mutants.md"), page).expect("a page");
+    fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/mutants.md"), page).expect("a page");
     let mut proof = fs::read_to_string(tree().join(PROOF)).expect("a page");
     for (bug, name) in BUGS {
         let it = measured.iter().find(|it| it.mutant.name.starts_with(name)).expect("a mutant");
