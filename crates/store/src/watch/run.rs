@@ -12,7 +12,8 @@ const WATCH_ID_TAG: u8 = 2 << 3;
 /// A run stops growing at about this size, because a client's progress is measured in whole runs.
 const RUN_BYTES: usize = 256 << 10;
 
-/// One or more consecutive messages of a stream. Any single encoded message is a run too.
+/// A *run*: one or more consecutive messages of a stream that differ only in their watch ID. Any
+/// single encoded message is a run too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MessageRun {
     /// A `WatchResponse` that starts with its header and has no watch ID, or any message if no ID
@@ -34,8 +35,9 @@ impl From<Bytes> for MessageRun {
 }
 
 impl MessageRun {
-    /// The most that [`MessageRun::put_start`] writes: a header with four varint fields, and an ID.
-    pub const START_BYTES_MAX: usize = 2 + 4 * 11 + 11;
+    /// The most bytes that [`MessageRun::put_start`] writes: the header's tag and length (2), its
+    /// five varint fields (11 each, with the tag), and the watch ID (11).
+    pub const START_BYTES_MAX: usize = 2 + 5 * 11 + 11;
 
     #[inline]
     pub(super) fn new(body: Bytes, id: i64) -> MessageRun {
@@ -83,7 +85,8 @@ impl MessageRun {
     #[inline]
     pub fn advance(&mut self) -> bool {
         let Some(next) = self.more_ids.pop_front() else { return false };
-        self.len_bytes -= self.body.len() + id_len(std::mem::replace(&mut self.id, next));
+        self.len_bytes -= self.body.len() + id_len(self.id);
+        self.id = next;
         true
     }
 
@@ -97,7 +100,8 @@ impl MessageRun {
         let mut first = Vec::with_capacity(run.body.len() + id_len(run.id));
         run.put_start(&mut first);
         first.put_slice(run.rest());
-        (first.into(), run.advance().then_some(run))
+        let has_more = run.advance();
+        (first.into(), if has_more { Some(run) } else { None })
     }
 
     /// Returns the run's only message if that takes no copy.
@@ -110,13 +114,14 @@ impl MessageRun {
     pub fn into_messages(self) -> impl Iterator<Item = Bytes> {
         let mut others = Some(self);
         std::iter::from_fn(move || {
-            let first;
-            (first, others) = others.take()?.split_first();
+            let (first, rest) = others.take()?.split_first();
+            others = rest;
             Some(first)
         })
     }
 
-    /// The ID follows the header, whose tag and length take one byte each.
+    /// Where in `body` the watch ID is inserted: after the header's tag (`body[0]`), length
+    /// (`body[1]`) and content. 0 if there is no ID to insert.
     #[inline]
     fn id_offset(&self) -> usize {
         if self.id == 0 { 0 } else { 2 + usize::from(self.body[1]) }
@@ -134,5 +139,27 @@ pub(super) fn put_id(id: i64, out: &mut impl BufMut) {
     if id != 0 {
         out.put_u8(WATCH_ID_TAG);
         encode_varint(id as u64, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::etcdserverpb::{ResponseHeader, WatchResponse};
+    use prost::Message as _;
+
+    use super::MessageRun;
+
+    #[test]
+    fn the_largest_header_and_id_fit_in_the_start_of_a_message() {
+        // No `..Default::default()`, so that a new field cannot be forgotten.
+        let header = Some(ResponseHeader {
+            cluster_id: u64::MAX,
+            member_id: u64::MAX,
+            revision: -1,
+            raft_term: u64::MAX,
+            leader_id: u64::MAX,
+        });
+        let response = WatchResponse { header, watch_id: -1, ..WatchResponse::default() };
+        assert_eq!(response.encoded_len(), MessageRun::START_BYTES_MAX);
     }
 }
