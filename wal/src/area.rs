@@ -46,7 +46,10 @@ impl Area {
 
     /// The address of byte `from`. The disk may write at or after it, never before.
     pub(crate) fn target(&mut self, from: usize) -> *mut u8 {
-        assert!((self.handed_out..=self.capacity()).contains(&from), "handed out or outside");
+        assert!(
+            (self.handed_out..=self.capacity()).contains(&from),
+            "the target was handed out, or is outside the area"
+        );
         self.start.as_ptr().wrapping_add(from)
     }
 
@@ -100,7 +103,10 @@ impl ReceivedPart<'_> {
 
     /// Hands out the bytes up to offset `to`. Each returned slice keeps the whole area allocated.
     pub fn hand_out(&mut self, to: usize) -> Bytes {
-        assert!(self.range().contains(&to) || to == self.upto, "it has not arrived");
+        assert!(
+            self.range().contains(&to) || to == self.upto,
+            "only bytes that have arrived can be handed out"
+        );
         let range = self.area.handed_out..to;
         self.area.handed_out = to;
         Bytes::from_owner(Part { memory: Arc::clone(&self.area.memory), range })
@@ -109,7 +115,7 @@ impl ReceivedPart<'_> {
     /// Returns the memory after offset `at` to the OS. All reads must have completed, and the bytes
     /// after `at` are discarded.
     pub(crate) fn release_after(&mut self, at: usize) {
-        assert!(at >= self.area.handed_out, "it was handed out");
+        assert!(at >= self.area.handed_out, "bytes that were handed out cannot be released");
         self.area.memory.release_after(at);
     }
 }

@@ -23,7 +23,7 @@ pub struct Buffer {
     start: NonNull<u8>,
     capacity_bytes: usize,
     len_bytes: usize,
-    /// The part of the last [`Buffer::pad_block`] that nothing can have overwritten since.
+    /// Bytes known to be zero: what remains of the padding from the last [`Buffer::pad_block`].
     zeros: Range<usize>,
     /// Owns the memory of a large buffer, which is only accessed through `start`.
     mapping: Option<MmapMut>,
@@ -36,9 +36,11 @@ impl Buffer {
         let layout = layout(capacity_bytes);
         // Huge pages are avoided on purpose. A VM with free page reporting returns them to the host
         // first, and faulting them back in took two to three times as long as for small pages.
-        let map =
-            || MmapMut::map_anon(capacity_bytes).unwrap_or_else(|_| handle_alloc_error(layout));
-        let mut mapping = (capacity_bytes >= MAPPED_BYTES_MIN).then(map);
+        let mut mapping = if capacity_bytes >= MAPPED_BYTES_MIN {
+            Some(MmapMut::map_anon(capacity_bytes).unwrap_or_else(|_| handle_alloc_error(layout)))
+        } else {
+            None
+        };
         let start = match &mut mapping {
             Some(mapping) => mapping.as_mut_ptr(),
             // SAFETY: the layout has a size above zero.
@@ -76,12 +78,12 @@ impl Buffer {
         self[start..].fill(0);
     }
 
-    /// Pads to whole blocks. A reused buffer often has most of these zeros already: a lone record
-    /// fills a tenth of a block.
+    /// Pads to whole blocks. A reused buffer often has most of these zeros already: a typical
+    /// single record overwrites only a tenth of a block.
     pub(crate) fn pad_block(&mut self) {
         let padding = self.len_bytes..self.len_bytes.next_multiple_of(BLOCK_BYTES);
-        let is_known = self.zeros.end == padding.end;
-        let zeros_from = if is_known { self.zeros.start } else { padding.end };
+        let ends_in_zeros = self.zeros.end == padding.end;
+        let zeros_from = if ends_in_zeros { self.zeros.start } else { padding.end };
         self.grow_to(zeros_from.clamp(padding.start, padding.end));
         self[padding.start..].fill(0);
         self.len_bytes = padding.end;

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 
 use crate::disk::is_full;
-use crate::options::Owner;
-use crate::segment;
+use crate::names::file_name;
+use crate::owner::Owner;
 
 /// Why the log stopped.
 ///
@@ -54,7 +54,7 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn corrupt(log: u16, segment: u64, offset_bytes: u64, lane: Option<u16>) -> Error {
-        Error::Corrupt { file: segment::file_name(log, segment), segment, offset_bytes, lane }
+        Error::Corrupt { file: file_name(log, segment), segment, offset_bytes, lane }
     }
 
     pub fn is_full(&self) -> bool {
@@ -72,5 +72,8 @@ impl Error {
 }
 
 fn lane_text(lane: Option<u16>) -> String {
-    lane.map_or_else(String::new, |lane| format!(", in a frame of lane {lane}"))
+    match lane {
+        Some(lane) => format!(", in a frame of lane {lane}"),
+        None => String::new(),
+    }
 }

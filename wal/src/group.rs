@@ -11,8 +11,16 @@ use crate::record::{self, CARRY, FIRST, FRAME_ALIGN, HEADER_BYTES, Header, LAST,
 /// Buffers kept for reuse: two in flight, one being filled, one spare.
 const POOL_BUFFERS_MAX: usize = 4;
 
-/// Carried state: `((lane, kind), payload)`.
-pub(crate) type Carry = ((u16, u8), Box<[u8]>);
+/// The payload of all carried state, by lane and kind.
+pub(crate) type CarriedState = BTreeMap<(u16, u8), Box<[u8]>>;
+
+/// The new carried state of one lane and kind.
+#[derive(Debug)]
+pub(crate) struct Carry {
+    pub(crate) lane: u16,
+    pub(crate) kind: u8,
+    pub(crate) payload: Box<[u8]>,
+}
 
 /// The content of one write.
 #[derive(Debug)]
@@ -37,6 +45,10 @@ impl Group {
 }
 
 /// The groups waiting to be written, in order.
+///
+/// Invariants:
+/// - Every group holds at least one frame, and at most `group_bytes_max` bytes.
+/// - `waiting_bytes` is the total size of the groups.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     groups: VecDeque<Group>,
@@ -70,7 +82,12 @@ impl Queue {
 
     pub(crate) fn pop(&mut self) -> Option<Group> {
         let group = self.groups.pop_front()?;
+        debug_assert!(
+            (HEADER_BYTES..=self.group_bytes_max).contains(&group.buffer.len()),
+            "a group is empty or too large"
+        );
         self.waiting_bytes -= group.buffer.len();
+        debug_assert_eq!(self.is_empty(), self.waiting_bytes == 0, "waiting bytes are miscounted");
         Some(group)
     }
 
@@ -169,18 +186,18 @@ impl Queue {
 }
 
 /// Builds a new segment's first write: the carried state followed by `group`.
-pub(crate) fn with_head(carried: &BTreeMap<(u16, u8), Box<[u8]>>, group: &Group) -> Buffer {
+pub(crate) fn with_head(carried: &CarriedState, group: &Group) -> Buffer {
     let head_bytes: usize = carried.values().map(|state| record::frame_bytes(state.len())).sum();
     let mut buffer = Buffer::with_capacity(head_bytes + group.buffer.len());
     let sequence = group.begun_before();
     let last = carried.keys().next_back();
-    for (who @ &(lane, kind), state) in carried {
+    for (&(lane, kind), state) in carried {
         let header = Header {
             sequence,
             len_bytes: u32::try_from(state.len()).expect("bounded by set_carry"),
             lane,
             kind,
-            flags: if Some(who) == last { CARRY | LAST } else { CARRY },
+            flags: if last == Some(&(lane, kind)) { CARRY | LAST } else { CARRY },
             ..Header::default()
         };
         record::begin(&mut buffer, &header);
@@ -194,7 +211,7 @@ pub(crate) fn with_head(carried: &BTreeMap<(u16, u8), Box<[u8]>>, group: &Group)
 /// Reads the parts of a record as one sequence of bytes.
 struct Gather<'a> {
     parts: &'a [&'a [u8]],
-    /// Bytes of the first part that were copied.
+    /// Bytes of `parts[0]` that were already copied.
     done: usize,
 }
 

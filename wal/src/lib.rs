@@ -4,7 +4,7 @@
 //! reports the latest durable record.
 //!
 //! **Invariants.** Opening the log replays every record that was ever reported durable, in order,
-//! or fails with the location of the corruption. Only `open`, `wait`, `flush` and `close` block.
+//! or fails with the location of the corruption. Only `open`, `verify`, `flush` and `close` block.
 //!
 //! **It must not know** about Raft, keys or clients. It reads no clock: the caller passes the time
 //! to [`Log::tick`].
@@ -25,7 +25,9 @@ pub mod disk;
 mod error;
 mod group;
 mod log;
+mod names;
 mod options;
+mod owner;
 pub mod record;
 pub mod recover;
 pub mod segment;
@@ -37,6 +39,7 @@ pub use buffer::{BLOCK_BYTES, Buffer};
 pub use disk::Disk;
 pub use error::Error;
 pub use log::{Log, Offset, Stats};
-pub use options::{Options, Owner};
+pub use options::Options;
+pub use owner::Owner;
 pub use record::{PAYLOAD_BYTES_MAX, Sequence};
 pub use recover::{Record, RecoverySummary, TornTail};

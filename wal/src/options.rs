@@ -1,30 +1,17 @@
 //! Log options and their validation.
 
-use std::fmt;
-
 use crate::buffer::BLOCK_BYTES;
 use crate::error::Error;
+use crate::owner::Owner;
 
 /// The smallest segment: space for a header, the carried state and one group.
 pub const SEGMENT_BYTES_MIN: u64 = 16 * 1024;
 /// The largest segment: recovery holds one segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
-/// The owner of a log. Files with a different owner are rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Owner {
-    pub cluster: u64,
-    pub member: u64,
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "member {:x} of cluster {:x}", self.member, self.cluster)
-    }
-}
-
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The number of this log among those in its directory.
     pub log: u16,
     pub owner: Owner,
     /// The maximum segment size, a multiple of 4 KiB. Segments grow towards it with the write
@@ -96,6 +83,11 @@ impl Options {
             (self.first_segment_groups >= 2, "first_segment_groups must be at least 2"),
             ((1..=2).contains(&self.in_flight_max), "in_flight_max must be 1 or 2"),
         ];
-        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(Error::Options(rule)))
+        for (holds, rule) in rules {
+            if !holds {
+                return Err(Error::Options(rule));
+            }
+        }
+        Ok(())
     }
 }

@@ -17,7 +17,9 @@ const _: () = assert!(HEADER_BYTES.is_multiple_of(FRAME_ALIGN), "payloads must s
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Sequence(pub u64);
 
+/// Marks the first frame of a record.
 pub const FIRST: u8 = 1;
+/// Marks the last frame of a record.
 pub const LAST: u8 = 2;
 /// Marks carried state (see `Log::set_carry`), which is repeated at the start of each segment, one
 /// frame per lane and kind. The last of these frames also has [`LAST`].
@@ -37,7 +39,7 @@ pub const SEAL: u8 = 8;
 ///     28     4  len_bytes      payload in this frame
 ///     32     2  lane
 ///     34     1  kind
-///     35     1  flags          first 1, last 2, carry 4 (or 6), seal 8
+///     35     1  flags          first 1, last 2, carry 4 (6 in the last carry frame), seal 8
 ///     36     4  place          the frame's intended position in its file, in units of 8 bytes
 ///     40   len  payload        then zeros up to the next multiple of 8
 /// ```
@@ -133,8 +135,10 @@ pub fn decode(bytes: &[u8], at: usize, key: Key) -> Option<Frame<'_>> {
         return None;
     }
     let crc = read_u32(frame, 0);
-    let sum = crc32c::crc32c_append(key.seed, &frame[4..end]);
-    (crc == sum).then_some(Frame { header, crc, payload: &frame[HEADER_BYTES..end] })
+    if crc != crc32c::crc32c_append(key.seed, &frame[4..end]) {
+        return None;
+    }
+    Some(Frame { header, crc, payload: &frame[HEADER_BYTES..end] })
 }
 
 /// The fields of a header, unchecked. `frame` holds at least [`HEADER_BYTES`].
@@ -151,6 +155,7 @@ pub(crate) fn header(frame: &[u8]) -> Header {
     }
 }
 
+/// Whether the flags are a valid combination, and `acked_through` covers only earlier records.
 fn is_sane(header: &Header) -> bool {
     match header.flags {
         flags if flags & !(FIRST | LAST) == 0 => header.acked_through < header.sequence,

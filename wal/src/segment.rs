@@ -1,8 +1,11 @@
-//! Segment files: their names, the header block, and the key that ties frames to one segment.
+//! Segment files: the header block, and the key that ties frames to one segment.
 
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::error::Error;
-use crate::options::{Options, Owner};
+pub(crate) use crate::names::name;
+pub use crate::names::{file_name, parse_name};
+use crate::options::Options;
+use crate::owner::Owner;
 
 /// The format that this release writes, and the latest that it reads.
 pub const FORMAT_VERSION: u32 = 1;
@@ -24,7 +27,7 @@ pub const MAGIC: [u8; 8] = *b"coredwal";
 ///     16     2  log            number of the log in its directory
 ///     18     6  zero
 ///     24     8  segment        number of this file in its log: from 1, without gaps, never reused
-///     32     8  epoch          how often the log had been opened when this file was prepared
+///     32     8  epoch          1 + the highest epoch of any segment when the log was opened
 ///     40     8  salt           random, from the options
 ///     48     8  cluster        the owner
 ///     56     8  member
@@ -147,24 +150,6 @@ impl SegmentHeader {
         }
         Ok(header)
     }
-}
-
-pub fn file_name(log: u16, segment: u64) -> String {
-    name(log, segment, "wal")
-}
-
-/// A file name with another suffix, see [`parse_name`].
-pub(crate) fn name(log: u16, segment: u64, suffix: &str) -> String {
-    format!("{log:05}-{segment:012}.{suffix}")
-}
-
-/// The log, the segment and the suffix of a file name. The suffix is `wal` for a segment, `spare`
-/// for a file that will be reused, and `new` for one that is being created or removed.
-pub fn parse_name(name: &str) -> Option<(u16, u64, &str)> {
-    let (numbers, suffix) = name.split_once('.')?;
-    let (log, segment) = numbers.split_once('-')?;
-    let (log, segment) = (log.parse().ok()?, segment.parse().ok()?);
-    (format!("{log:05}-{segment:012}") == numbers).then_some((log, segment, suffix))
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ pub mod direct;
 /// Writes a message to stderr before the process exits on a disk failure. Gives up if stderr stays
 /// blocked for a second.
 fn write_fatal_message(message: &str) {
-    let (stderr, timeout) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
+    let stderr = rustix::stdio::stderr();
+    let timeout = Timespec { tv_sec: 1, tv_nsec: 0 };
     if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&timeout)) == Ok(1) {
         // An error could not be reported anywhere.
         let _ = rustix::io::write(stderr, message.as_bytes());
@@ -118,14 +119,14 @@ pub trait Disk {
         Ok(())
     }
 
-    /// Stops deferring background work.
+    /// From now on, frees the blocks of a removed file in one step instead of gradually.
     fn hurry(&mut self) {}
 
-    /// While this is set, `prepare` and `retire` start no further operation. The first `reap` after
-    /// it is cleared does. A disk may ignore it.
+    /// Pauses or resumes the background steps of `prepare` and `retire`. They resume with the next
+    /// `reap`. A disk may ignore this call.
     fn hold_back_jobs(&mut self, _holds_back: bool) {}
 
-    /// How many operations `prepare` and `retire` have started.
+    /// How many file operations `prepare` and `retire` have started.
     fn job_steps(&self) -> u64 {
         0
     }
@@ -147,6 +148,6 @@ pub trait Disk {
     /// Whether an operation is running or has a completion that `reap` has not returned.
     fn is_busy(&self) -> bool;
 
-    /// An eventfd (8 bytes) that becomes readable when `reap` has a completion.
+    /// An eventfd that becomes readable when `reap` has a completion.
     fn wake_fd(&self) -> Option<BorrowedFd<'_>>;
 }

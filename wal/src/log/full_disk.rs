@@ -21,14 +21,14 @@ impl<D: Disk> Log<D> {
     /// Whether the next segment could not be created. Records are still written while the current
     /// segment has space.
     pub fn is_prepare_blocked(&self) -> bool {
-        self.rejected.is_some()
+        self.prepare_failure.is_some()
     }
 
     /// Whether the next segment could not be created for lack of file descriptors rather than
     /// space. False while a retry is in flight.
     pub fn is_out_of_descriptors(&self) -> bool {
-        let lacks = |rejected: &PrepareFailure| !rejected.error.is_full();
-        self.preparing.is_none() && self.rejected.as_ref().is_some_and(lacks)
+        let Some(failure) = &self.prepare_failure else { return false };
+        self.preparing.is_none() && !failure.error.is_full()
     }
 
     /// Whether writes are stalled until the next segment can be created.
@@ -53,8 +53,8 @@ impl<D: Disk> Log<D> {
     /// records are dropped without ever being reported durable.
     pub fn give_up(&mut self) -> Result<(), Error> {
         self.check()?;
-        let rejected = self.rejected.clone();
-        self.fail_on_error(rejected.map_or(Ok(()), |rejected| Err(rejected.error)))
+        let Some(failure) = &self.prepare_failure else { return Ok(()) };
+        self.fail_on_error(Err(failure.error.clone()))
     }
 
     /// Sets whether recycled segment files are kept for reuse, which avoids zero-filling. `false`
@@ -69,12 +69,13 @@ impl<D: Disk> Log<D> {
         let offset_bytes = self.current.offset_bytes;
         self.preparing = None;
         self.stats.segments_failed += u64::from(error.is_full());
-        self.rejected = Some(PrepareFailure { error, offset_bytes });
+        self.prepare_failure = Some(PrepareFailure { error, offset_bytes });
     }
 
     /// Whether to request the next segment now. Rate-limits retries after a failure.
     pub(super) fn may_prepare(&self) -> bool {
-        let grown = self.current.header.segment_bytes / RETRY_FRACTION;
-        self.rejected.as_ref().is_none_or(|at| self.current.offset_bytes >= at.offset_bytes + grown)
+        let Some(failure) = &self.prepare_failure else { return true };
+        let retry_after_bytes = self.current.header.segment_bytes / RETRY_FRACTION;
+        self.current.offset_bytes >= failure.offset_bytes + retry_after_bytes
     }
 }

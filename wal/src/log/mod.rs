@@ -2,33 +2,45 @@
 //! which records are durable. It knows neither how the disk performs I/O nor what records contain.
 //!
 //! - Every frame stores `acked_through`, the latest durable sequence when it was written. An idle
-//!   log writes a *seal*, an empty frame, so that its last records are covered too.
+//!   log writes a *seal*, an empty frame, so that recovery can tell that its last records were
+//!   durable.
 //! - A segment's *head* is its first write, which repeats the *carried state* (see `set_carry`).
+//!
+//! This file has the interface. `writes` starts and completes disk writes, `open` prepares the files
+//! at startup, `sizing` chooses the size of segments, and `full_disk` handles a lack of space.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::BorrowedFd;
 
-use crate::buffer::{BLOCK_BYTES, Buffer};
-use crate::disk::{Completion, Disk, check_write_len, is_temporary};
+use crate::disk::Disk;
 use crate::error::Error;
-use crate::group::{self, Group, Queue};
+use crate::group::{CarriedState, Carry, Queue};
 use crate::options::Options;
 use crate::record::{self, Sequence};
 use crate::recover::{self, Record, RecoveredState, RecoverySummary};
-use crate::segment::{self, FIRST_FRAME, Key, SegmentHeader};
+use crate::segment::{self, Key, SegmentHeader};
 
 mod full_disk;
 mod open;
 mod sizing;
 mod stats;
+mod writes;
 
 use open::{first_segment, retire_small_segments, sync_and_zero_tail};
 pub use stats::{Offset, Stats};
+use writes::GroupWrite;
 
 /// A durable sequence of byte records on a disk `D`.
 ///
-/// The first error is permanent: every later fallible call returns it, new records are dropped, and
-/// [`Log::durable`] stops advancing.
+/// Invariants:
+/// - Groups are written in order, each at the block after its predecessor or at the start of the
+///   next segment. At most [`Options::in_flight_max`] writes are in flight.
+/// - Writes complete in any order, but a group counts as durable only once all earlier ones do.
+///   [`Log::durable`] therefore never decreases, and has no gap below it.
+/// - The current segment, the prepared ones and the one being prepared have consecutive numbers.
+/// - Only segments before one with a durable head are recycled, so carried state is never lost.
+/// - The first error is permanent: every later fallible call returns it, new records are dropped,
+///   and [`Log::durable`] stops advancing.
 #[derive(Debug)]
 pub struct Log<D> {
     disk: D,
@@ -40,48 +52,42 @@ pub struct Log<D> {
     durable: u64,
     /// The highest `acked_through` in a durable frame.
     sealed_through: u64,
-    /// When to write the next seal, and the value of `groups_finished` when that deadline was set.
-    /// If another group has finished since, the deadline is reset.
-    seal_due: Option<(u64, u64)>,
+    seal_due: Option<SealDeadline>,
     now_ms: u64,
     /// Checksum of the last frame.
-    previous: u32,
+    previous_crc: u32,
     current: CurrentSegment,
     /// Prepared segments after the current one, in order.
     ready: VecDeque<SegmentHeader>,
     preparing: Option<SegmentHeader>,
-    rejected: Option<full_disk::PrepareFailure>,
+    prepare_failure: Option<full_disk::PrepareFailure>,
     /// Space may have been freed since the segment in `preparing` was requested, so retry if it
     /// fails.
     retry_prepare: bool,
+    /// Written to the headers of new segments. It is above the epoch of every recovered segment,
+    /// and unrelated to the epochs of replication.
     epoch: u64,
     segments: Segments,
     cycle: sizing::Cycle,
-    carried: BTreeMap<(u16, u8), Box<[u8]>>,
+    carried: CarriedState,
     failed: Option<Error>,
     stats: Stats,
+}
+
+/// When an idle log writes its next seal.
+#[derive(Clone, Copy, Debug)]
+struct SealDeadline {
+    due_ms: u64,
+    /// [`Stats::groups_finished`] when the deadline was set. A later group resets the deadline.
+    groups_finished: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct CurrentSegment {
     header: SegmentHeader,
-    /// That of `header`.
+    /// Caches `header.key()`.
     key: Key,
     offset_bytes: u64,
-}
-
-#[derive(Debug)]
-struct GroupWrite {
-    /// The number of the group, from 1.
-    token: u64,
-    offset: Offset,
-    bytes: usize,
-    ends: Option<u64>,
-    records: u64,
-    acked_through: u64,
-    /// Whether this group is the first of its segment.
-    head: bool,
-    done: bool,
 }
 
 /// The segments that exist, and which of them may be recycled.
@@ -151,22 +157,22 @@ impl<D: Disk> Log<D> {
 
     fn resume(disk: D, options: Options, found: RecoveredState, epoch: u64) -> Log<D> {
         let header = found.headers[found.current];
-        let whole = found.recovered.latest.0;
+
         Log {
             disk,
             queue: Queue::new(options.group_bytes_max, found.begun),
             options,
             in_flight: VecDeque::new(),
             is_held_back: false,
-            durable: whole,
+            durable: found.recovered.latest.0,
             sealed_through: found.acked_through,
             seal_due: None,
             now_ms: 0,
-            previous: found.previous,
+            previous_crc: found.previous_crc,
             current: CurrentSegment { header, key: header.key(), offset_bytes: found.offset_bytes },
             ready: found.headers[found.current + 1..].iter().copied().collect(),
             preparing: None,
-            rejected: None,
+            prepare_failure: None,
             retry_prepare: false,
             epoch,
             segments: Segments { begins: found.begins, headed: found.headed, carries_from: 0 },
@@ -177,9 +183,9 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Copies a record, given in parts, into the current group without starting a write. The record
-    /// is durable once [`Log::durable`] reaches the returned sequence. Records are atomic across
-    /// crashes.
+    /// Copies a record, the concatenation of the slices in `payload`, into the current group
+    /// without starting a write. The record is durable once [`Log::durable`] reaches the returned
+    /// sequence. Records are atomic across crashes.
     ///
     /// The caller is responsible for backpressure; see [`Log::waiting_bytes`].
     ///
@@ -206,13 +212,14 @@ impl<D: Disk> Log<D> {
         if self.failed.is_some() {
             return;
         }
-        if let Some((who, state)) = self.queue.set_carry(((lane, kind), payload.into())) {
-            self.carry(who, state);
+        if let Some(carry) = self.queue.set_carry(Carry { lane, kind, payload: payload.into() }) {
+            self.apply_carry(carry);
         }
     }
 
-    fn carry(&mut self, who: (u16, u8), state: Box<[u8]>) {
-        if self.carried.insert(who, state).is_none() {
+    fn apply_carry(&mut self, carry: Carry) {
+        let replaced = self.carried.insert((carry.lane, carry.kind), carry.payload);
+        if replaced.is_none() {
             // This lane and kind are new. Until the next segment's head repeats the state, its only
             // copy may be in any existing segment, so none may be recycled.
             self.segments.carries_from = self.current.header.segment + 1;
@@ -235,14 +242,16 @@ impl<D: Disk> Log<D> {
         self.fail_on_error(result)
     }
 
-    /// While this is set, only a full group is written, so that records form fewer and larger ones.
-    /// After clearing it, call [`Log::submit`] or [`Log::complete`]. [`Log::flush`] clears it.
+    /// While this is set, only a full group is written, so that records form fewer and larger
+    /// groups. After clearing it, call [`Log::submit`] or [`Log::complete`]. [`Log::flush`] clears
+    /// it.
     pub fn hold_back(&mut self, is_held_back: bool) {
         self.is_held_back = is_held_back;
     }
 
-    /// Like [`Log::hold_back`], for the steps that create and remove segments. It has no effect if
-    /// the next segment will be needed soon, so it must be repeated as the log grows.
+    /// Like [`Log::hold_back`], for the steps that create and remove segments. It has no effect
+    /// once the current segment is over 3/4 full and the next one is not ready, so it must be
+    /// called again as the log grows.
     pub fn hold_back_jobs(&mut self, holds_back: bool) {
         let CurrentSegment { header, offset_bytes, .. } = self.current;
         let is_urgent = self.ready.is_empty() && offset_bytes > header.segment_bytes / 4 * 3;
@@ -268,6 +277,7 @@ impl<D: Disk> Log<D> {
         Sequence(self.durable)
     }
 
+    /// Whether a group is queued or being written.
     pub fn pending(&self) -> bool {
         !self.queue.is_empty() || !self.in_flight.is_empty()
     }
@@ -290,16 +300,19 @@ impl<D: Disk> Log<D> {
         if self.pending() || self.is_sealed() {
             return Ok(());
         }
-        let finished = self.stats.groups_finished;
+        let groups_finished = self.stats.groups_finished;
         match self.seal_due {
-            Some((due_ms, at)) if at == finished => {
-                if now_ms >= due_ms {
+            Some(deadline) if deadline.groups_finished == groups_finished => {
+                if now_ms >= deadline.due_ms {
                     self.queue.seal();
                     self.stats.seals += 1;
                     return self.submit();
                 }
             }
-            _ => self.seal_due = Some((now_ms + self.options.seal_after_ms, finished)),
+            _ => {
+                let due_ms = now_ms + self.options.seal_after_ms;
+                self.seal_due = Some(SealDeadline { due_ms, groups_finished });
+            }
         }
         Ok(())
     }
@@ -310,7 +323,7 @@ impl<D: Disk> Log<D> {
         if self.failed.is_some() || self.pending() || self.is_sealed() {
             return None;
         }
-        Some(self.seal_due.map_or(self.now_ms, |(due_ms, _)| due_ms))
+        Some(self.seal_due.map_or(self.now_ms, |deadline| deadline.due_ms))
     }
 
     /// Whether the disk has operations in flight. [`Log::wake_fd`] becomes readable when one
@@ -332,8 +345,8 @@ impl<D: Disk> Log<D> {
     /// The segment in which this record begins; for a record that is not written yet, a lower
     /// bound. `None` if the segment was recycled.
     pub fn segment_of(&self, sequence: Sequence) -> Option<u64> {
-        let begins = self.segments.begins.iter().rev();
-        begins.filter(|&(_, &first)| first <= sequence.0).map(|(&segment, _)| segment).next()
+        let (segment, _) = self.segments.begins.iter().rfind(|(_, first)| **first <= sequence.0)?;
+        Some(*segment)
     }
 
     pub fn oldest_segment(&self) -> u64 {
@@ -356,6 +369,7 @@ impl<D: Disk> Log<D> {
             if oldest >= limit {
                 break;
             }
+            assert!(oldest < self.current.header.segment, "the current segment is never recycled");
             entry.remove();
             retired += 1;
             let result = self.disk.retire(oldest);
@@ -401,12 +415,17 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
+    /// Whether the `acked_through` of a durable frame covers all durable records.
     fn is_sealed(&self) -> bool {
         self.sealed_through >= self.durable
     }
 
+    /// Returns the log's first error, if it has failed.
     fn check(&self) -> Result<(), Error> {
-        self.failed.clone().map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     fn fail_on_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
@@ -416,6 +435,7 @@ impl<D: Disk> Log<D> {
         result
     }
 
+    /// Adds the operation and its location to an I/O error, and fails the log with that error.
     fn io<T>(
         &mut self,
         op: &'static str,
@@ -426,165 +446,5 @@ impl<D: Disk> Log<D> {
         let file = || segment::file_name(self.options.log, segment);
         let result = result.map_err(|source| Error::io(op, file(), offset_bytes, source));
         self.fail_on_error(result)
-    }
-
-    /// Processes all completions. With `wait`, blocks until there is one.
-    fn reap(&mut self, mut wait: bool) -> Result<Option<Sequence>, Error> {
-        let before = self.durable;
-        loop {
-            let completion = self.disk.reap(wait);
-            let completion = self.io("wait for", self.current.header.segment, 0, completion)?;
-            wait = false;
-            match completion {
-                None => break,
-                Some(Completion::Written { token, buffer, result }) => {
-                    self.written(token, buffer, result)?
-                }
-                Some(Completion::Prepared { segment, result: Err(error) })
-                    if is_temporary(&error) =>
-                {
-                    let file = segment::file_name(self.options.log, segment);
-                    self.record_prepare_failure(Error::io("prepare", file, 0, error));
-                    if std::mem::take(&mut self.retry_prepare) {
-                        self.prepare_next()?;
-                    }
-                }
-                Some(Completion::Prepared { segment, result }) => {
-                    self.io("prepare", segment, 0, result)?;
-                    self.rejected = None;
-                    let header = self.preparing.take();
-                    let header = header.filter(|header| header.segment == segment);
-                    self.ready.push_back(header.expect("this segment was requested"));
-                }
-                Some(Completion::Retired { segment, result }) => {
-                    self.io("retire", segment, 0, result)?;
-                    // Retiring the segment may have freed space.
-                    self.retry_prepare_next()?;
-                }
-            }
-        }
-        self.start_groups()?;
-        Ok((self.durable > before).then_some(Sequence(self.durable)))
-    }
-
-    fn written(
-        &mut self,
-        token: u64,
-        buffer: Buffer,
-        result: std::io::Result<usize>,
-    ) -> Result<(), Error> {
-        let flight = self.in_flight.iter_mut().find(|f| f.token == token);
-        let flight = flight.expect("a disk reports each write once");
-        flight.done = true;
-        let (offset, bytes) = (flight.offset, flight.bytes);
-        let result = result.and_then(|written| check_write_len(written, bytes));
-        self.io("write", offset.segment, offset.offset_bytes, result)?;
-        self.queue.reuse(buffer);
-        while let Some(flight) = self.in_flight.pop_front_if(|flight| flight.done) {
-            self.durable = flight.ends.unwrap_or(self.durable);
-            self.sealed_through = self.sealed_through.max(flight.acked_through);
-            if flight.head {
-                self.segments.headed = flight.offset.segment;
-            }
-            self.stats.groups_finished += 1;
-            self.stats.records += flight.records;
-            self.stats.bytes += flight.bytes as u64;
-        }
-        if self.is_sealed() {
-            self.seal_due = None;
-        }
-        Ok(())
-    }
-
-    fn start_groups(&mut self) -> Result<(), Error> {
-        while self.can_start_write() {
-            let group = self.queue.front().expect("may_start saw one");
-            let Some(bytes) = self.opens_segment(group) else {
-                if self.may_prepare() {
-                    self.stats.segment_waits += u64::from(self.preparing.is_none());
-                    self.prepare_next()?;
-                }
-                break;
-            };
-            let group = self.queue.pop().expect("just seen");
-            self.start(group, bytes)?;
-            let place = &self.current;
-            let late = place.offset_bytes > place.header.segment_bytes / 4;
-            if late && self.ready.is_empty() && self.may_prepare() {
-                self.prepare_next()?;
-            }
-        }
-        Ok(())
-    }
-
-    fn can_start_write(&self) -> bool {
-        if self.queue.is_empty() || self.in_flight.len() >= self.options.in_flight_max {
-            return false;
-        }
-        if self.is_holding_back() {
-            return false;
-        }
-        self.in_flight.is_empty()
-            || self.queue.groups() > 1
-            || self.queue.waiting_bytes() >= self.options.second_write_bytes
-    }
-
-    /// Whether the group must open the next segment; `None` if it must, but that segment is not
-    /// ready.
-    fn opens_segment(&self, group: &Group) -> Option<bool> {
-        let bytes = group.buffer.len().next_multiple_of(BLOCK_BYTES) as u64;
-        let fits = self.current.offset_bytes + bytes <= self.current.header.segment_bytes;
-        match (fits, self.ready.front()) {
-            (true, _) => Some(false),
-            (false, Some(_)) => Some(true),
-            (false, None) => None,
-        }
-    }
-
-    fn start(&mut self, mut group: Group, head: bool) -> Result<(), Error> {
-        let mut buffer = group.buffer;
-        if head {
-            let header = self.ready.pop_front().expect("opens_segment saw one");
-            group.buffer = buffer;
-            self.segments.begins.insert(header.segment, group.begun_before() + 1);
-            buffer = group::with_head(&self.carried, &group);
-            self.current = CurrentSegment { header, key: header.key(), offset_bytes: FIRST_FRAME };
-            self.stats.segments += 1;
-        }
-        let key = self.current.key;
-        let at = self.current.offset_bytes;
-        self.previous = record::finish(&mut buffer, key, at, self.durable, self.previous);
-        buffer.pad_block();
-        for (who, state) in group.carries {
-            self.carry(who, state);
-        }
-        self.stats.groups_started += 1;
-        let (token, bytes, offset) = (self.stats.groups_started, buffer.len(), self.offset());
-        self.in_flight.push_back(GroupWrite {
-            token,
-            offset,
-            bytes,
-            ends: group.last_record,
-            records: group.records,
-            acked_through: self.durable,
-            head,
-            done: false,
-        });
-        self.current.offset_bytes += bytes as u64;
-        let result = self.disk.write(token, offset.segment, offset.offset_bytes, buffer);
-        self.io("write", offset.segment, offset.offset_bytes, result)
-    }
-
-    /// Starts to prepare the segment after the last one, unless one is being prepared.
-    fn prepare_next(&mut self) -> Result<(), Error> {
-        if self.preparing.is_some() {
-            return Ok(());
-        }
-        let last = self.ready.back().unwrap_or(&self.current.header);
-        let (next, bytes) = (last.segment + 1, self.next_segment_bytes(last.segment_bytes));
-        let header = SegmentHeader::new(&self.options, next, bytes, self.epoch);
-        let result = self.disk.prepare(next, bytes, header.encode());
-        self.preparing = Some(header);
-        self.io("prepare", next, 0, result)
     }
 }

@@ -1,9 +1,8 @@
 //! The disk writes made while opening a log: creating the first segment of a new log, or making a
 //! recovered log safe to append to. All functions block.
 
-use super::check_write_len;
 use crate::buffer::Buffer;
-use crate::disk::{Completion, Disk};
+use crate::disk::{Completion, Disk, check_write_len};
 use crate::error::Error;
 use crate::options::Options;
 use crate::recover::{RecoveredState, Void};
@@ -41,11 +40,14 @@ pub(super) fn sync_and_zero_tail<D: Disk>(
             Error::io("sync", segment::file_name(options.log, header.segment), 0, source)
         })?;
     }
-    found.voids.iter().try_for_each(|void| overwrite(disk, options, void))
+    for void in &found.voids {
+        overwrite(disk, options, void)?;
+    }
+    Ok(())
 }
 
-/// Removes the preallocated segments after the end of the log if any of them, created with
-/// different options, is too small for the carried state plus one group. Removes the last one
+/// Removes the preallocated segments after the end of the log if any of them is smaller than the
+/// current options allow, and so may not fit the carried state plus one group. Removes the last one
 /// first, so that a crash leaves no gap.
 pub(super) fn retire_small_segments<D: Disk>(
     disk: &mut D,

@@ -19,6 +19,7 @@ const CYCLE_SEGMENTS_MIN: u64 = 2;
 pub(super) struct Cycle {
     /// [`Stats::bytes`](super::Stats::bytes) when the current cycle began.
     began_bytes: u64,
+    /// Bytes written in the previous cycle.
     previous_bytes: u64,
 }
 
@@ -29,6 +30,7 @@ impl<D: Disk> Log<D> {
         self.check()?;
         let previous_bytes = self.stats.bytes - self.cycle.began_bytes;
         self.cycle = Cycle { began_bytes: self.stats.bytes, previous_bytes };
+        // Allow enough spare files for a cycle that writes 50 % more.
         let result = self.disk.limit_spares(previous_bytes + previous_bytes / 2);
         self.io("remove a spare of", self.current.header.segment, 0, result)
     }

@@ -19,8 +19,10 @@ pub struct Stats {
     pub records: u64,
     /// Bytes written in finished groups, padding included.
     pub bytes: u64,
+    /// Seals queued: empty frames that record which records were durable.
     pub seals: u64,
-    /// Operations that were started to create and remove segments.
+    /// File operations (open, write, sync and so on) that were started to create and remove
+    /// segments.
     pub job_steps: u64,
     /// Segments that the log has moved on to.
     pub segments: u64,

@@ -24,25 +24,27 @@ pub(super) enum PartialRecord {
 /// The chain of frames that was read so far.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
-    /// Whether `previous` and `begun` are valid. If the oldest segments were recycled, they are
+    /// Whether `previous_crc` and `begun` are valid. If the oldest segments were recycled, they are
     /// unknown until the first frame is read.
     pub(super) known: bool,
-    pub(super) previous: u32,
+    pub(super) previous_crc: u32,
     /// The latest segment whose carried state was read completely.
     pub(super) carried: u64,
     /// The latest segment with a complete head: its carried state and one frame after it.
     pub(super) headed: u64,
-    /// The latest sequence started.
+    /// The sequence of the latest record that has begun, complete or not.
     pub(super) begun: u64,
     /// The sequence of the latest complete record.
-    pub(super) whole: u64,
+    pub(super) completed: u64,
+    /// The highest `acked_through` in the frames read so far.
     pub(super) acked_through: u64,
     pub(super) open: PartialRecord,
-    /// The payload of the open record so far: the part from earlier segments, the range of the part
-    /// in this segment, and the segment in which the record begins.
-    pub(super) parts: Vec<u8>,
-    pub(super) here: Range<usize>,
-    pub(super) parts_segment: u64,
+    /// The part of the open record's payload that was in earlier segments.
+    earlier_payload: Vec<u8>,
+    /// Where the rest of that payload is in the current segment.
+    current_payload: Range<usize>,
+    /// The segment in which the open record begins.
+    open_segment: u64,
     /// Complete records of this segment that were not passed to the visitor yet.
     complete_records: Vec<CompleteRecord>,
 }
@@ -92,16 +94,17 @@ impl Chain {
             flags if flags & FIRST != 0 => header.sequence == self.begun + 1,
             _ => header.sequence == self.begun && self.open != PartialRecord::Nothing,
         };
-        let follows = !self.known || (follows && header.previous == self.previous);
-        (follows && header.belongs_at(at)).then_some(frame)
+        let follows = !self.known || (follows && header.previous == self.previous_crc);
+        if follows && header.belongs_at(at) { Some(frame) } else { None }
     }
 
     /// The first sequence that begins in this segment or in a later one.
     pub(super) fn next_begin(&self, window: Window<'_>, key: Key) -> u64 {
-        let first = self.next(&window, FIRST_FRAME, key);
-        first.map_or(self.begun + 1, |frame| {
-            frame.header.sequence + u64::from(frame.header.flags & FIRST == 0)
-        })
+        match self.next(&window, FIRST_FRAME, key) {
+            Some(frame) if frame.header.flags & FIRST != 0 => frame.header.sequence,
+            Some(frame) => frame.header.sequence + 1,
+            None => self.begun + 1,
+        }
     }
 
     /// Follows the chain from `at` through the bytes that have arrived, and returns the end of the
@@ -115,22 +118,26 @@ impl Chain {
     ) -> u64 {
         let key = header.key();
         loop {
+            // The next frame continues the group, or starts a new group at the next block.
             let block = at.next_multiple_of(BLOCK_BYTES as u64);
             let places = [at, block];
             let next =
                 places.iter().find_map(|&place| Some((place, self.next(&window, place, key)?)));
             let Some((place, frame)) = next else { return at };
-            let (header_of, crc, len_bytes) = (frame.header, frame.crc, frame.payload.len());
+            let frame_header = frame.header;
+            let crc = frame.crc;
+            let len_bytes = frame.payload.len();
             let begin = place as usize + HEADER_BYTES;
-            self.accept(&header_of, crc, begin..begin + len_bytes, header.segment, &mut window);
+            self.accept(&frame_header, crc, begin..begin + len_bytes, header.segment, &mut window);
             at = place + record::frame_bytes(len_bytes) as u64;
         }
     }
 
     /// Copies the open record's bytes out of the current segment, before moving on to the next.
     pub(super) fn keep_open_part(&mut self, window: Window<'_>) {
-        if !self.here.is_empty() {
-            self.parts.extend_from_slice(window.get(std::mem::take(&mut self.here)));
+        if !self.current_payload.is_empty() {
+            self.earlier_payload
+                .extend_from_slice(window.get(std::mem::take(&mut self.current_payload)));
         }
     }
 
@@ -144,19 +151,20 @@ impl Chain {
     ) {
         let from = arrived.range().start;
         let at = usize::try_from(at).expect("at most 1 GiB").min(arrived.range().end);
-        let bytes =
-            arrived.hand_out(if self.here.is_empty() { at } else { self.here.start }.max(from));
-        for whole in self.complete_records.drain(..) {
-            let payload = match whole.payload {
+        // An open record is held back, because its payload is still being made contiguous.
+        let end = if self.current_payload.is_empty() { at } else { self.current_payload.start };
+        let bytes = arrived.hand_out(end.max(from));
+        for complete in self.complete_records.drain(..) {
+            let payload = match complete.payload {
                 Payload::Here(range) => bytes.slice(range.start - from..range.end - from),
                 Payload::Joined(bytes) => bytes.into(),
             };
             let record = Record {
-                lane: whole.lane,
-                kind: whole.kind,
-                carry: whole.carry,
-                sequence: Sequence(whole.sequence),
-                segment: whole.segment,
+                lane: complete.lane,
+                kind: complete.kind,
+                carry: complete.carry,
+                sequence: Sequence(complete.sequence),
+                segment: complete.segment,
                 payload: &payload,
             };
             found.hand_out(record, visit);
@@ -171,14 +179,17 @@ impl Chain {
         segment: u64,
         window: &mut Window<'_>,
     ) {
+        // The earlier segments were recycled, so this first frame defines where the chain starts.
         if !self.known {
             self.known = true;
             self.begun = header.sequence - u64::from(header.flags & FIRST != 0);
-            self.whole = self.begun.saturating_sub(1);
+            self.completed = self.begun.saturating_sub(1);
             self.open = PartialRecord::Orphan;
         }
-        self.previous = crc;
+        self.previous_crc = crc;
         let is_carry = header.flags & CARRY != 0;
+        // The carried state is complete at its `LAST` frame. It is empty, and so complete too, if
+        // the segment starts with another kind of frame.
         let ends_head =
             if is_carry { header.flags & LAST != 0 } else { header.belongs_at(FIRST_FRAME) };
         if ends_head {
@@ -193,8 +204,8 @@ impl Chain {
                 // A seal is only written when no record is queued, so the open record was
                 // abandoned.
                 self.open = PartialRecord::Nothing;
-                self.here = 0..0;
-                self.whole = self.whole.max(header.acked_through);
+                self.current_payload = 0..0;
+                self.completed = self.completed.max(header.acked_through);
             }
             _ if is_carry => self.push_complete(header, segment, Payload::Here(payload)),
             _ => self.accept_part(header, payload, segment, window),
@@ -215,37 +226,37 @@ impl Chain {
             // and it was abandoned. If it is an `Orphan`, it ended in a recycled segment, so it is
             // complete.
             if self.open == PartialRecord::Orphan {
-                self.whole = self.begun;
+                self.completed = self.begun;
             }
             self.begun = header.sequence;
             self.open = PartialRecord::Part;
-            self.parts.clear();
-            self.here = 0..0;
-            self.parts_segment = segment;
+            self.earlier_payload.clear();
+            self.current_payload = 0..0;
+            self.open_segment = segment;
         }
         if self.open == PartialRecord::Part {
-            if self.here.is_empty() {
-                self.here = payload;
+            if self.current_payload.is_empty() {
+                self.current_payload = payload;
             } else {
-                let end = self.here.end - window.from;
-                self.here.end += payload.len();
+                let end = self.current_payload.end - window.from;
+                self.current_payload.end += payload.len();
                 let payload = payload.start - window.from..payload.end - window.from;
                 window.bytes.copy_within(payload, end);
             }
             if last {
-                let here = std::mem::take(&mut self.here);
-                let payload = if self.parts.is_empty() {
+                let here = std::mem::take(&mut self.current_payload);
+                let payload = if self.earlier_payload.is_empty() {
                     Payload::Here(here)
                 } else {
-                    self.parts.extend_from_slice(window.get(here));
-                    Payload::Joined(std::mem::take(&mut self.parts))
+                    self.earlier_payload.extend_from_slice(window.get(here));
+                    Payload::Joined(std::mem::take(&mut self.earlier_payload))
                 };
-                self.push_complete(header, self.parts_segment, payload);
+                self.push_complete(header, self.open_segment, payload);
             }
         }
         if last {
             self.open = PartialRecord::Nothing;
-            self.whole = header.sequence;
+            self.completed = header.sequence;
         }
     }
 

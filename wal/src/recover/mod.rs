@@ -18,9 +18,10 @@
 //! - If the last segment with frames has more free space than the writes in flight could have used,
 //!   the log never entered the next segment, so only its start (*head*) is read. A loss would go
 //!   unnoticed only if corruption had erased both that head and all frames in the free space.
-//! - If the 64 groups (16 MiB) after the end contain no frame, the rest of the segment is only
-//!   sampled. A lost record would go unnoticed only if corruption had erased that much and fewer
-//!   than 16 groups followed it.
+//! - If the space of 64 full groups (16 MiB by default) after the end contains no frame, the rest
+//!   of the segment is only sampled. A lost record would go unnoticed only if corruption had erased
+//!   all that space, and the frames after it spanned less than 16 full groups, the distance between
+//!   samples.
 //!
 //! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end
 //! that contain their segment's tag. The log durably zeroes them before it accepts a record, and
@@ -41,6 +42,7 @@ use crate::area::{Area, ReceivedPart};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::Disk;
 use crate::error::Error;
+use crate::group::CarriedState;
 use crate::options::Options;
 use crate::record::{self, Frame, Sequence};
 use crate::segment::{self, FIRST_FRAME, Key, SegmentHeader};
@@ -49,7 +51,7 @@ mod chain;
 mod tail;
 
 use chain::Chain;
-use tail::Tail;
+use tail::{Suspect, Tail};
 
 /// A recovered record.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +74,9 @@ pub struct Record<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoverySummary {
     pub records: u64,
+    /// Frames of carried state, which `records` does not count.
     pub carries: u64,
+    /// Payload bytes of the records and the carried state.
     pub bytes: u64,
     /// Bytes of the segments up to the end of the log, padding included.
     pub used_bytes: u64,
@@ -91,7 +95,8 @@ pub struct TornTail {
     pub offset_bytes: u64,
 }
 
-/// Blocks after the end of the log that must be zeroed before appending.
+/// Blocks after the end of the log that must be zeroed before appending. They are unrelated to the
+/// void records of replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Void {
     pub(crate) segment: u64,
@@ -106,10 +111,10 @@ pub(crate) struct RecoveredState {
     pub(crate) headers: Vec<SegmentHeader>,
     /// Index in `headers` of the segment with the last frame.
     pub(crate) current: usize,
-    /// The block at which the next group will be written.
+    /// The block-aligned offset at which the next group will be written.
     pub(crate) offset_bytes: u64,
     /// Checksum of the last frame.
-    pub(crate) previous: u32,
+    pub(crate) previous_crc: u32,
     /// The latest sequence started, complete or not.
     pub(crate) begun: u64,
     /// The highest `acked_through` in the chain.
@@ -117,7 +122,7 @@ pub(crate) struct RecoveredState {
     pub(crate) voids: Vec<Void>,
     /// The latest segment whose head is complete, or 0.
     pub(crate) headed: u64,
-    pub(crate) carried: BTreeMap<(u16, u8), Box<[u8]>>,
+    pub(crate) carried: CarriedState,
     /// Maps each segment to the sequence of the first record that begins in it or later.
     pub(crate) begins: BTreeMap<u64, u64>,
 }
@@ -146,7 +151,7 @@ pub(crate) fn recover<D: Disk>(
     // True if the log cannot have reached this segment, because the previous one was not reached
     // either or still has plenty of free space.
     let mut is_unreached = false;
-    let mut area = None;
+    let mut area: Option<Area> = None;
     for index in 0..found.headers.len() {
         let header = found.headers[index];
         if is_unreached && !thorough && is_untouched(disk, options, &header)? {
@@ -154,22 +159,27 @@ pub(crate) fn recover<D: Disk>(
             continue;
         }
         let quiet_bytes = if thorough { u64::MAX } else { quiet_bytes(options) };
-        let mut reading =
+        let mut reader =
             SegmentReader { header, index, at: FIRST_FRAME, entered: false, quiet_bytes };
         let bytes = usize::try_from(header.segment_bytes).expect("at most 1 GiB");
-        let next = area.take().map_or_else(|| Area::new(bytes), |area: Area| area.reuse(bytes));
-        let mut ended = None;
+        let next = match area.take() {
+            Some(area) => area.reuse(bytes),
+            None => Area::new(bytes),
+        };
+        let mut read_upto = None;
         let mut on_data = |arrived: &mut ReceivedPart<'_>| {
-            ended = reading.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
-            ended.is_none()
+            read_upto = reader.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
+            read_upto.is_none()
         };
         let read = disk.read_through(header.segment, next, &mut on_data);
         let (read, used) = read.map_err(|source| {
             Error::io("read", segment::file_name(options.log, header.segment), 0, source)
         })?;
         area = Some(used);
-        match ended {
-            Some(ended) => sample_remainder(disk, options, &header, ended, &found, &mut tail)?,
+        match read_upto {
+            Some(read_upto) => {
+                sample_remainder(disk, options, &header, read_upto, &found, &mut tail)?
+            }
             None => return Err(Error::corrupt(options.log, header.segment, read as u64, None)),
         }
         let room = header.segment_bytes.saturating_sub(found.offset_bytes);
@@ -177,11 +187,11 @@ pub(crate) fn recover<D: Disk>(
     }
     tail.check_for_data_loss(&chain, &found, options)?;
     found.recovered.torn = tail.torn(options);
-    found.recovered.latest = Sequence(chain.whole);
+    found.recovered.latest = Sequence(chain.completed);
     let before = found.headers.iter().take(found.current).map(|header| header.segment_bytes);
     found.recovered.used_bytes = before.sum::<u64>() + found.offset_bytes;
     found.voids = tail.voids;
-    found.previous = chain.previous;
+    found.previous_crc = chain.previous_crc;
     found.begun = chain.begun;
     found.acked_through = chain.acked_through;
     found.headed = chain.headed;
@@ -200,8 +210,9 @@ fn quiet_bytes(options: &Options) -> u64 {
     64 * options.group_bytes_max as u64
 }
 
-/// Searches the unread remainder of a segment for frames. Reads samples, and everything if a sample
-/// contains a frame. Frames fill a segment without gaps, so any long run of them hits a sample.
+/// Searches the unread remainder of a segment for frames. Samples the space of 2 full groups in
+/// every 16, and reads everything if a sample contains a frame. Frames fill a segment without gaps,
+/// so any long run of them hits a sample.
 fn sample_remainder<D: Disk>(
     disk: &mut D,
     options: &Options,
@@ -214,10 +225,10 @@ fn sample_remainder<D: Disk>(
     let from = read_bytes / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
     let mut at = from;
     while at < header.segment_bytes {
-        let mut place = Tail::default();
-        place.search_at(disk, options, header, at, 2 * group_bytes)?;
-        if !place.voids.is_empty() {
-            tail.suspect.get_or_insert((header.segment, found.offset_bytes, None));
+        let mut sample = Tail::default();
+        sample.search_at(disk, options, header, at, 2 * group_bytes)?;
+        if !sample.voids.is_empty() {
+            tail.suspect.get_or_insert(Suspect::at(header.segment, found.offset_bytes));
             return tail.search_at(disk, options, header, from, header.segment_bytes);
         }
         at += 16 * group_bytes;
@@ -239,6 +250,7 @@ fn is_untouched<D: Disk>(
 #[derive(Debug)]
 struct SegmentReader {
     header: SegmentHeader,
+    /// The segment's index in [`RecoveredState::headers`].
     index: usize,
     /// The end of the last frame of the chain.
     at: u64,
@@ -251,7 +263,8 @@ struct SegmentReader {
 impl SegmentReader {
     /// Processes the bytes that have arrived. Returns `None` if it needs more, and otherwise the
     /// offset up to which the segment was read. A partially read frame looks the same as the end of
-    /// the log, so the end is only certain after many more bytes have arrived.
+    /// the log, so the end is only certain once `quiet_bytes` without a frame, or the whole
+    /// segment, have arrived.
     fn on_data(
         &mut self,
         arrived: &mut ReceivedPart<'_>,
@@ -260,7 +273,8 @@ impl SegmentReader {
         found: &mut RecoveredState,
         visit: &mut dyn FnMut(Record<'_>),
     ) -> Option<u64> {
-        let (header, key) = (self.header, self.header.key());
+        let header = self.header;
+        let key = self.header.key();
         let end = arrived.range().end as u64;
         let mut is_complete = end == header.segment_bytes;
         if !self.entered {
@@ -284,16 +298,18 @@ impl SegmentReader {
             if end.saturating_sub(self.at) >= self.quiet_bytes {
                 // Search the gap once: stop if it has no frame, else read the whole segment.
                 self.quiet_bytes = u64::MAX;
-                let mut behind = Tail::default();
-                behind.search(&Window::of(arrived), &header, self.at);
-                quiet = Some(behind).filter(|behind| behind.suspect.is_none());
-                is_complete |= quiet.is_some();
+                let mut gap = Tail::default();
+                gap.search(&Window::of(arrived), &header, self.at);
+                if gap.suspect.is_none() {
+                    quiet = Some(gap);
+                    is_complete = true;
+                }
             }
             if is_complete {
                 chain.keep_open_part(Window::of(arrived));
                 found.offset_bytes = self.at.next_multiple_of(BLOCK_BYTES as u64);
                 match quiet {
-                    Some(behind) => *tail = behind,
+                    Some(gap) => *tail = gap,
                     None => tail.search(&Window::of(arrived), &header, self.at),
                 }
                 arrived.release_after(self.at as usize);
@@ -301,15 +317,17 @@ impl SegmentReader {
             chain.hand_out(arrived, self.at, found, visit);
         } else if is_complete {
             let window = Window::of(arrived);
-            if window.decode(FIRST_FRAME, key).is_some_and(|it| it.header.belongs_at(FIRST_FRAME)) {
+            if let Some(first) = window.decode(FIRST_FRAME, key)
+                && first.header.belongs_at(FIRST_FRAME)
+            {
                 // This segment's head is intact, so the missing frames are in an earlier segment.
                 let current = found.headers[found.current].segment;
-                tail.suspect.get_or_insert((current, found.offset_bytes, None));
+                tail.suspect.get_or_insert(Suspect::at(current, found.offset_bytes));
             }
             tail.search(&window, &header, FIRST_FRAME);
             tail.missing.get_or_insert(self.index);
         }
-        is_complete.then_some(end)
+        if is_complete { Some(end) } else { None }
     }
 }
 
@@ -377,13 +395,13 @@ fn read<D: Disk>(
 
 impl RecoveredState {
     fn hand_out(&mut self, record: Record<'_>, visit: &mut dyn FnMut(Record<'_>)) {
-        let who = (record.lane, record.kind);
+        let lane_and_kind = (record.lane, record.kind);
         if record.carry {
             self.recovered.carries += 1;
-            self.carried.insert(who, record.payload[..].into());
+            self.carried.insert(lane_and_kind, record.payload[..].into());
         } else {
             self.recovered.records += 1;
-            if let Some(state) = self.carried.get_mut(&who) {
+            if let Some(state) = self.carried.get_mut(&lane_and_kind) {
                 *state = record.payload[..].into();
             }
         }

@@ -11,13 +11,27 @@ use crate::segment::{self, SegmentHeader};
 
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    /// Index of the first segment that does not continue the chain.
+    /// Index in `RecoveredState::headers` of the first segment that does not continue the chain.
     pub(super) missing: Option<usize>,
     /// The highest `acked_through` in any valid frame.
     pub(super) acked_through: u64,
     pub(super) voids: Vec<Void>,
-    /// The location to report: segment, offset, and the lane in the frame header there.
-    pub(super) suspect: Option<(u64, u64, Option<u16>)>,
+    pub(super) suspect: Option<Suspect>,
+}
+
+/// Where the chain breaks. It is reported as the location of a torn write or of corruption.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Suspect {
+    segment: u64,
+    offset_bytes: u64,
+    /// The lane in the frame header at that offset, if there is a header.
+    lane: Option<u16>,
+}
+
+impl Suspect {
+    pub(super) fn at(segment: u64, offset_bytes: u64) -> Suspect {
+        Suspect { segment, offset_bytes, lane: None }
+    }
 }
 
 impl Tail {
@@ -41,9 +55,11 @@ impl Tail {
 
     /// Searches `window` for frames from offset `end` on, and adds their blocks to `voids`.
     pub(super) fn search(&mut self, window: &Window<'_>, header: &SegmentHeader, end: u64) {
-        let (key, from) = (header.key(), window.from);
+        let key = header.key();
+        let from = window.from;
         let end = usize::try_from(end).expect("at most 1 GiB");
         let block = end.next_multiple_of(BLOCK_BYTES);
+        // The end of the last valid frame, or of the last invalid header with this segment's tag.
         let mut tagged_to = end;
         let mut at = end;
         while at + HEADER_BYTES <= from + window.bytes.len() {
@@ -51,15 +67,15 @@ impl Tail {
                 at += FRAME_ALIGN;
                 continue;
             }
-            let frame = record::decode(window.bytes, at - from, key);
-            let frame_bytes = frame.map_or(HEADER_BYTES, |frame| {
+            if let Some(frame) = record::decode(window.bytes, at - from, key) {
                 self.acked_through = self.acked_through.max(frame.header.acked_through);
-                record::frame_bytes(frame.payload.len())
-            });
-            at += frame_bytes;
+                at += record::frame_bytes(frame.payload.len());
+            } else {
+                at += HEADER_BYTES;
+            }
             tagged_to = at;
         }
-        self.suspect(window, header, end, tagged_to > end);
+        self.locate_suspect(window, header, end, tagged_to > end);
         let to = tagged_to.next_multiple_of(BLOCK_BYTES);
         if to > block {
             self.voids.push(Void {
@@ -71,9 +87,15 @@ impl Tail {
     }
 
     /// Records where the next frame should have been: directly after the last one if non-zero bytes
-    /// follow, or at the next block if a tagged frame follows. Otherwise leaves it to a later
-    /// segment.
-    fn suspect(&mut self, window: &Window<'_>, header: &SegmentHeader, end: usize, tagged: bool) {
+    /// follow, or at the next block if a tagged frame follows. Otherwise records nothing, since the
+    /// break may be in a later segment.
+    fn locate_suspect(
+        &mut self,
+        window: &Window<'_>,
+        header: &SegmentHeader,
+        end: usize,
+        tagged: bool,
+    ) {
         if self.suspect.is_some() {
             return;
         }
@@ -87,9 +109,11 @@ impl Tail {
             return;
         };
         let here = at - window.from;
-        let lane = record::has_tag(window.bytes, here, header.key())
-            .then(|| record::header(&window.bytes[here..]).lane);
-        self.suspect = Some((header.segment, at as u64, lane));
+        let mut suspect = Suspect::at(header.segment, at as u64);
+        if record::has_tag(window.bytes, here, header.key()) {
+            suspect.lane = Some(record::header(&window.bytes[here..]).lane);
+        }
+        self.suspect = Some(suspect);
     }
 
     /// Fails with [`Error::Corrupt`] if a record that was reported durable is missing.
@@ -107,13 +131,13 @@ impl Tail {
             return Ok(());
         }
         let current = found.headers[found.current].segment;
-        let (segment, offset_bytes, lane) =
-            self.suspect.unwrap_or((current, found.offset_bytes, None));
+        let Suspect { segment, offset_bytes, lane } =
+            self.suspect.unwrap_or(Suspect::at(current, found.offset_bytes));
         Err(Error::corrupt(options.log, segment, offset_bytes, lane))
     }
 
     pub(super) fn torn(&self, options: &Options) -> Option<TornTail> {
-        let (segment, offset_bytes, _) = self.suspect?;
+        let Suspect { segment, offset_bytes, .. } = self.suspect?;
         Some(TornTail { file: segment::file_name(options.log, segment), offset_bytes })
     }
 }

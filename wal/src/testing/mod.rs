@@ -159,11 +159,9 @@ impl MemoryDisk {
     /// was one.
     pub fn finish(&self, place: usize) -> bool {
         let mut state = self.lock();
-        let index = state.choices().get(place).copied();
-        index.is_some_and(|index| {
-            state.end(index);
-            true
-        })
+        let Some(index) = state.choices().get(place).copied() else { return false };
+        state.complete(index);
+        true
     }
 
     /// Completes all operations in flight, oldest first.
@@ -227,30 +225,37 @@ impl State {
 
     /// Like [`State::begin`], for synchronous operations, where any fault is an error.
     fn begin_simple(&mut self) -> Result<(), io::Error> {
-        self.begin()?.map_or(Ok(()), |fault| Err(fault.error()))
+        match self.begin()? {
+            Some(fault) => Err(fault.error()),
+            None => Ok(()),
+        }
     }
 
     fn start(&mut self, request: Request) -> io::Result<()> {
         let fault = self.begin()?;
         self.in_flight.push(PendingRequest { request, fault });
         if self.pace == Pace::Immediate {
-            self.end(self.in_flight.len() - 1);
+            self.complete(self.in_flight.len() - 1);
         }
         Ok(())
     }
 
+    /// The indexes of the operations that may complete next: all writes, and the oldest job.
     fn choices(&self) -> Vec<usize> {
-        let is_write =
-            |operation: &PendingRequest| matches!(operation.request, Request::Write { .. });
-        let mut job_seen = false;
-        let operations = self.in_flight.iter().enumerate();
-        operations
-            .filter(|(_, operation)| is_write(operation) || !std::mem::replace(&mut job_seen, true))
-            .map(|(index, _)| index)
-            .collect()
+        let mut choices = Vec::new();
+        let mut has_job = false;
+        for (index, operation) in self.in_flight.iter().enumerate() {
+            if matches!(operation.request, Request::Write { .. }) {
+                choices.push(index);
+            } else if !has_job {
+                has_job = true;
+                choices.push(index);
+            }
+        }
+        choices
     }
 
-    fn end(&mut self, index: usize) {
+    fn complete(&mut self, index: usize) {
         let PendingRequest { request, fault } = self.in_flight.remove(index);
         let completion = match request {
             Request::Write { token, segment, offset_bytes, buffer } => Completion::Written {
@@ -269,8 +274,10 @@ impl State {
             Some(fault) => Err(fault.error()),
             None => self.do_job(job),
         };
-        let only_full = matches!(job, Request::Prepare { .. });
-        self.jobs_stopped |= result.as_ref().is_err_and(|error| !(only_full && is_full(error)));
+        if let Err(error) = &result {
+            let is_retryable = matches!(job, Request::Prepare { .. }) && is_full(error);
+            self.jobs_stopped |= !is_retryable;
+        }
         match *job {
             Request::Prepare { segment, .. } => Completion::Prepared { segment, result },
             Request::Retire { segment } => Completion::Retired { segment, result },
@@ -280,7 +287,9 @@ impl State {
 
     fn do_job(&mut self, job: &Request) -> io::Result<()> {
         match job {
-            Request::Prepare { segment, bytes, header } => self.make(*segment, *bytes, header),
+            Request::Prepare { segment, bytes, header } => {
+                self.create_segment(*segment, *bytes, header)
+            }
             Request::Retire { segment } => self.remove_segment(*segment),
             Request::Write { .. } => unreachable!("a write is not a job"),
         }
@@ -293,14 +302,14 @@ impl State {
         bytes: &[u8],
         fault: Option<Fault>,
     ) -> io::Result<usize> {
-        let mut target = (segment, at);
         let mut content = bytes.to_vec();
-        if fault == Some(Fault::Misdirected) {
-            target = self.misdirect(target);
-        }
+        let (segment, at) = match fault {
+            Some(Fault::Misdirected) => self.misdirect(segment, at),
+            _ => (segment, at),
+        };
         let random = &mut self.random;
-        let file = self.files.get_mut(&target.0).ok_or(io::ErrorKind::NotFound)?;
-        if target.1 + content.len() > file.len() && fault.is_none() {
+        let file = self.files.get_mut(&segment).ok_or(io::ErrorKind::NotFound)?;
+        if at + content.len() > file.len() && fault.is_none() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let sectors = (content.len() / SECTOR_BYTES) as u64;
@@ -319,14 +328,15 @@ impl State {
             Some(Fault::Flipped) => flip(&mut content, random),
             Some(Fault::Misdirected) | None => {}
         }
-        file.write(target.1, &content);
+        file.write(at, &content);
         Ok(content.len())
     }
 
     /// Picks the target of a misdirected write: another block of this segment, or the same block of
     /// another segment.
-    fn misdirect(&mut self, (segment, at): (u64, usize)) -> (u64, usize) {
-        let others: Vec<u64> = self.files.keys().copied().filter(|&it| it != segment).collect();
+    fn misdirect(&mut self, segment: u64, at: usize) -> (u64, usize) {
+        let others: Vec<u64> =
+            self.files.keys().copied().filter(|&other| other != segment).collect();
         if !others.is_empty() && self.random.coin() {
             return (others[self.random.below(others.len() as u64) as usize], at);
         }
@@ -335,7 +345,7 @@ impl State {
         (segment, BLOCK_BYTES * ((at / BLOCK_BYTES + shift) % blocks))
     }
 
-    fn make(&mut self, segment: u64, bytes: u64, header: &[u8]) -> io::Result<()> {
+    fn create_segment(&mut self, segment: u64, bytes: u64, header: &[u8]) -> io::Result<()> {
         let used: usize = self.files.values().chain(&self.spares).map(Image::len).sum();
         let wanted = bytes as usize;
         self.spares.retain(|spare| spare.len() >= wanted);
@@ -363,7 +373,8 @@ impl State {
     fn kill_previous_process(&mut self) {
         if !self.in_flight.is_empty() {
             let found = self.crash(Crash::Kill);
-            (self.files, self.spares) = (found.files, found.spares);
+            self.files = found.files;
+            self.spares = found.spares;
             self.in_flight.clear();
         }
         self.done.clear();
@@ -503,7 +514,7 @@ impl Disk for MemoryDisk {
             let choices = state.choices();
             if !choices.is_empty() {
                 let place = state.random.below(choices.len() as u64) as usize;
-                state.end(choices[place]);
+                state.complete(choices[place]);
             }
         }
         Ok(state.done.pop_front())

@@ -74,8 +74,8 @@ impl Directory {
             sync_parent(&path).map_err(failed("sync the parent of"))?;
         }
         let file = File::open(&path).map_err(failed("open directory"))?;
-        let own = File::open(&path).map_err(failed("open directory"))?;
-        match FileLock::try_new(own) {
+        let lock_file = File::open(&path).map_err(failed("open directory"))?;
+        match FileLock::try_new(lock_file) {
             Ok(lock) => Ok(Arc::new(Directory { path, file, _lock: lock })),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Err(Error::Locked { directory: name })
@@ -103,11 +103,14 @@ impl Directory {
         Ok(logs)
     }
 
-    /// Durably removes the files of all other logs, none of which may be open.
+    /// Durably removes the files of all logs outside `logs`, none of which may be open.
     pub fn retain(&self, logs: Range<u16>) -> io::Result<()> {
         let mut names = self.names()?;
-        names.retain(|name| segment::parse_name(name).is_some_and(|it| !logs.contains(&it.0)));
-        names.iter().try_for_each(|name| self.remove(name))?;
+        names
+            .retain(|name| segment::parse_name(name).is_some_and(|(log, ..)| !logs.contains(&log)));
+        for name in &names {
+            self.remove(name)?;
+        }
         if names.is_empty() { Ok(()) } else { self.sync() }
     }
 
@@ -116,7 +119,9 @@ impl Directory {
     pub(super) fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
-            names.extend(entry?.file_name().into_string());
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
         }
         names.sort_unstable();
         Ok(names)

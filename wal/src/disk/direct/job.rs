@@ -74,6 +74,7 @@ pub(super) struct RunningJob {
     segment: u64,
     step: Step,
     bytes: u64,
+    /// The file's name before and after the rename.
     from: CString,
     to: CString,
     file: Option<OwnedFd>,
@@ -94,6 +95,7 @@ enum Kind {
 enum Step {
     Open,
     Allocate,
+    /// Writes the next zeros, at offset `at`.
     Fill {
         at: u64,
     },
@@ -102,9 +104,11 @@ enum Step {
     Rename,
     /// Makes the renaming of a removed file durable.
     SyncRename,
+    /// Frees up to `RELEASE_BYTES` of a removed file from offset `at`, by punching a hole.
     Release {
         at: u64,
     },
+    /// Syncs the file, whose blocks before offset `at` have been freed.
     SyncReleased {
         at: u64,
     },
@@ -127,8 +131,8 @@ impl RunningJob {
         let step = if spare.is_some() { Step::Header } else { Step::Open };
         let zeros = if spare.is_some() { 0 } else { FILL_BYTES };
         let (from, file) = match spare {
-            Some(spare) => (text(&spare.name), Some(spare.file)),
-            None => (text(new_name), None),
+            Some(spare) => (c_string(&spare.name), Some(spare.file)),
+            None => (c_string(new_name), None),
         };
         RunningJob {
             kind: Kind::Prepare,
@@ -136,7 +140,7 @@ impl RunningJob {
             step,
             bytes,
             from,
-            to: text(name),
+            to: c_string(name),
             file,
             header,
             zeros: Buffer::zeroed(zeros),
@@ -157,8 +161,8 @@ impl RunningJob {
             segment,
             step: Step::Rename,
             bytes,
-            from: text(from),
-            to: text(to),
+            from: c_string(from),
+            to: c_string(to),
             file: Some(file),
             header: Buffer::zeroed(0),
             zeros: Buffer::zeroed(0),
@@ -184,7 +188,8 @@ impl RunningJob {
     /// The current step's operation. It points to heap memory owned by `self`, so `self` may be
     /// moved.
     pub(super) fn operation(&self, directory: RawFd) -> Operation {
-        let (from, to) = (self.from.as_ptr(), self.to.as_ptr());
+        let from = self.from.as_ptr();
+        let to = self.to.as_ptr();
         match self.step {
             Step::Open => Operation::Create { directory, name: from },
             Step::Allocate => self.allocate(0, 0, self.bytes),
@@ -259,9 +264,10 @@ impl RunningJob {
                 Step::Sync
             }
             (Step::Sync, Ok(_)) => Step::Rename,
-            (Step::Unlink, Ok(_)) if self.disk_full.is_some() => {
-                return self.disk_full.take().map_or(Ok(false), Err);
-            }
+            (Step::Unlink, Ok(_)) => match self.disk_full.take() {
+                Some(error) => return Err(error),
+                None => Step::SyncDirectory,
+            },
             (Step::Rename, Ok(_)) if self.kind == Kind::Remove => {
                 self.from = std::mem::take(&mut self.to);
                 Step::SyncRename
@@ -270,7 +276,7 @@ impl RunningJob {
             (Step::Release { at }, Ok(_)) => Step::SyncReleased { at: at + RELEASE_BYTES },
             (Step::SyncReleased { at }, Ok(_)) if at < self.bytes => Step::Release { at },
             (Step::SyncReleased { .. }, Ok(_)) => self.unlink(),
-            (Step::Rename | Step::Unlink, Ok(_)) => Step::SyncDirectory,
+            (Step::Rename, Ok(_)) => Step::SyncDirectory,
             (Step::SyncDirectory, Ok(_)) => return Ok(false),
         };
         self.step = next;
@@ -319,7 +325,8 @@ impl RunningJob {
                 Outcome::Prepared { segment, result: result.map(|()| self.file.expect("opened")) }
             }
             Kind::KeepAsSpare => {
-                let (bytes, name) = (self.bytes, owned(&self.to));
+                let bytes = self.bytes;
+                let name = owned(&self.to);
                 let spare = |file| Spare { segment, name, bytes, file };
                 Outcome::Retired { segment, result: result.map(|()| self.file.map(spare)) }
             }
@@ -336,7 +343,7 @@ impl RunningJob {
     }
 }
 
-fn text(name: &str) -> CString {
+fn c_string(name: &str) -> CString {
     CString::new(name).expect("file names contain no NUL")
 }
 

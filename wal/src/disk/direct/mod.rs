@@ -96,8 +96,8 @@ pub struct DirectDisk {
     /// Creating a segment failed for lack of space or descriptors. Before the retry, the deferred
     /// files are freed immediately, which also closes them.
     out_of_space: bool,
-    /// Set after a job fails. No further job may start, because a gap between segments would look
-    /// like corruption.
+    /// Set after a job fails fatally. No further job may start, because a gap between segments
+    /// would look like corruption.
     jobs_stopped: bool,
     /// The thread that syncs the directory entries found at startup.
     names_sync: Option<JoinHandle<io::Result<()>>>,
@@ -120,9 +120,9 @@ impl DirectDisk {
     ///
     /// Fails with [`Error::Unsupported`] if io_uring is requested but unavailable, or if the file
     /// system does not support durable writes.
-    pub fn open(directory: &Arc<Directory>, log: u16, way: IoBackend) -> Result<DirectDisk, Error> {
+    pub fn open(directory: &Arc<Directory>, log: u16, io: IoBackend) -> Result<DirectDisk, Error> {
         let failed = |error| Error::io("start threads for", directory.name(), 0, error);
-        let backend: Box<dyn Backend> = match way {
+        let backend: Box<dyn Backend> = match io {
             IoBackend::Ring => Box::new(Ring::new(&directory.name())?),
             IoBackend::Threads => Box::new(Threads::new(log).map_err(failed)?),
         };
@@ -174,12 +174,13 @@ impl DirectDisk {
         if !directory::make_direct(&file) && self.medium == Medium::Direct {
             self.medium = Medium::Buffered;
         }
+        // Segments are numbered from 1, so the probe file can pose as segment 0.
         self.files.insert(0, SegmentHandle { file: file.into(), bytes: 0 });
         let started = self.write(0, 0, 0, Buffer::zeroed(BLOCK_BYTES));
-        let ended = started.and_then(|()| self.reap(true));
+        let completed = started.and_then(|()| self.reap(true));
         self.files.remove(&0);
         let removed = self.directory.remove(&name);
-        let written = ended.and_then(|completion| match completion {
+        let written = completed.and_then(|completion| match completion {
             Some(Completion::Written { result, .. }) => result.map(drop),
             _ => unreachable!("only a write was started"),
         });
@@ -204,7 +205,9 @@ impl DirectDisk {
         if self.running.is_some() || self.jobs_stopped {
             return Ok(());
         }
-        self.out_of_space &= !self.deferred.is_empty();
+        if self.deferred.is_empty() {
+            self.out_of_space = false;
+        }
         let job = if self.out_of_space { None } else { self.jobs.pop_front() };
         self.running = match job {
             Some(Job::Prepare { segment, bytes, header }) => {
@@ -334,10 +337,13 @@ impl DirectDisk {
     ) -> io::Result<usize> {
         assert_eq!(self.backend.in_flight(), 0, "reads happen only during recovery");
         let file = self.fd(segment)?;
-        let (mut requested, mut end, mut failed) = (0, bytes, None);
+        let mut requested = 0;
+        let mut end = bytes;
+        let mut failed = None;
         // The first `upto` bytes have been read. `parts` has one flag for each later read, in file
         // order, which is set when that read completes.
-        let (mut upto, mut parts) = (0, VecDeque::new());
+        let mut upto = 0;
+        let mut parts = VecDeque::new();
         loop {
             while requested < end && failed.is_none() && self.backend.in_flight() < READS_MAX {
                 let part = READ_BYTES.min(end - requested);
@@ -386,9 +392,9 @@ impl DirectDisk {
     /// Waits until the directory entries that `list` found are durable.
     fn sync_names(&mut self) -> io::Result<()> {
         let Some(sync) = self.names_sync.take() else { return Ok(()) };
-        let ended = sync.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")));
+        let completed = sync.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")));
         let name = self.directory.name();
-        ended.map_err(|error| io::Error::new(error.kind(), format!("sync {name}: {error}")))
+        completed.map_err(|error| io::Error::new(error.kind(), format!("sync {name}: {error}")))
     }
 
     /// Opens a file left by a previous process, waiting for that process's I/O to complete.
@@ -464,7 +470,8 @@ impl Disk for DirectDisk {
     ) -> io::Result<(usize, Area)> {
         // If `on_data` panics, the kernel may still write to this memory, so it must not be freed.
         let mut area = ManuallyDrop::new(area);
-        let (start, capacity) = (area.target(0), area.capacity());
+        let start = area.target(0);
+        let capacity = area.capacity();
         // SAFETY: the range lies within the area, nothing of which has been handed out, and the
         // area outlives all reads. Bytes that have arrived are not written again.
         let read = unsafe {
@@ -532,7 +539,8 @@ impl Disk for DirectDisk {
         let bytes = u32::try_from(buffer.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         self.writes_started += 1;
         let id = self.writes_started;
-        let (file, start) = (self.fd(segment)?, buffer.as_ptr());
+        let file = self.fd(segment)?;
+        let start = buffer.as_ptr();
         let operation = Operation::Write { file, offset_bytes, start, bytes, durable: true };
         self.writes.insert(id, Write { token, operation, buffer });
         // SAFETY: the buffer stays in `writes` and its file in `files` until the completion is
@@ -586,10 +594,10 @@ impl Drop for DirectDisk {
         self.jobs.clear();
         while self.backend.in_flight() > 0 {
             if let Ok(Some((id, result))) = self.backend.next(true) {
-                match self.running.as_mut().filter(|_| id == JOB) {
+                match &mut self.running {
                     // If the step opened a file, take ownership so that it gets closed.
-                    Some(running) => drop(running.advance(result)),
-                    None => drop(self.writes.remove(&id)),
+                    Some(running) if id == JOB => drop(running.advance(result)),
+                    _ => drop(self.writes.remove(&id)),
                 }
                 continue;
             }

@@ -94,9 +94,10 @@ impl Ring {
 
 impl Backend for Ring {
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()> {
-        // Without this flag, the kernel starts a write on the calling thread. If the device is fast
+        // Without `ASYNC`, the kernel starts a write on the calling thread. If the device is fast
         // enough to complete it meanwhile, that thread also waits for the flush of `RWF_DSYNC`. A
-        // linked `fdatasync` avoids that too, but costs more than twice as much additional CPU time.
+        // linked `fdatasync` avoids that too, but costs more than twice as much additional CPU time
+        // as `ASYNC`.
         let entry = entry(operation).flags(squeue::Flags::ASYNC).user_data(id);
         // SAFETY: guaranteed by the caller.
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
@@ -114,7 +115,10 @@ impl Backend for Ring {
             }
             if !wait || self.in_flight == 0 {
                 let has_unsubmitted = !self.ring.submission().is_empty();
-                return if has_unsubmitted { self.submit(0).map(|()| None) } else { Ok(None) };
+                if has_unsubmitted {
+                    self.submit(0)?;
+                }
+                return Ok(None);
             }
             self.submit(1)?;
             if self.rejected_since.is_some() {

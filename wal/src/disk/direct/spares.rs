@@ -31,7 +31,11 @@ impl Spares {
     /// Sets the limit on the total size, and removes and returns the excess files.
     pub(super) fn limit(&mut self, bytes_max: u64) -> impl Iterator<Item = Spare> {
         self.bytes_max = bytes_max;
-        std::iter::from_fn(move || (self.bytes() > bytes_max).then(|| self.files.remove(0)))
+        let mut excess = Vec::new();
+        while self.bytes() > bytes_max {
+            excess.push(self.files.remove(0));
+        }
+        excess.into_iter()
     }
 
     fn bytes(&self) -> u64 {

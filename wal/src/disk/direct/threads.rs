@@ -41,7 +41,8 @@ impl Threads {
         let mut workers = Vec::new();
         for worker in 0..THREADS {
             let (operations, received) = mpsc::channel();
-            let (sender, wake) = (sender.clone(), Arc::clone(&wake));
+            let sender = sender.clone();
+            let wake = Arc::clone(&wake);
             let work = move || work(worker, &received, &sender, &wake);
             thread::Builder::new().name(format!("log-{log}-{worker}")).spawn(work)?;
             workers.push(Worker { operations, in_flight: 0 });
@@ -61,14 +62,14 @@ impl Backend for Threads {
     }
 
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>> {
-        let completed = match wait && self.in_flight() > 0 {
-            true => self.completed.recv().ok(),
-            false => self.completed.try_recv().ok(),
+        let completed = if wait && self.in_flight() > 0 {
+            self.completed.recv().ok()
+        } else {
+            self.completed.try_recv().ok()
         };
-        Ok(completed.map(|WorkerResult { worker, id, result }| {
-            self.workers[worker].in_flight -= 1;
-            (id, result)
-        }))
+        let Some(WorkerResult { worker, id, result }) = completed else { return Ok(None) };
+        self.workers[worker].in_flight -= 1;
+        Ok(Some((id, result)))
     }
 
     fn in_flight(&self) -> usize {
@@ -107,7 +108,9 @@ unsafe fn execute(operation: Operation) -> io::Result<usize> {
                 libc::pread(file, start.cast(), bytes as usize, offset_bytes as i64)
             }
             Operation::Write { file, offset_bytes, start, bytes, durable } => {
-                let (start, bytes, offset) = (start.cast(), bytes as usize, offset_bytes as i64);
+                let start = start.cast();
+                let bytes = bytes as usize;
+                let offset = offset_bytes as i64;
                 if durable {
                     return write_durably(file, start, bytes, offset);
                 }
