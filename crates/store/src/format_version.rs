@@ -10,7 +10,8 @@ use std::fmt;
 
 thread_local!(static RUNNING: Cell<Release> = const { Cell::new(Release::OWN) });
 
-/// A major and minor version. Patch releases share the same formats.
+/// A major version (high byte) and a minor version (low byte). Patch releases share the same
+/// formats.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Release(u16);
 
@@ -30,6 +31,7 @@ pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23)];
 /// Peer message tags (`peer::codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 16)];
 
+/// Request tags in peer messages.
 pub const REQUESTS: Formats = &[(V0_2, 24), (V0_3, 25), (V0_5, 28)];
 
 /// Reply tags in peer messages.
@@ -52,7 +54,8 @@ impl Release {
     /// supported.
     pub const OLDEST: Release = V0_4;
 
-    /// The first release whose standby members follow a peer that was reseeded.
+    /// The first release in which the other members of a standby follow a member that was reseeded,
+    /// that is, has copied the source again.
     pub const WITH_SUCCESSORS: Release = V0_5;
 
     /// All releases that can be in a cluster, oldest first.
@@ -109,10 +112,14 @@ impl Release {
 
     /// The latest format that this release knows, or 0 if there is none.
     pub const fn latest(self, formats: Formats) -> u8 {
-        let (mut at, mut latest) = (0, 0);
-        while at < formats.len() && formats[at].0.0 <= self.0 {
-            latest = formats[at].1;
-            at += 1;
+        let mut latest = 0;
+        // A `const fn` cannot use `for`.
+        let mut rest = formats;
+        while let [(release, number), later @ ..] = rest
+            && release.0 <= self.0
+        {
+            latest = *number;
+            rest = later;
         }
         latest
     }
@@ -124,8 +131,8 @@ impl Release {
     }
 }
 
-/// The cluster version before the first record of one. All releases must agree on it, so it stays
-/// below [`Release::OLDEST`], whose formats a member then writes.
+/// The cluster version until one has been logged. All releases must agree on this value, so it does
+/// not rise with [`Release::OLDEST`]. A member at this version writes the formats of `OLDEST`.
 impl Default for Release {
     fn default() -> Release {
         V0_3

@@ -2,8 +2,8 @@
 //! change them.
 //!
 //! **Invariants.** Everything here is synchronous and deterministic: the same calls in the same
-//! order give the same bytes on every member. Each value belongs to one thread; only frozen layers
-//! and checkpoints are shared, which are immutable, and the cache, on which no result depends.
+//! order give the same bytes on every member. Each value belongs to one thread; the exceptions
+//! are frozen layers and checkpoints, which are immutable, and the cache, on which no result depends.
 //!
 //! **It must not know** about files, sockets, clocks, threads or Raft. Time is an argument, and a
 //! checkpoint's files are behind a trait that only other threads call.
@@ -21,7 +21,7 @@
 //! ```
 //!
 //! `mvcc` uses `unsafe` in two places, both for performance: `ThinBytes`, a byte string behind a
-//! thin pointer, and `BlockView::trusted`, which reads a verified block without revalidating it.
+//! thin pointer, and `ValidArchive::view`, which reads a verified block without revalidating it.
 #![deny(unsafe_code)]
 
 pub mod auth;

@@ -14,20 +14,25 @@ pub struct Limits {
     /// quorum, and the quorum may in turn need this follower's checkpoint.
     pub applying_ms: u64,
     /// The [work](crate::work) of a transaction's reads in one turn, in keys. It takes about 5 ms.
-    /// A transaction with more latches its keys, and reads them over several turns.
+    /// A transaction with more work latches its keys, and reads them over several turns.
     pub turn_work_keys: usize,
-    /// The work of all its reads, during which writes to its keys wait. etcd takes seconds for it.
+    /// Limit on the work of a transaction's reads over all turns, in keys. Writes to its keys wait
+    /// during these reads. etcd takes seconds for this many keys.
     pub txn_work_keys: usize,
     /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
     /// because a sorted range may gather rows that a later shard's rows push out of the result.
     pub txn_read_bytes: usize,
-    /// Bytes of keys that one request may delete, less half of the index. They are in memory about
-    /// twice until it is applied, so a member derives this from its current memory limit.
+    /// Bounds the memory of one request's range deletions. The request is rejected if
+    /// `listed bytes + index bytes / 2 > deleted_key_bytes`; see `txn/reads.rs`. Deleted keys are
+    /// in memory about twice and the index once, so both terms are half of the real memory. The
+    /// index's term is capped at 7/8 of the limit. The engine derives the limit from the smallest
+    /// member's memory.
     pub deleted_key_bytes: usize,
     /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
     /// split only if it alone has that many.
     pub history_events: usize,
-    /// The lease index keeps its own copy of a key only up to this length.
+    /// For a longer key, the lease index refers to the bytes in the checkpoint once the key is
+    /// there, instead of keeping its own copy.
     pub copied_key_bytes: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
@@ -44,7 +49,8 @@ pub struct Limits {
     /// A follower drops new entries while more than this many bytes wait for its disk, and the
     /// leader resends them. An unbounded backlog would fill its memory and delay its votes.
     pub log_backlog_bytes: usize,
-    /// Limit on a lane's in-flight records. Above it, requests are rejected (R3).
+    /// Limit on the bytes of a lane's queued and in-flight records. At the limit, requests are
+    /// rejected before they take a position, so they leave no gap (R3).
     pub in_flight_bytes: usize,
     /// A larger batch of records is proposed immediately, so an entry exceeds this size by at most
     /// one record.
@@ -72,7 +78,7 @@ pub struct Limits {
     /// One core holds all keys while a member's cores are busy for at most this long in each second,
     /// in total.
     pub one_core_busy_us: u64,
-    /// With fewer operations per second, no range moves. Their samples would say too little.
+    /// With fewer operations per second, no range is moved, because there are too few samples.
     pub balanced_operations_min: u32,
     /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
     /// that the simulation reports the seed of a livelock instead of spinning.
@@ -137,8 +143,9 @@ impl Limits {
     };
 
     /// Whether an event must not be queued for its `watchers`, after `queued` deliveries in one
-    /// turn. They then read it from the history, at their own pace. An event with few watchers (32
-    /// in the server) is always queued, so that a client with many does not slow down the others.
+    /// turn. They then read it from the history, at their own pace. An event with at most
+    /// `turn_deliveries >> 13` watchers (1/8192 of the budget, 32 in the server) is always queued,
+    /// so that a client with many watchers does not slow down the other clients.
     pub fn exceeds_deliveries(&self, queued: usize, watchers: usize) -> bool {
         queued >= self.turn_deliveries && watchers > self.turn_deliveries >> 13
     }

@@ -2,10 +2,10 @@
 //! has an [`Account`] and an *owner*: its user, or else its address.
 //!
 //! **No connection may hold more than remains free for the others.** It thus gets at most half of a
-//! pool, and ten get an eleventh each. An owner gets at most three quarters, however many
-//! connections it opens. The next owner gets the same parts of the rest.
+//! pool, and ten connections get an eleventh each. An owner gets at most three quarters, however
+//! many connections it opens. The next owner gets the same fractions of the rest.
 //!
-//! A pool only counts. Its user decides whether a client that exceeds its share waits or is
+//! A pool only counts. The caller decides whether a client that exceeds its share waits or is
 //! rejected.
 
 use std::cell::{Cell, RefCell};
@@ -13,8 +13,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// A pool of one thread. Clones refer to the same pool.
+///
+/// Invariants: the pool's total and each owner's total are the sums over their accounts, and an
+/// owner is known only while it has an account.
 #[derive(Clone, Debug, Default)]
-pub struct Pool(Rc<Totals>);
+pub struct Pool {
+    totals: Rc<Totals>,
+}
 
 #[derive(Debug, Default)]
 struct Totals {
@@ -36,11 +41,11 @@ pub struct Account {
 struct Owner {
     id: u64,
     held: Rc<Cell<usize>>,
-    /// How many times `held` counts.
+    /// The factor by which `held` is multiplied when the owner's share is checked.
     weight: usize,
 }
 
-/// A part of an account, released on drop.
+/// An amount that an account holds until this value is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct Charge {
@@ -50,16 +55,16 @@ pub struct Charge {
 
 impl Pool {
     pub fn new(size: usize) -> Pool {
-        Pool(Rc::new(Totals { size, ..Totals::default() }))
+        Pool { totals: Rc::new(Totals { size, ..Totals::default() }) }
     }
 
     pub fn size(&self) -> usize {
-        self.0.size
+        self.totals.size
     }
 
     /// The total of all accounts. It can exceed the size; see [`Account::change`].
     pub fn held(&self) -> usize {
-        self.0.held.get()
+        self.totals.held.get()
     }
 
     /// Opens the account of a connection of the owner with this ID.
@@ -68,13 +73,14 @@ impl Pool {
     }
 
     fn join(&self, id: u64, weight: usize) -> Owner {
-        Owner { id, held: Rc::clone(self.0.owners.borrow_mut().entry(id).or_default()), weight }
+        let mut owners = self.totals.owners.borrow_mut();
+        Owner { id, held: Rc::clone(owners.entry(id).or_default()), weight }
     }
 
     fn leave(&self, owner: Owner) {
-        // The map has the other reference.
+        // If only `owners` has another reference, this was the owner's last account.
         if Rc::strong_count(&owner.held) == 2 {
-            self.0.owners.borrow_mut().remove(&owner.id);
+            self.totals.owners.borrow_mut().remove(&owner.id);
         }
     }
 }
@@ -97,22 +103,24 @@ impl Account {
     pub fn give_to(&self, owner: u64, weight: usize) {
         let held = self.held();
         self.change(held, 0);
-        self.pool.leave(self.owner.replace(self.pool.join(owner, weight)));
+        let previous = self.owner.replace(self.pool.join(owner, weight));
+        self.pool.leave(previous);
         self.change(0, held);
     }
 
     /// Replaces an amount of `before` by one of `now`, regardless of the share.
     #[inline]
     pub fn change(&self, before: usize, now: usize) {
-        for held in [&self.held, &self.owner.borrow().held, &self.pool.0.held] {
+        for held in [&self.held, &self.owner.borrow().held, &self.pool.totals.held] {
             held.update(|held| held + now - before);
         }
     }
 
-    /// How much must be free for the connection to take `more`, if its owner is to take `with_owner`.
+    /// How much must be free for the connection to take `more`, while its owner takes `owner_more`.
+    /// An owner may hold three times what remains free, which is three quarters of the pool.
     #[inline]
-    fn needs(&self, more: usize, with_owner: usize) -> usize {
-        (self.held() + more).max((self.held_by_owner() + with_owner) / 3)
+    fn needs(&self, more: usize, owner_more: usize) -> usize {
+        (self.held() + more).max((self.held_by_owner() + owner_more) / 3)
     }
 
     /// Takes `more`. Returns false instead if that would exceed the share.
@@ -124,18 +132,19 @@ impl Account {
         fits
     }
 
-    /// How much must be free for a connection that can wait to take `more`. `promised` is what its
-    /// owner's other connections are waiting for, and get first.
+    /// How much must be free for a connection that can wait to take `more`. `promised` is the amount
+    /// for which the owner's other connections are already waiting; they are served first.
     ///
     /// Waiting connections fill a pool, so two more rules protect newcomers: a connection may always
-    /// hold `small`, and one that holds more must leave an eighth of the pool.
+    /// hold `small`, and if it already holds more, a further eighth of the pool must be free.
     #[inline]
     pub fn needs_to_proceed(&self, more: usize, promised: usize, small: usize) -> usize {
         if self.held() + more <= small {
             return 0;
         }
         let for_newcomers = if self.held() <= small { 0 } else { self.pool.size() / 8 };
-        // What is promised counts in full, although the owner's total counts only by a third.
+        // `needs` divides the owner's total by 3. Multiply `promised` by 3, so that it counts in
+        // full.
         self.needs(more, more + 3 * promised) + for_newcomers
     }
 
@@ -162,8 +171,11 @@ impl Charge {
     pub fn resize(&mut self, amount: usize) -> bool {
         if amount < self.amount {
             self.account.change(self.amount, amount);
-        } else if amount > self.amount && !self.account.try_add(amount - self.amount) {
-            return false;
+        } else if amount > self.amount {
+            let is_added = self.account.try_add(amount - self.amount);
+            if !is_added {
+                return false;
+            }
         }
         self.amount = amount;
         true
@@ -188,6 +200,6 @@ mod tests {
         accounts[0].give_to(2, 1);
         assert_eq!(accounts.each_ref().map(Account::held_by_owner), [50, 0]);
         drop(accounts);
-        assert_eq!((pool.held(), pool.0.owners.borrow().len()), (0, 0));
+        assert_eq!((pool.held(), pool.totals.owners.borrow().len()), (0, 0));
     }
 }

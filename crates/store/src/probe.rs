@@ -15,7 +15,11 @@ thread_local! {
 #[inline]
 pub fn probe(name: &'static str) {
     if cfg!(debug_assertions) {
-        REACHED.with_borrow_mut(|reached| reached.iter_mut().for_each(|all| all.push(name)));
+        REACHED.with_borrow_mut(|reached| {
+            if let Some(reached) = reached {
+                reached.push(name);
+            }
+        });
     }
 }
 

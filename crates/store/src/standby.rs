@@ -8,7 +8,7 @@ use cored_proto::etcdserverpb as pb;
 /// A standby that has not been caught up for this long is stalled.
 const STALLED_MS: u64 = 10_000;
 
-/// The reason for which replication fails, if the members should copy the source again by themselves.
+/// The reason in [`Progress::Failing`] that makes the members copy the source again automatically.
 pub const OUTRUN: &str = "the source has compacted revisions that this standby lacks, so the member \
     whose name sorts first copies it again";
 
@@ -20,7 +20,7 @@ const FENCE_MARK: u64 = 0xfe2c;
 pub struct Standby {
     /// Whether the cluster is a standby now, so that only its source changes its keys.
     pub is_active: bool,
-    /// It stays after the takeover.
+    /// Kept after the takeover.
     pub source: Arc<SourceRecord>,
 }
 
@@ -57,12 +57,14 @@ impl Standby {
     }
 }
 
-/// The source record. With the standby's own revision and `HashKV`, it is its position in the source.
+/// What a standby knows about its source. The cluster ID, together with the standby's own revision
+/// and `HashKV`, identifies the standby's position in the source's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceRecord {
     /// The source's cluster ID, or 0 until its data has been verified once.
     pub cluster_id: u64,
-    /// The standby has everything that the source had at this Unix time. 0 if it never had.
+    /// The standby has everything that the source had at this Unix time. 0 until it first
+    /// catches up.
     pub caught_up_ms: u64,
     pub progress: Progress,
     /// The source's members as last seen, with their IDs and URLs only. 0.4 records no IDs.
@@ -105,7 +107,14 @@ impl State {
 
     /// Its name in reports and metrics.
     pub fn name(self) -> &'static str {
-        ["seeding", "replicating", "stalled", "diverged", "taking over", "serving"][self as usize]
+        match self {
+            State::Seeding => "seeding",
+            State::Replicating => "replicating",
+            State::Stalled => "stalled",
+            State::Diverged => "diverged",
+            State::TakingOver => "taking over",
+            State::Serving => "serving",
+        }
     }
 
     /// Whether the cluster has the latest data.
@@ -115,10 +124,13 @@ impl State {
 }
 
 impl SourceRecord {
-    /// The state at the Unix time `now_ms`. It needs no leader to become [`State::Stalled`].
+    /// The state at the Unix time `now_ms`. Time alone makes it [`State::Stalled`], so a standby
+    /// without a leader reports that too.
     pub fn state(&self, is_standby: bool, now_ms: u64) -> State {
+        if !is_standby {
+            return State::Serving;
+        }
         match self.progress {
-            _ if !is_standby => State::Serving,
             Progress::Diverged(_) => State::Diverged,
             Progress::Failing(_) => State::Stalled,
             _ if self.caught_up_ms == 0 => State::Seeding,
@@ -149,6 +161,9 @@ impl SourceRecord {
 /// The member ID of a *fence*: a `CORRUPT` alarm with which the cluster `successor` stops this one's
 /// writes, in order to take over. `CORRUPT` is the only alarm with that effect that etcd and 0.4
 /// have, so that is what is raised and logged. Clients of a cored see it as `FENCED`.
+///
+/// From the highest bit down: the upper 32 bits of `successor`, 16 bits of `attempt`, and 16 bits
+/// of `FENCE_MARK`.
 pub fn fence_id(successor: u64, attempt: u16) -> u64 {
     successor >> 32 << 32 | u64::from(attempt) << 16 | FENCE_MARK
 }

@@ -1,5 +1,6 @@
-//! Measures work where it is done, so that a request pauses at the end of a turn's budget, and
-//! stops at the end of its own. The unit is the time to visit one key, about 100 ns.
+//! Measures CPU work where it is done, so that a request pauses when it has used one turn's budget,
+//! and fails when it has used its total budget. The unit is the time to visit one key, about 100
+//! ns. A meter counts in bytes, with `BYTES_PER_KEY` bytes per unit.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -19,7 +20,7 @@ const SEEK_KEYS: usize = 4;
 pub struct Meter {
     used_bytes: Cell<usize>,
     bytes_max: usize,
-    /// Where a scan pauses. At most `bytes_max`.
+    /// A scan pauses until the next turn once `used_bytes` exceeds this. At most `bytes_max`.
     turn_bytes: usize,
 }
 
@@ -30,9 +31,11 @@ impl Meter {
 
     /// For work that pauses after `turn_keys`, and continues in a later turn.
     pub fn for_turn(turn_keys: usize, keys_max: usize) -> Meter {
-        let [turn_bytes, bytes_max] =
-            [turn_keys.min(keys_max), keys_max].map(|keys| keys.saturating_mul(BYTES_PER_KEY));
-        Meter { used_bytes: Cell::new(0), bytes_max, turn_bytes }
+        Meter {
+            used_bytes: Cell::new(0),
+            bytes_max: keys_max.saturating_mul(BYTES_PER_KEY),
+            turn_bytes: turn_keys.min(keys_max).saturating_mul(BYTES_PER_KEY),
+        }
     }
 
     /// For work that repeats what was measured before.
@@ -64,6 +67,7 @@ impl Meter {
         !self.is_exhausted()
     }
 
+    /// Charges visiting `keys`. Returns whether the work may continue.
     pub fn keys(&self, keys: usize) -> bool {
         self.bytes(keys.saturating_mul(BYTES_PER_KEY))
     }
@@ -75,9 +79,12 @@ impl Meter {
     }
 
     /// Whether a step that cannot be interrupted may start, if it takes at most `bytes`. The worst
-    /// case is rare, so it may be twice the budget. Otherwise this exhausts the meter.
+    /// case is rare, so `bytes` may be up to twice the budget. A larger step exhausts the meter.
     pub fn admits(&self, bytes: usize) -> bool {
-        self.bytes(if bytes / 2 > self.bytes_max { bytes } else { 0 })
+        if bytes / 2 > self.bytes_max {
+            self.bytes(bytes);
+        }
+        !self.is_exhausted()
     }
 
     /// Compares two byte strings, and charges their common prefix.

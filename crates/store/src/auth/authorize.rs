@@ -8,17 +8,9 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::permissions::{PermittedKeys, UserPermissions};
+use super::permissions::{Access, PermittedKeys, UserPermissions};
 use super::{AuthError, Principal, ROOT, Store};
 use crate::types::KeyRange;
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
-    /// Read or watch keys.
-    Read,
-    /// Put or delete keys.
-    Write,
-}
 
 type CheckResult = Result<(), AuthError>;
 
@@ -32,7 +24,7 @@ pub struct Permit(u64);
 
 impl Permit {
     /// The permit for the member's internal requests, which is always valid. No handler may name
-    /// it; `tests/tidy.rs` checks that.
+    /// it; `tests/tidy/main.rs` checks that.
     pub const MEMBER: Permit = Permit(u64::MAX);
 
     /// The wire encoding. It maps [`Permit::MEMBER`] to 0 because small numbers encode compactly.
@@ -118,20 +110,27 @@ impl Store {
     /// Whether `user` may write at least one key.
     pub fn may_write_any(&self, user: &Arc<str>) -> bool {
         let now = Principal { user: Arc::clone(user), revision: self.revision };
-        let keys = self.keys_for(Some(&now), Access::Write);
-        keys.is_ok_and(|keys| keys.is_none_or(|keys| !keys.is_empty()))
+        match self.keys_for(Some(&now), Access::Write) {
+            Ok(Some(keys)) => !keys.is_empty(),
+            Ok(None) => true,
+            Err(_) => false,
+        }
     }
 
     /// Whether `who`, who may have been identified at an earlier auth revision, may watch `range`.
     pub fn may_watch(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
-        let Some(Principal { user, revision }) = who else { return !self.enabled };
+        if !self.enabled {
+            return true;
+        }
+        let Some(Principal { user, revision }) = who else { return false };
+        if !self.is_token_valid(user, *revision) {
+            return false;
+        }
         let now = Principal { user: Arc::clone(user), revision: self.revision };
         // In requests, a zero byte means the lowest key as `key`, and unbounded as `range_end`.
         let key = if range.start.is_empty() { b"\0" } else { range.start.as_slice() };
         let end = range.end.as_deref().unwrap_or(b"\0");
-        !self.enabled
-            || self.is_token_valid(user, *revision)
-                && self.check(Some(&now), Access::Read, key, end).is_ok()
+        self.check(Some(&now), Access::Read, key, end).is_ok()
     }
 
     /// Checks that the caller has the root role, unless auth is disabled.
@@ -139,7 +138,10 @@ impl Store {
         if !self.enabled {
             return Ok(());
         }
-        let who = who.filter(|who| !who.user.is_empty()).ok_or(AuthError::UserEmpty)?;
+        let who = who.ok_or(AuthError::UserEmpty)?;
+        if who.user.is_empty() {
+            return Err(AuthError::UserEmpty);
+        }
         let user = self.user(&who.user).ok_or(AuthError::UserNotFound)?;
         if user.has_role(ROOT) { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
@@ -149,8 +151,8 @@ impl Store {
         if self.enabled && who.is_none() { Err(AuthError::UserEmpty) } else { Ok(()) }
     }
 
-    /// Checks that a caller who was identified at an earlier auth revision would still be: the user
-    /// exists and has the same password.
+    /// Checks that a credential from an earlier auth revision is still valid: the user exists and
+    /// has the same password.
     pub fn check_credential(&self, who: Option<&Principal>) -> CheckResult {
         let Some(Principal { user, revision }) = who else { return Ok(()) };
         if self.enabled && *revision < self.revision && !self.is_token_valid(user, *revision) {
@@ -175,21 +177,22 @@ impl Store {
     /// The keys that the caller may not access. A request that names a lease is rejected if any of
     /// them is attached to the lease.
     pub fn forbidden(&self, who: Option<&Principal>, access: Access) -> ForbiddenKeys {
+        if self.check_admin(who).is_ok() {
+            return ForbiddenKeys::default();
+        }
         match self.keys_for(who, access) {
-            _ if self.check_admin(who).is_ok() => ForbiddenKeys::default(),
-            Ok(keys) => {
-                let ranges = keys.map_or_else(Vec::new, PermittedKeys::gaps);
-                ForbiddenKeys { ranges, ..ForbiddenKeys::default() }
-            }
+            Ok(None) => ForbiddenKeys::default(),
+            Ok(Some(keys)) => ForbiddenKeys { ranges: keys.gaps(), ..ForbiddenKeys::default() },
             Err(why) => ForbiddenKeys { ranges: vec![KeyRange::all()], why },
         }
     }
 
-    /// About the memory that [`Store::forbidden`] takes for `user`, at most.
+    /// An approximate upper bound on the memory that [`Store::forbidden`] takes for `user`.
     pub fn forbidden_bytes(&self, user: &str) -> usize {
-        let Some(user) = self.user(user).filter(|user| self.enabled && !user.has_role(ROOT)) else {
+        let Some(user) = self.user(user) else { return 0 };
+        if !self.enabled || user.has_role(ROOT) {
             return 0;
-        };
+        }
         self.roles_of(user).map(|role| role.bytes).sum()
     }
 
@@ -208,7 +211,7 @@ impl Store {
         who: Option<&Principal>,
         delete: &pb::DeleteRangeRequest,
     ) -> CheckResult {
-        let (key, range_end) = (&delete.key, &delete.range_end);
+        let pb::DeleteRangeRequest { key, range_end, .. } = delete;
         self.check(who, Access::Write, key, range_end)?;
         if delete.prev_kv { self.check(who, Access::Read, key, range_end) } else { Ok(()) }
     }

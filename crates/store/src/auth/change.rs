@@ -67,18 +67,21 @@ impl Store {
     pub fn change(&self, command: &Command) -> Result<Option<Auth>, AuthError> {
         match command {
             Command::Enable => self.enable(),
-            Command::Disable if self.enabled => Ok(Some(Auth { enabled: false, ..self.next() })),
+            Command::Disable if self.enabled => {
+                Ok(Some(Auth { enabled: false, ..self.next_record() }))
+            }
             Command::Disable => Ok(None),
             Command::UserAdd { name, password, options } => self.add_user(name, password, *options),
             Command::UserDelete { name } => {
                 reject_if(self.enabled && name == ROOT, AuthError::InvalidManagement)?;
                 self.user_record(name)?;
-                Ok(Some(Auth { users: vec![(name.clone().into(), None)], ..self.next() }))
+                Ok(Some(Auth { users: vec![(name.clone().into(), None)], ..self.next_record() }))
             }
             Command::UserChangePassword { name, password } => {
                 let mut user = self.user_record(name)?;
                 if user.options.is_none_or(|options| !options.no_password) {
-                    user.password = password.as_ref().ok_or(AuthError::NoPasswordUser)?.0.clone();
+                    let Some(Hash(hash)) = password else { return Err(AuthError::NoPasswordUser) };
+                    user.password = hash.clone();
                 }
                 Ok(Some(self.set_user(user)))
             }
@@ -101,7 +104,7 @@ impl Store {
             Command::RoleDelete { name } => {
                 reject_if(self.enabled && name == ROOT, AuthError::InvalidManagement)?;
                 self.role_record(name)?;
-                Ok(Some(Auth { roles: vec![(name.clone().into(), None)], ..self.next() }))
+                Ok(Some(Auth { roles: vec![(name.clone().into(), None)], ..self.next_record() }))
             }
             Command::RoleGrantPermission { role, permission } => {
                 self.grant_permission(role, permission.as_ref())
@@ -109,7 +112,8 @@ impl Store {
             Command::RoleRevokePermission { role, key, range_end } => {
                 let mut role = self.role_record(role)?;
                 let before = role.key_permission.len();
-                role.key_permission.retain(|it| it.key != key || it.range_end != range_end);
+                role.key_permission
+                    .retain(|granted| granted.key != key || granted.range_end != range_end);
                 let is_known = role.key_permission.len() < before;
                 reject_if(!is_known, AuthError::PermissionNotGranted)?;
                 Ok(Some(self.set_role(role)))
@@ -149,8 +153,8 @@ impl Store {
         reject_if(role != ROOT && self.role(role).is_none(), AuthError::RoleNotFound)?;
         match user.roles.binary_search_by(|granted| granted.as_str().cmp(role)) {
             Ok(_) => Ok(None),
-            Err(at) => {
-                user.roles.insert(at, role.to_owned());
+            Err(index) => {
+                user.roles.insert(index, role.to_owned());
                 Ok(Some(self.set_user(user)))
             }
         }
@@ -166,19 +170,21 @@ impl Store {
         permission: Option<&Permission>,
     ) -> Result<Option<Auth>, AuthError> {
         let new = permission.ok_or(AuthError::PermissionNotGiven)?;
-        let (key, end) = (&new.key, &new.range_end);
+        let key = &new.key;
+        let end = &new.range_end;
         let is_range = end.is_empty() || end == &b"\0"[..] || key < end;
         reject_if(key.is_empty() || !is_range, AuthError::InvalidManagement)?;
         let mut role = self.role_record(role)?;
         let permissions = &mut role.key_permission;
-        match permissions.iter_mut().find(|it| it.key == key && it.range_end == end) {
+        match permissions.iter_mut().find(|granted| granted.key == key && granted.range_end == end)
+        {
             Some(known) => known.perm_type = new.perm_type,
             None => {
-                let at = permissions.partition_point(|it| it.key <= key);
-                // The request's keys would keep its whole buffer, however large that is.
+                let index = permissions.partition_point(|granted| granted.key <= key);
+                // Copy the keys, because a clone would keep the request's whole buffer allocated.
                 let key = Bytes::copy_from_slice(key);
                 let range_end = Bytes::copy_from_slice(end);
-                permissions.insert(at, Permission { perm_type: new.perm_type, key, range_end });
+                permissions.insert(index, Permission { perm_type: new.perm_type, key, range_end });
             }
         }
         Ok(Some(self.set_role(role)))
@@ -193,11 +199,11 @@ impl Store {
     }
 
     fn set_user(&self, user: User) -> Auth {
-        Auth { users: vec![(user.name.clone(), Some(user))], ..self.next() }
+        Auth { users: vec![(user.name.clone(), Some(user))], ..self.next_record() }
     }
 
     fn set_role(&self, role: Role) -> Auth {
-        Auth { roles: vec![(role.name.clone(), Some(role))], ..self.next() }
+        Auth { roles: vec![(role.name.clone(), Some(role))], ..self.next_record() }
     }
 
     pub fn noop_record(&self) -> Auth {
@@ -205,7 +211,7 @@ impl Store {
     }
 
     /// A record that only increments the auth revision.
-    fn next(&self) -> Auth {
+    fn next_record(&self) -> Auth {
         Auth { revision: self.revision + 1, ..self.noop_record() }
     }
 }

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use cored_proto::authpb;
 use prost::Message;
 
-pub use authorize::{Access, ForbiddenKeys, Permit};
+pub use authorize::{ForbiddenKeys, Permit};
 pub use change::{Command, Hash};
+pub use permissions::Access;
 
 use crate::redo::Auth;
 use permissions::{Permissions, UserPermissions};
@@ -28,8 +29,8 @@ pub const ROOT: &str = "root";
 /// The memory of a user, a role, a permission or a granted role, without its names and keys.
 const ENTRY_BYTES: usize = 256;
 
-/// Every change logs a whole user or role, so the record of one may take only this fraction (1/n) of the
-/// memory for all.
+/// Every change logs a whole user or role, so one record is limited to `1 / RECORD_SHARE` of the
+/// memory for all users and roles.
 const RECORD_SHARE: usize = 8;
 
 /// The caller of a request, as identified by its token or client certificate.
@@ -96,6 +97,9 @@ pub enum AuthError {
 }
 
 /// All users and roles.
+///
+/// Invariant: a user's cached permissions are those of its current roles. [`Store::apply`] replaces
+/// every user that a change affects, which clears the cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
     enabled: bool,
@@ -110,17 +114,19 @@ pub struct Store {
 #[derive(Debug)]
 struct Role {
     record: authpb::Role,
-    /// See [`role_bytes`].
+    /// The role's approximate memory; see [`role_bytes`].
     bytes: usize,
-    /// The start and the end of its longest range together.
+    /// The largest combined length of `key` and `range_end` among the role's permissions.
     longest_range_bytes: usize,
-    /// Computed lazily.
+    /// The role's merged key ranges, computed lazily and shared by the users whose largest role it
+    /// is.
     permissions: OnceLock<Arc<Permissions>>,
 }
 
 impl Role {
     fn new(record: &authpb::Role) -> Role {
-        let ranges_bytes = record.key_permission.iter().map(|it| it.key.len() + it.range_end.len());
+        let ranges_bytes =
+            record.key_permission.iter().map(|range| range.key.len() + range.range_end.len());
         Role {
             record: record.clone(),
             bytes: role_bytes(record),
@@ -158,8 +164,13 @@ impl Eq for User {}
 
 impl Default for Store {
     fn default() -> Store {
-        let (users, roles) = Default::default();
-        Store { enabled: false, revision: 1, disabled_at: 0, users, roles }
+        Store {
+            enabled: false,
+            revision: 1,
+            disabled_at: 0,
+            users: BTreeMap::new(),
+            roles: BTreeMap::new(),
+        }
     }
 }
 
@@ -202,27 +213,32 @@ impl Store {
 
     /// Whether applying `change` would revoke access from any caller.
     pub fn is_access_revoked_by(&self, change: &Auth) -> bool {
-        let role_loses = |(name, new): &(Bytes, Option<authpb::Role>)| {
-            let new = new.as_ref().map_or(&[][..], |role| &role.key_permission);
-            let old = self.roles.get(name).map_or(&[][..], |role| &role.record.key_permission);
-            old.iter().any(|permission| !new.contains(permission))
-        };
-        let user_loses = |(name, new): &(Bytes, Option<authpb::User>)| {
-            let Some(User { record: old, .. }) = self.users.get(name).map(|user| &**user) else {
-                return false;
+        if change.enabled && !self.enabled {
+            return true;
+        }
+        for (name, new) in &change.roles {
+            let Some(old) = self.roles.get(name) else { continue };
+            let kept = match new {
+                Some(role) => role.key_permission.as_slice(),
+                None => &[],
             };
-            new.as_ref().is_none_or(|new| {
-                old.password != new.password
-                    || old.roles.iter().any(|role| !new.roles.contains(role))
-            })
-        };
-        change.enabled && !self.enabled
-            || change.roles.iter().any(role_loses)
-            || change.users.iter().any(user_loses)
+            if old.record.key_permission.iter().any(|permission| !kept.contains(permission)) {
+                return true;
+            }
+        }
+        for (name, new) in &change.users {
+            let Some(old) = self.users.get(name) else { continue };
+            let Some(new) = new else { return true };
+            let loses_role = old.record.roles.iter().any(|role| !new.roles.contains(role));
+            if loses_role || old.record.password != new.password {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Whether `change` would make users and roles grow, to more than about `bytes_max` of memory, or
-    /// the record of one of them beyond an eighth of that.
+    /// Whether `change` would take users and roles beyond about `bytes_max` of memory, or has a
+    /// record larger than an eighth of that. A change that adds no memory is always allowed.
     pub fn would_exceed(&self, change: &Auth, bytes_max: usize) -> bool {
         let mut changed = self.clone();
         changed.apply(change);
@@ -235,7 +251,7 @@ impl Store {
         is_too_large && bytes > self.bytes()
     }
 
-    /// The approximate memory, once every user has made a request.
+    /// The approximate memory of all users and roles, once every user's permissions are cached.
     fn bytes(&self) -> usize {
         let mut bytes = self.roles.values().map(|role| role.bytes).sum();
         for user in self.users.values() {
@@ -255,39 +271,38 @@ impl Store {
         if self.enabled && !enabled {
             self.disabled_at = *revision;
         }
-        (self.enabled, self.revision) = (*enabled, (*revision).max(1));
+        self.enabled = *enabled;
+        self.revision = (*revision).max(1);
         for (name, role) in roles {
-            match role {
-                Some(record) => drop(self.roles.insert(name.clone(), Arc::new(Role::new(record)))),
-                None => drop(self.roles.remove(name)),
+            if let Some(record) = role {
+                self.roles.insert(name.clone(), Arc::new(Role::new(record)));
+            } else {
+                self.roles.remove(name);
             }
             self.invalidate_role(name, role.is_none());
         }
         for (name, user) in users {
-            match user {
-                Some(record) => {
-                    let before = self.users.get(name);
-                    let since = match before.filter(|user| user.record.password == record.password)
-                    {
-                        Some(user) => user.since,
-                        None => self.revision,
-                    };
-                    let user = User { record: record.clone(), since, permissions: OnceLock::new() };
-                    self.users.insert(name.clone(), Arc::new(user));
-                }
-                None => drop(self.users.remove(name)),
-            }
+            let Some(record) = user else {
+                self.users.remove(name);
+                continue;
+            };
+            let since = match self.users.get(name) {
+                Some(old) if old.record.password == record.password => old.since,
+                _ => self.revision,
+            };
+            let user = User { record: record.clone(), since, permissions: OnceLock::new() };
+            self.users.insert(name.clone(), Arc::new(user));
         }
     }
 
     /// Clears the cached permissions of the role's users, and revokes the role if it was deleted.
-    fn invalidate_role(&mut self, name: &[u8], gone: bool) {
+    fn invalidate_role(&mut self, name: &[u8], is_deleted: bool) {
         for user in self.users.values_mut() {
             if !user.record.roles.iter().any(|role| role.as_bytes() == name) {
                 continue;
             }
             let mut record = user.record.clone();
-            if gone {
+            if is_deleted {
                 record.roles.retain(|role| role.as_bytes() != name);
             }
             *user = Arc::new(User { record, since: user.since, permissions: OnceLock::new() });
@@ -297,10 +312,10 @@ impl Store {
     /// The redo record that turns this store into `new`.
     pub fn diff_to(&self, new: &Store) -> Auth {
         let mut change = new.record();
-        let gone = self.users.keys().filter(|name| !new.users.contains_key(*name));
-        change.users.extend(gone.map(|name| (name.clone(), None)));
-        let gone = self.roles.keys().filter(|name| !new.roles.contains_key(*name));
-        change.roles.extend(gone.map(|name| (name.clone(), None)));
+        let deleted = self.users.keys().filter(|name| !new.users.contains_key(*name));
+        change.users.extend(deleted.map(|name| (name.clone(), None)));
+        let deleted = self.roles.keys().filter(|name| !new.roles.contains_key(*name));
+        change.roles.extend(deleted.map(|name| (name.clone(), None)));
         change
     }
 
@@ -322,7 +337,7 @@ fn user_bytes(user: &authpb::User) -> usize {
     user.name.len() + user.encoded_len() + ENTRY_BYTES * (1 + user.roles.len())
 }
 
-/// Likewise for a role.
+/// The approximate memory of a role. Its name is also the key of its entry.
 fn role_bytes(role: &authpb::Role) -> usize {
     role.name.len() + role.encoded_len() + ENTRY_BYTES * (1 + role.key_permission.len())
 }

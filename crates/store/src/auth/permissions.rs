@@ -4,20 +4,29 @@ use std::sync::Arc;
 
 use cored_proto::authpb::{self, permission::Type};
 
-use super::{Access, Role};
+use super::Role;
 use crate::types::KeyRange;
 use crate::types::set::{self, KeySet};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// Read or watch keys.
+    Read,
+    /// Put or delete keys.
+    Write,
+}
 
 /// A user's permissions, in two parts, so that a large role does not take its memory once per user.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UserPermissions {
-    /// Those of its largest role.
+    /// The permissions of the user's largest role, shared with the role's other users.
     shared: Arc<Permissions>,
-    /// Those of its other roles, [extended](KeySet::extend_with_touching) with `shared`.
+    /// The permissions of the other roles, [extended](KeySet::extend_with_touching) with `shared`.
     own: Permissions,
 }
 
-/// The keys to which a user has one kind of access.
+/// The keys to which a user has one kind of access: the union of the sets from
+/// `UserPermissions::shared` and `UserPermissions::own`.
 #[derive(Clone, Copy)]
 pub(super) struct PermittedKeys<'a>([&'a KeySet; 2]);
 
@@ -38,8 +47,8 @@ impl UserPermissions {
         UserPermissions { shared, own }
     }
 
-    /// The approximate memory of what [`UserPermissions::of`] does not share. Each of its ranges may get
-    /// its keys from the largest role.
+    /// The approximate memory of `own` for a user with these roles. Extending a range can replace
+    /// its bounds with longer keys from the largest role.
     pub(super) fn own_bytes(mut roles: Vec<&Role>) -> usize {
         let Some(largest) = take_largest(&mut roles) else { return 0 };
         let bytes: usize = roles.iter().map(|role| role.bytes).sum();
@@ -56,7 +65,8 @@ impl UserPermissions {
 }
 
 impl PermittedKeys<'_> {
-    /// Whether they include all of a request's range.
+    /// Whether these keys include all of a request's range. Checking each set alone suffices,
+    /// because `own` was extended with the ranges of `shared` that it touches.
     pub(super) fn covers(self, key: &[u8], range_end: &[u8]) -> bool {
         self.0.iter().any(|keys| keys.covers(key, range_end))
     }
@@ -76,23 +86,20 @@ impl Permissions {
         let mut merged = Permissions::default();
         for permission in permissions {
             // An unknown permission type grants nothing, as in etcd.
-            let (read, write) = match Type::try_from(permission.perm_type) {
-                Ok(Type::Read) => (true, false),
-                Ok(Type::Write) => (false, true),
-                Ok(Type::Readwrite) => (true, true),
-                Err(_) => (false, false),
-            };
-            for (wanted, keys) in [(read, &mut merged.read), (write, &mut merged.write)] {
-                if wanted {
-                    grant(keys, &permission.key, &permission.range_end);
-                }
+            let Ok(kind) = Type::try_from(permission.perm_type) else { continue };
+            if matches!(kind, Type::Read | Type::Readwrite) {
+                grant(&mut merged.read, &permission.key, &permission.range_end);
+            }
+            if matches!(kind, Type::Write | Type::Readwrite) {
+                grant(&mut merged.write, &permission.key, &permission.range_end);
             }
         }
         merged
     }
 }
 
-/// Removes the role whose permissions are shared.
+/// Removes and returns the role with the most bytes, whose permissions are shared instead of
+/// copied.
 fn take_largest<'a>(roles: &mut Vec<&'a Role>) -> Option<&'a Role> {
     roles.sort_by_key(|role| role.bytes);
     roles.pop()

@@ -118,7 +118,7 @@ pub fn check_data_identity(
     if theirs.incarnation != 0 && !is_of_cluster {
         return Err(IdentityError::OtherIncarnation);
     }
-    let is_voter = |it: &pb::Member| it.id == member && !it.is_learner;
+    let is_voter = |listed: &pb::Member| listed.id == member && !listed.is_learner;
     let votes = list.members.iter().any(is_voter) && !list.joining.contains(&member);
     match list.directory_ids.get(&member) {
         Some(directory_id) if *directory_id != theirs.own => Err(IdentityError::Replaced),

@@ -10,18 +10,19 @@ use bytes::Bytes;
 
 use crate::types::{KeyRange, LeaseId};
 
-/// One call to [`AttachedKeys::share`] visits this many short keys, or 16 long ones, or 1 MiB.
+/// The budget of one call to [`AttachedKeys::share`]. Each key costs one step, and a long key
+/// another `max(256, length / 256)`. A call thus visits at most 16 long keys, or about 1 MiB.
 const SHARE_STEPS: usize = 4096;
 
 /// A key and its lease.
 pub type Binding = (AttachedKey, LeaseId);
 
-/// A shared key that is half as large as [`Bytes`], and needs one allocation instead of two. It
-/// compares by its bytes.
+/// A reference-counted key that compares by its bytes. The handle is half as large as [`Bytes`],
+/// and a copied key needs one allocation instead of two.
 #[derive(Clone, Debug)]
 pub enum AttachedKey {
     Copied(Arc<[u8]>),
-    /// Part of a checkpoint's block.
+    /// A slice of a checkpoint's block, which it keeps in memory.
     Held(Arc<Bytes>),
 }
 
@@ -83,15 +84,18 @@ impl Eq for AttachedKey {}
 
 /// A two-way map between leases and a shard's keys.
 ///
-/// The key-to-lease map exists because looking the lease up in the [store](crate::mvcc::Store)
-/// could make a write read from disk. Both maps share the key bytes, which for a long key are
-/// [those in the checkpoint](AttachedKeys::share), once it has the key.
+/// The key-to-lease map saves a write from looking up the key's previous lease in the
+/// [store](crate::mvcc::Store). Both maps share the key bytes. Once a long key is in a checkpoint,
+/// they [refer to those bytes](AttachedKeys::share) instead of a copy.
+///
+/// Invariant: `keys` and `leases` hold the same pairs, so a key has at most one lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachedKeys {
-    /// One set for all leases, because many have a single key, and a set takes at least a node.
+    /// One set for all leases, because many leases have a single key, and a set per lease would
+    /// allocate a whole B-tree node for it.
     keys: BTreeSet<(LeaseId, AttachedKey)>,
     leases: BTreeMap<AttachedKey, LeaseId>,
-    /// The key at which [`AttachedKeys::share`] continues, until it has visited all.
+    /// The key at which [`AttachedKeys::share`] continues, or `None` once it has visited all keys.
     unshared: Option<AttachedKey>,
 }
 
@@ -103,7 +107,7 @@ impl AttachedKeys {
             return;
         }
         if before.is_some() {
-            let (key, _) = self.leases.remove_entry(key).expect("it has a lease");
+            let (key, _) = self.leases.remove_entry(key).expect("the key has a lease");
             self.keys.remove(&(before, key));
         }
         if lease.is_some() {
@@ -120,7 +124,8 @@ impl AttachedKeys {
     /// The key must have no lease.
     fn attach(&mut self, key: AttachedKey, lease: LeaseId) {
         self.keys.insert((lease, key.clone()));
-        self.leases.insert(key, lease);
+        let previous = self.leases.insert(key, lease);
+        debug_assert!(previous.is_none(), "a key is attached to two leases");
     }
 
     /// Makes [`AttachedKeys::share`] go back to `from`, because the keys from there on are in new
@@ -137,10 +142,11 @@ impl AttachedKeys {
     }
 
     /// Replaces the next few keys longer than `copied_bytes_max` with the equal bytes that `find`
-    /// returns, if any. That frees their copy, or their previous checkpoint.
+    /// returns, if any. That frees their copy, or their reference to the previous checkpoint.
     pub fn share(&mut self, copied_bytes_max: usize, find: impl Fn(&[u8]) -> Option<Bytes>) {
         let Some(from) = self.unshared.take() else { return };
-        let (mut steps, mut shared) = (0, Vec::new());
+        let mut steps = 0;
+        let mut shared = Vec::new();
         for (key, &lease) in self.leases.range(from..) {
             if steps >= SHARE_STEPS {
                 self.unshared = Some(key.clone());
@@ -149,10 +155,14 @@ impl AttachedKeys {
             steps += 1;
             if key.len() > copied_bytes_max {
                 steps += 256.max(key.len() / 256);
-                shared.extend(find(key).map(|key| (AttachedKey::held(key), lease)));
+                if let Some(bytes) = find(key) {
+                    shared.push((AttachedKey::held(bytes), lease));
+                }
             }
         }
-        shared.into_iter().for_each(|binding| self.insert(binding));
+        for binding in shared {
+            self.insert(binding);
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -170,7 +180,7 @@ impl AttachedKeys {
 
     fn keys_from(&self, lease: LeaseId, start: Arc<[u8]>) -> impl Iterator<Item = &AttachedKey> {
         let later = self.keys.range((lease, AttachedKey::Copied(start))..);
-        later.take_while(move |(of, _)| *of == lease).map(|(_, key)| key)
+        later.take_while(move |(id, _)| *id == lease).map(|(_, key)| key)
     }
 
     /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
@@ -199,11 +209,11 @@ impl AttachedKeys {
         let mut inside = self.leases.range::<[u8], _>(range.bounds());
         let taken = inside.by_ref().take(max).map(|(key, lease)| (key.clone(), *lease));
         let taken: Vec<_> = taken.collect();
-        let all = inside.next().is_none();
+        let is_done = inside.next().is_none();
         for (key, _) in &taken {
             self.bind(key, LeaseId::NONE);
         }
-        (taken, all)
+        (taken, is_done)
     }
 }
 

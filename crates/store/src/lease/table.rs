@@ -15,11 +15,13 @@ pub struct LoggedLease {
     pub left_s: i64,
 }
 
+/// Invariants: every lease in `owners` exists, and `owned` and `owners_bytes` summarize `owners`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     leases: BTreeMap<LeaseId, LoggedLease>,
-    /// The leases that count toward a user's limit, and their number for each user.
+    /// The user toward whose limit a lease counts, if any.
     owners: BTreeMap<LeaseId, Bytes>,
+    /// The number of leases in `owners` for each user; never 0.
     owned: BTreeMap<Bytes, usize>,
     /// The total length of the names in `owners`.
     owners_bytes: usize,
@@ -51,6 +53,7 @@ impl Table {
 
     pub fn revoke(&mut self, lease: LeaseId) -> Option<LoggedLease> {
         if let Some(user) = self.owners.remove(&lease) {
+            debug_assert!(self.contains(lease), "a lease that does not exist has an owner");
             let count = self.owned.get_mut(&user).expect("an owner has leases");
             *count -= 1;
             self.owners_bytes -= user.len();
@@ -61,7 +64,7 @@ impl Table {
         self.leases.remove(&lease)
     }
 
-    /// Counts a lease toward `user`. Does nothing if it does not exist or has an owner.
+    /// Counts a lease toward `user`. Does nothing if the lease does not exist or has an owner.
     pub fn set_owner(&mut self, lease: LeaseId, user: &Bytes) {
         if self.contains(lease) && !self.owners.contains_key(&lease) {
             self.owners.insert(lease, user.clone());
@@ -88,11 +91,11 @@ impl Table {
         self.leases.contains_key(&lease)
     }
 
-    /// All leases, by ascending ID.
     pub fn get(&self, lease: LeaseId) -> Option<LoggedLease> {
         self.leases.get(&lease).copied()
     }
 
+    /// All leases, by ascending ID.
     pub fn iter(&self) -> impl Iterator<Item = (LeaseId, LoggedLease)> + '_ {
         self.leases.iter().map(|(lease, logged)| (*lease, *logged))
     }

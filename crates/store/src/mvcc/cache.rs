@@ -11,7 +11,7 @@ use foldhash::fast::FixedState;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
-use super::value::{StoredValue, ValueId};
+use super::stored_value::{StoredValue, ValueId};
 use super::version::block_bytes;
 
 /// The memory of an entry apart from its value, including its share of the evicted IDs that the
@@ -22,7 +22,7 @@ const ENTRY_BYTES: u64 = 128;
 const PARTITIONS: usize = 64;
 
 /// How often a core tries a lock that another thread holds before it counts the lookup as a miss.
-/// That takes about as long as an insertion.
+/// All attempts together take about as long as an insertion.
 const LOCK_ATTEMPTS: usize = 32;
 
 pub struct ValueCache(Cache<ValueId, Arc<[u8]>, Memory, FixedState>);
@@ -39,7 +39,8 @@ impl Weighter<ValueId, Arc<[u8]>> for Memory {
 impl ValueCache {
     pub fn new(capacity_bytes: u64) -> ValueCache {
         let mut options = OptionsBuilder::new();
-        // The estimate only reduces the partitions of a small cache, to at least 1 MiB each.
+        // `quick_cache` uses fewer partitions if each would have under 32 entries. Estimating one
+        // entry per 32 KiB (`>> 15`) thus gives each partition about 1 MiB or more.
         let entries = (capacity_bytes >> 15) as usize;
         options.shards(PARTITIONS).estimated_items_capacity(entries);
         let options = options.weight_capacity(capacity_bytes).build().expect("valid options");
@@ -61,11 +62,13 @@ impl ValueCache {
         self.0.weight()
     }
 
+    /// The memory of one cached value. The two words are the reference counts of its `Arc`.
     pub(super) fn entry_bytes(value_bytes: u64) -> u64 {
         ENTRY_BYTES + block_bytes(value_bytes as usize + 2 * size_of::<usize>()) as u64
     }
 
-    /// The lookup of a core, which never waits for a thread that was preempted with a lock.
+    /// A lookup for use on a core. It reports a miss rather than wait for a lock, whose holder may
+    /// have been preempted.
     #[inline]
     pub(super) fn get(&self, id: ValueId) -> Option<Arc<[u8]>> {
         for _ in 0..LOCK_ATTEMPTS {
@@ -77,7 +80,7 @@ impl ValueCache {
         None
     }
 
-    /// A lookup that blocks, and does not count as a use.
+    /// A lookup that blocks, and does not count as a use for the eviction policy.
     pub(super) fn peek(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
         self.0.peek(&value.id())
     }

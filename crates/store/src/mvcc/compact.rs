@@ -17,6 +17,13 @@ pub(super) struct GcProgress {
     next: VersionId,
 }
 
+/// The result of removing one key's garbage.
+pub(super) struct PruneOutcome {
+    removed_versions: usize,
+    /// Whether the key has no garbage left.
+    is_complete: bool,
+}
+
 impl Store {
     /// The revision up to which garbage collection has run or is running. Versions below it may be
     /// missing.
@@ -43,20 +50,22 @@ impl Store {
             self.collected.next = self.collected.next.min((self.collected.upto, 0));
             self.collected.upto = upto;
             self.checkpoint.measure(upto);
+            self.check_invariants();
         }
         let mut left = budget;
         loop {
             let next = self.active.revisions.from(self.collected.next).next();
-            let Some((id, slot)) = next.filter(|(p, _)| p.0 <= self.collected.upto) else {
+            let Some(((revision, sub), slot)) = next else { return false };
+            if revision > self.collected.upto {
                 return false;
-            };
+            }
             if left == 0 {
                 return true;
             }
-            let (removed, done) = self.prune(slot, left);
-            left = left.saturating_sub(removed + 1);
-            if done {
-                self.collected.next = (id.0, id.1 + 1);
+            let outcome = self.prune(slot, left);
+            left = left.saturating_sub(outcome.removed_versions + 1);
+            if outcome.is_complete {
+                self.collected.next = (revision, sub + 1);
             }
         }
     }
@@ -72,36 +81,41 @@ impl Store {
         while self.active.pop_above(through).is_some() {}
         self.highest = self.highest.min(through);
         self.counts.drop_above(through);
+        self.check_invariants();
     }
 
-    /// Removes up to `most` garbage versions of one key. Returns the number removed, and whether
-    /// the key has no garbage left.
-    pub(super) fn prune(&mut self, slot: SlotId, most: usize) -> (usize, bool) {
+    /// Removes up to `versions_max` garbage versions of one key.
+    pub(super) fn prune(&mut self, slot: SlotId, versions_max: usize) -> PruneOutcome {
         let upto = self.collected.upto;
         let versions = &self.active.slots.get(slot).versions;
+        // The number of the key's versions below `upto`.
         let older = versions.before((upto, 0));
-        // Keep all versions at `upto`, since a watch may start there. There can be several if a
-        // transaction deleted the key and put it again.
+        // A version at `upto` supersedes all older ones. All versions at `upto` are kept, since a
+        // watch may start there. There can be several if a transaction deleted the key and put it
+        // again.
         let superseded = versions.before((upto.next(), 0)) > older;
-        let latest = older.checked_sub(1).and_then(|at| versions.get(at)).map(Version::is_live);
-        if superseded || latest.is_some() {
+        let last_older = if older > 0 { versions.get(older - 1) } else { None };
+        // Whether the key was live just before `upto`, if this layer has a version that old.
+        let was_live = last_older.map(Version::is_live);
+        if superseded || was_live.is_some() {
             self.active.set_hidden_garbage(slot);
         }
-        let garbage = match latest {
-            None => return (0, true),
+        let garbage = match was_live {
+            None => return PruneOutcome { removed_versions: 0, is_complete: true },
             Some(_) if superseded => older,
+            // Keep the value that a read at `upto` returns.
             Some(true) => older - 1,
             // Keep the tombstone if it shadows a value in a lower layer.
             Some(false) if self.active.is_below(self.active.slots.key(slot)) => older - 1,
             Some(false) => older,
         };
-        let removed = garbage.min(most);
+        let removed = garbage.min(versions_max);
         for _ in 0..removed {
             self.active.pop_oldest(slot);
         }
         if self.active.slots.get(slot).versions.is_empty() {
             self.active.take_entry(slot);
         }
-        (removed, removed == garbage)
+        PruneOutcome { removed_versions: removed, is_complete: removed == garbage }
     }
 }

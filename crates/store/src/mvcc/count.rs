@@ -6,22 +6,15 @@
 //! a count.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 
 use super::Store;
+use super::known_counts::KnownCount;
 use super::layer::Layer;
+use super::step_budget::{COMPARISONS_PER_STEP, spend};
 use super::version::Version;
 use crate::types::{KeyRange, Revision};
 use crate::work::{BYTES_PER_KEY, Meter};
-
-/// Comparing this many keys with a range costs about one step.
-pub(super) const COMPARISONS_PER_STEP: usize = 4;
-
-/// Deducts `cost` from the steps that a count has left. Returns `None` if they do not suffice.
-pub(super) fn spend(steps: &mut usize, cost: usize) -> Option<()> {
-    let left = steps.checked_sub(cost);
-    *steps = left.unwrap_or(0);
-    left.map(drop)
-}
 
 impl Store {
     /// The number of keys in `range` that are live at `at` (`None` means latest).
@@ -39,19 +32,34 @@ impl Store {
         if let Some(key) = range.as_single() {
             return Some(usize::from(self.get_at(key, at).is_some()));
         }
-        let known = self.counts.nearest(range, at);
-        let live = match known.filter(|known| !known.range.is_empty() && !range.is_empty()) {
-            None => self.live_at(range, at, steps)?,
-            Some(known) => {
-                let (from, to) = (&known.range.start, &range.start);
-                let between =
-                    KeyRange { start: from.min(to).clone(), end: Some(from.max(to).clone()) };
-                let between = if from == to { 0 } else { self.live_at(&between, at, steps)? };
-                known.count as i64 + if from < to { -between } else { between }
+        let live = match self.counts.nearest(range, at) {
+            Some(known) if !known.range.is_empty() && !range.is_empty() => {
+                self.adjust_count(known, &range.start, at, steps)?
             }
+            _ => self.live_at(range, at, steps)?,
         };
-        // The sum is negative only if a block is corrupt, since its keys are not counted.
+        // The sum is signed, because a layer's contribution can be negative.
         Some(usize::try_from(live).unwrap_or(0))
+    }
+
+    /// The count of the `known` range if it began at `start`. Counts only the keys between the two
+    /// starts.
+    fn adjust_count(
+        &self,
+        known: &KnownCount,
+        start: &[u8],
+        at: Revision,
+        steps: &mut usize,
+    ) -> Option<i64> {
+        let known_start = known.range.start.as_slice();
+        let between =
+            |from: &[u8], to: &[u8]| KeyRange { start: from.to_vec(), end: Some(to.to_vec()) };
+        let change = match start.cmp(known_start) {
+            Ordering::Less => self.live_at(&between(start, known_start), at, steps)?,
+            Ordering::Equal => 0,
+            Ordering::Greater => -self.live_at(&between(known_start, start), at, steps)?,
+        };
+        Some(known.count as i64 + change)
     }
 
     /// Like [`Store::count`], but charges its steps. If they do not fit in the turn of `meter`, it
@@ -65,7 +73,8 @@ impl Store {
         if range.is_empty() || !meter.seek(range) {
             return (0, None);
         }
-        let (steps, at) = (meter.keys_to_end_turn(), at.unwrap_or(Revision::MAX));
+        let steps = meter.keys_to_end_turn();
+        let at = at.unwrap_or(Revision::MAX);
         let mut left = steps;
         if let Some(count) = self.count_within(range, at, &mut left) {
             meter.keys(steps - left);
@@ -80,10 +89,12 @@ impl Store {
         (count, next.map(|start| KeyRange { start, end: range.end.clone() }))
     }
 
+    /// The number of live keys at the latest revision.
     pub fn keys(&self) -> usize {
         self.count(&KeyRange::all(), None)
     }
 
+    /// Sums the layers' contributions to the count at `at`. Returns `None` if `steps` run out.
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let mut live = self.checkpoint.live_at(range, at, steps)?;
         if at < self.checkpoint.at() {
@@ -113,27 +124,29 @@ impl Store {
 impl Layer {
     /// This layer's net contribution to the number of live keys in `range`.
     fn live_delta(&self, range: &KeyRange) -> i64 {
-        let ranks = self.ranks(range);
-        ranks.map_or(0, |(first, last)| {
-            i64::from(last.live - first.live) - i64::from(last.below - first.below)
-        })
+        let counts = self.count_keys(range);
+        i64::from(counts.live) - i64::from(counts.below)
     }
 
-    /// Like [`Layer::live_delta`], at revision `at`, which must not be below this layer's
-    /// revisions.
+    /// Like [`Layer::live_delta`], at revision `at`, which must be at or above every revision in
+    /// the layers below. Returns `None` if `steps` run out.
     fn live_delta_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let latest = self.live_delta(range);
-        if self.revisions.last().is_none_or(|(id, _)| id.0 <= at) {
+        if self.latest_revision().is_none_or(|revision| revision <= at) {
             return Some(latest);
         }
-        let Some((first, last)) = self.ranks(range) else { return Some(0) };
-        // Undo the later versions, unless reading the keys turns out to be cheaper.
-        let keys = (last.keys - first.keys) as usize;
+        if range.is_empty() {
+            return Some(0);
+        }
+        let counts = self.count_keys(range);
+        // Undo the versions above `at`. If that takes more steps than the range has keys, read each
+        // key at `at` instead.
+        let keys = counts.keys as usize;
         let allowed = keys.min(*steps);
         let mut left = allowed;
-        let change = self.change_since(range, at, &mut left);
-        if let Some(change) = change {
-            return spend(steps, allowed - left).map(|()| latest - change);
+        if let Some(change) = self.change_since(range, at, &mut left) {
+            spend(steps, allowed - left)?;
+            return Some(latest - change);
         }
         spend(steps, keys)?;
         let mut live = 0;
@@ -141,13 +154,15 @@ impl Layer {
             live += i64::from(self.is_live_at(entry.versions.at(at), entry.key()));
             true
         });
-        Some(live - i64::from(last.below - first.below))
+        Some(live - i64::from(counts.below))
     }
 
     /// The net change in live keys in `range` caused by the versions above `at`.
     fn change_since(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let bound_bytes = range.start.len() + range.end.as_ref().map_or(0, Vec::len);
-        let (mut change, weight) = (0, 1 + COMPARISONS_PER_STEP * bound_bytes / BYTES_PER_KEY);
+        let mut change = 0;
+        // The cost of checking one key against `range`, in comparisons. Long bounds cost more.
+        let weight = 1 + COMPARISONS_PER_STEP * bound_bytes / BYTES_PER_KEY;
         for chunk in self.revisions.live_deltas_above(at) {
             let mut comparisons = 0;
             for (slot, delta) in chunk {
@@ -164,6 +179,9 @@ impl Layer {
     /// Whether `key` is live at `version`. If `version` is `None`, this layer had no version of the
     /// key yet, so the layers below decide.
     fn is_live_at(&self, version: Option<&Version>, key: &[u8]) -> bool {
-        version.map_or_else(|| self.is_below(key), Version::is_live)
+        match version {
+            Some(version) => version.is_live(),
+            None => self.is_below(key),
+        }
     }
 }

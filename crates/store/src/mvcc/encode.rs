@@ -1,5 +1,5 @@
 //! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
-//! only once. Except for the lengths, the value must be loaded.
+//! only once. The value must be loaded, except for `kv_len` and `value_len`.
 
 use bytes::BufMut;
 use cored_proto::mvccpb::KeyValue;
@@ -8,7 +8,8 @@ use prost::encoding::encoded_len_varint;
 use super::VersionRef;
 use crate::types::Revision;
 
-/// Field tags of `mvccpb.KeyValue`. As usual in protobuf, zero and empty fields are omitted.
+/// Field tags of `mvccpb.KeyValue`: `field number << 3 | wire type`, where type 0 is a varint and 2
+/// is bytes. As usual in protobuf, zero and empty fields are omitted.
 const KEY: u8 = 1 << 3 | 2;
 const CREATE: u8 = 2 << 3;
 const MODIFIED: u8 = 3 << 3;
@@ -73,6 +74,7 @@ impl VersionRef<'_> {
         self.as_stored().put_kv(out);
     }
 
+    /// The number of bytes that `put_value` writes.
     pub fn value_len(&self) -> usize {
         self.as_stored().kv_len()
     }

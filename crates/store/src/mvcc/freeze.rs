@@ -1,4 +1,6 @@
 //! A store's side of checkpointing: freezing the active layer, and swapping in the new checkpoint.
+//! During the build, a *partial* checkpoint can replace the old one. It includes the frozen
+//! versions only of the keys before its `merged_end`.
 //!
 //! ```text
 //! freeze at R   active          →  frozen up to R, active above
@@ -17,6 +19,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// The data that a new checkpoint replaced. Dropping the last reference is slow.
 #[derive(Debug)]
 pub struct ReplacedLayers {
+    /// The layer that this store froze.
     pub layer: Arc<Layer>,
     /// The remaining references to frozen layers, including those of other stores.
     pub referenced: Vec<Arc<Layer>>,
@@ -45,6 +48,7 @@ impl Store {
             let found = self.active.locate(&popped.key);
             self.active.push(id, &popped.key, found, popped.version, popped.lower);
         }
+        self.check_invariants();
     }
 
     /// The layer that this store froze, regardless of later range moves.
@@ -58,24 +62,27 @@ impl Store {
     /// # Panics
     /// If no layer was frozen at the checkpoint's revision.
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
-        if checkpoint.is_partial() {
-            let layer = Arc::clone(self.frozen().expect("a layer was frozen"));
-            assert_eq!(self.checkpoint.at(), checkpoint.at(), "it continues the old checkpoint");
-            // It may later own keys whose frozen versions it reads from this checkpoint.
-            self.highest = self.highest.max(self.floor());
-            let before = self.checkpoint.set(checkpoint, self.collected());
-            self.tally_new_checkpoint();
-            return ReplacedLayers { layer, referenced: Vec::new(), checkpoint: before };
-        }
-        let FrozenView { layer, at, parts, .. } = self.frozen.take().expect("a layer was frozen");
-        assert_eq!(at, checkpoint.at(), "the checkpoint has the revision of the frozen layer");
+        let frozen = self.frozen.as_ref().expect("a layer was frozen");
+        let layer = Arc::clone(&frozen.layer);
         // Raise `highest` even if this store wrote nothing: it may later take ownership of keys
-        // whose versions exist only in the checkpoint.
-        self.highest = self.highest.max(at);
-        let before = self.checkpoint.set(checkpoint, self.collected());
+        // whose versions it reads from the checkpoint.
+        self.highest = self.highest.max(frozen.at);
+        let mut referenced = Vec::new();
+        if checkpoint.is_partial() {
+            assert_eq!(
+                self.checkpoint.at(),
+                checkpoint.at(),
+                "a partial checkpoint has the revision of the old one"
+            );
+        } else {
+            let FrozenView { at, parts, .. } = self.frozen.take().expect("checked above");
+            assert_eq!(at, checkpoint.at(), "the checkpoint has the revision of the frozen layer");
+            referenced = parts.into_iter().map(|part| part.layer).collect();
+        }
+        let replaced = self.checkpoint.set(checkpoint, self.collected());
         self.tally_new_checkpoint();
-        let referenced = parts.into_iter().map(|part| part.layer).collect();
-        ReplacedLayers { layer, referenced, checkpoint: before }
+        self.check_invariants();
+        ReplacedLayers { layer, referenced, checkpoint: replaced }
     }
 
     /// Sets the initial checkpoint. The store must be empty.
@@ -86,6 +93,7 @@ impl Store {
         self.restart_tallies();
         self.tallies.awaits_hand_over = false;
         self.checkpoint.set(checkpoint, self.collected());
+        self.check_invariants();
     }
 
     pub fn checkpoint(&self) -> Option<&Arc<Checkpoint>> {
@@ -99,7 +107,8 @@ impl Store {
     pub fn own(&mut self, ranges: Vec<KeyRange>) {
         self.restart_tallies();
         self.counts.keep_within(&ranges);
-        self.tallies.awaits_hand_over = self.checkpoint.own(ranges, self.collected());
+        let has_changed = self.checkpoint.own(ranges, self.collected());
+        self.tallies.awaits_hand_over = has_changed;
     }
 
     /// Visits every key whose latest version in the checkpoint has a lease. Reads only blocks that

@@ -1,7 +1,7 @@
 //! A store's view of the frozen layers, while a checkpoint is built from them.
 //!
 //! A frozen layer is immutable, so a range move cannot take keys out of it. The move transfers a
-//! reference to the layer instead, restricted to the range:
+//! reference to the layer instead, restricted to the range (a *part*):
 //!
 //! ```text
 //!                        store A                  store B
@@ -20,15 +20,20 @@ use super::layer::{Layer, LayerCursor};
 use super::slots::KeyEntry;
 use crate::types::{KeyRange, Revision};
 
+/// The frozen versions that one store reads.
+///
+/// # Invariants
+/// - No part's layer has a version above `at`.
+/// - `parts` are sorted and disjoint.
+/// - Unless `is_shared`, the only part is all of `layer`.
+/// - If `is_shared`, every part has a key. Discarding a range without keys therefore never drops the
+///   last reference to a layer, which would block the core.
 pub(super) struct FrozenView {
     /// The layer that this store froze. Its memory counts for this store, whoever reads it.
     pub(super) layer: Arc<Layer>,
     /// The frozen versions are at or below this revision, those of the active layer above.
     pub(super) at: Revision,
-    /// Sorted and disjoint. A key outside all parts has no frozen version in this store.
-    ///
-    /// A part of another store's layer always has a key. Discarding a piece without keys therefore
-    /// never drops the last reference to a layer, which would block the core.
+    /// A key outside all parts has no frozen version in this store.
     pub(super) parts: Vec<FrozenPart>,
     /// Whether frozen versions have moved to or from this store.
     pub(super) is_shared: bool,
@@ -44,7 +49,9 @@ impl FrozenView {
     pub(super) fn new(layer: Layer, at: Revision) -> FrozenView {
         let layer = Arc::new(layer);
         let parts = vec![FrozenPart { range: KeyRange::all(), layer: Arc::clone(&layer) }];
-        FrozenView { layer, at, parts, is_shared: false }
+        let view = FrozenView { layer, at, parts, is_shared: false };
+        view.check_invariants();
+        view
     }
 
     /// The layer that has the frozen versions of `key`, if there are any.
@@ -54,7 +61,8 @@ impl FrozenView {
             return Some(&self.layer);
         }
         let count = self.parts.partition_point(|part| part.range.start.as_slice() <= key);
-        self.parts[..count].last().filter(|part| part.range.contains(key)).map(|part| &part.layer)
+        let part = self.parts[..count].last()?;
+        if part.range.contains(key) { Some(&part.layer) } else { None }
     }
 
     /// The parts that overlap `range`, in key order.
@@ -67,7 +75,7 @@ impl FrozenView {
 
     /// Removes and returns the parts of `range` that have keys. O(parts · log n).
     pub(super) fn cut(&mut self, range: &KeyRange) -> Vec<FrozenPart> {
-        let inside = self.overlapping(range).iter().filter_map(|part| part.piece(range));
+        let inside = self.overlapping(range).iter().filter_map(|part| part.restricted_to(range));
         let inside: Vec<FrozenPart> = inside.collect();
         if !inside.is_empty() {
             self.clear(range);
@@ -80,10 +88,11 @@ impl FrozenView {
     /// # Panics
     /// If this store has a frozen key in the part's range.
     pub(super) fn splice(&mut self, part: FrozenPart) {
-        assert!(self.cut(&part.range).is_empty(), "two stores have keys in {:?}", part.range);
+        let conflicting = self.cut(&part.range);
+        assert!(conflicting.is_empty(), "two stores have keys in {:?}", part.range);
         self.clear(&part.range);
-        let at = self.parts.partition_point(|other| other.range.start < part.range.start);
-        self.parts.insert(at, part);
+        let index = self.parts.partition_point(|other| other.range.start < part.range.start);
+        self.parts.insert(index, part);
         // Rejoin the neighbors of a range that has moved back.
         self.parts.dedup_by(|upper, lower| {
             let joins = Arc::ptr_eq(&lower.layer, &upper.layer)
@@ -93,15 +102,41 @@ impl FrozenView {
             }
             joins
         });
+        self.check_invariants();
     }
 
     /// Removes `range` from the parts.
     fn clear(&mut self, range: &KeyRange) {
         self.is_shared = true;
         let below = KeyRange { start: Vec::new(), end: Some(range.start.clone()) };
-        let above = range.end.clone().map(|start| KeyRange { start, end: None });
-        let pieces = |side| self.parts.iter().filter_map(move |part| part.piece(side));
-        self.parts = std::iter::once(&below).chain(&above).flat_map(pieces).collect();
+        let mut kept: Vec<_> =
+            self.parts.iter().filter_map(|part| part.restricted_to(&below)).collect();
+        if let Some(end) = &range.end {
+            let above = KeyRange { start: end.clone(), end: None };
+            kept.extend(self.parts.iter().filter_map(|part| part.restricted_to(&above)));
+        }
+        self.parts = kept;
+        self.check_invariants();
+    }
+
+    fn check_invariants(&self) {
+        debug_assert!(
+            self.parts.iter().all(|part| part.layer.latest_revision() <= Some(self.at)),
+            "a frozen version is above {:?}",
+            self.at
+        );
+        debug_assert!(
+            self.parts.is_sorted_by(FrozenPart::precedes),
+            "frozen parts must be sorted and disjoint"
+        );
+        if self.is_shared {
+            debug_assert!(
+                self.parts.iter().all(|part| part.layer.first_slot(&part.range).is_some()),
+                "a frozen part has no key"
+            );
+        } else {
+            debug_assert_eq!(self.parts.len(), 1, "only a range move divides a frozen layer");
+        }
     }
 }
 
@@ -114,15 +149,19 @@ impl FrozenPart {
         Cow::Owned(self.range.intersect(range).expect("the ranges overlap"))
     }
 
+    fn precedes(&self, other: &FrozenPart) -> bool {
+        self.range.end.as_ref().is_some_and(|end| *end <= other.range.start)
+    }
+
     /// This part restricted to `range`, unless it has no key there.
-    fn piece(&self, range: &KeyRange) -> Option<FrozenPart> {
+    fn restricted_to(&self, range: &KeyRange) -> Option<FrozenPart> {
         let range = self.range.intersect(range)?;
         self.layer.first_slot(&range)?;
         Some(FrozenPart { range, layer: Arc::clone(&self.layer) })
     }
 }
 
-/// A [`LayerCursor`] over consecutive parts.
+/// A [`LayerCursor`] that spans several `FrozenPart`s, in key order.
 pub(super) struct FrozenCursor<'a> {
     cursor: Option<LayerCursor<'a>>,
     parts: std::slice::Iter<'a, FrozenPart>,
@@ -158,18 +197,25 @@ impl<'a> FrozenCursor<'a> {
 
     #[inline]
     pub(super) fn advance(&mut self) {
-        self.cursor.iter_mut().for_each(LayerCursor::advance);
+        if let Some(cursor) = &mut self.cursor {
+            cursor.advance();
+        }
         if self.parts.len() > 0 && self.peek().is_none() {
             self.next_part();
         }
     }
 
+    /// Moves to the next part that has a key to yield.
     fn next_part(&mut self) {
-        let cursor = |part: &'a FrozenPart| {
+        for part in self.parts.by_ref() {
             let start = part.range.start.as_slice().max(&self.range.start).max(self.from);
             let end = [&part.range.end, &self.range.end].into_iter().flatten().min();
-            part.layer.cursor(start, end.map(Vec::as_slice), self.relevant_only)
-        };
-        self.cursor = self.parts.by_ref().map(cursor).find(|cursor| cursor.peek().is_some());
+            let cursor = part.layer.cursor(start, end.map(Vec::as_slice), self.relevant_only);
+            if cursor.peek().is_some() {
+                self.cursor = Some(cursor);
+                return;
+            }
+        }
+        self.cursor = None;
     }
 }

@@ -22,24 +22,26 @@ pub const REVISION_KEY_BYTES: usize = 17;
 /// The suffix that marks a tombstone's key.
 pub const TOMBSTONE: u8 = b't';
 
-/// This many bytes of a value count as another version.
+/// In the budget of [`Store::hash_records`], this many bytes of a value count as one more version.
 const BYTES_PER_VERSION: usize = 2 << 10;
 
 /// A hash over all shards' [`Store::hash_records`], in version ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Digest {
-    /// What HashKV returns. It is the same for all values of one length that end in their own CRC.
+    /// What HashKV returns. It cannot distinguish values of equal length that end in their own
+    /// CRC-32C.
     Crc32c(u32),
-    /// What members compare.
+    /// What members compare with each other, because it lacks that weakness.
     Xxh3(u64),
 }
 
 impl Digest {
-    /// The digest of no records.
+    /// The initial state of the HashKV digest.
     pub fn hash_kv() -> Digest {
         Digest::Crc32c(crc32c::crc32c(b"key"))
     }
 
+    /// The initial state of the digest that members compare.
     pub fn content() -> Digest {
         Digest::Xxh3(0)
     }
@@ -103,8 +105,9 @@ impl HashWalk {
 }
 
 impl Store {
-    /// Reads up to `versions_max` more versions, and passes their records to `each` in order. The
-    /// exception are records whose values are [missing](Store::load). The next call passes those.
+    /// Reads up to `versions_max` more versions, and passes their records to `each` in order.
+    /// Records whose values are [missing](Store::load) are left out. The next call retries only
+    /// those, so they arrive out of order.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,
@@ -112,8 +115,10 @@ impl Store {
         each: &mut dyn FnMut(VersionId, &[u8]),
     ) {
         let HashWalk { from, through, kept_at, compacted, .. } = *walk;
-        let (mut seen, mut next) = (0, None);
-        let (mut record, unloaded) = (Vec::new(), std::mem::take(&mut walk.unloaded));
+        let mut seen = 0;
+        let mut next = None;
+        let mut record = Vec::new();
+        let unloaded = std::mem::take(&mut walk.unloaded);
         let mut add = |version: VersionRef<'_>| {
             record.clear();
             match self.read_loaded(version, |loaded| push_record(&loaded, &mut record)) {
@@ -123,8 +128,14 @@ impl Store {
         };
         if !unloaded.is_empty() {
             // A version can only vanish by a compaction or a range move, which restart the digest.
-            return unloaded.iter().filter_map(|(id, key)| self.version_at(key, *id)).for_each(add);
+            for (id, key) in &unloaded {
+                if let Some(version) = self.version_at(key, *id) {
+                    add(version);
+                }
+            }
+            return;
         }
+        // Returns false, and leaves the version for the next call, once the budget is spent.
         let mut take = |version: VersionRef<'_>| {
             if seen >= versions_max {
                 next = Some(version.id());
@@ -137,21 +148,22 @@ impl Store {
             }
             true
         };
-        let mut all = true;
+        let mut has_budget = true;
         if from.0 <= self.checkpoint.at()
             && let Some(mut history) = self.checkpoint.walk(walk.checkpoint.take(), from, through)
         {
             while let Some(version) = history.peek() {
-                all = take(version);
-                if !all {
+                has_budget = take(version);
+                if !has_budget {
                     break;
                 }
                 history.advance();
             }
             walk.checkpoint = Some(history.pause());
         }
-        if all {
-            // A frozen layer may hold many versions of other stores' keys, so bound those as well.
+        if has_budget {
+            // A frozen layer may hold many versions of other stores' keys, so skip at most
+            // `versions_max` of them.
             next = self.history_in_memory(&KeyRange::all(), from, through, versions_max, &mut take);
         }
         walk.from = next.unwrap_or((through.next(), 0));
@@ -166,10 +178,11 @@ pub fn push_record(version: &VersionRef<'_>, out: &mut Vec<u8>) {
 }
 
 /// A version's key in etcd's backend, and its length, which is one greater for a tombstone.
-pub fn revision_key(at: VersionId, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
+pub fn revision_key(id: VersionId, tombstone: bool) -> ([u8; REVISION_KEY_BYTES + 1], usize) {
+    let (revision, sub) = id;
     let mut key = [TOMBSTONE; REVISION_KEY_BYTES + 1];
-    key[..8].copy_from_slice(&at.0.0.to_be_bytes());
+    key[..8].copy_from_slice(&revision.0.to_be_bytes());
     key[8] = b'_';
-    key[9..17].copy_from_slice(&u64::from(at.1).to_be_bytes());
+    key[9..17].copy_from_slice(&u64::from(sub).to_be_bytes());
     (key, REVISION_KEY_BYTES + usize::from(tombstone))
 }

@@ -1,6 +1,6 @@
-//! Size accounting for shadowed values. When a layer writes a key that has a value in a lower,
-//! immutable layer, that value stays stored but eventually becomes garbage. This table records its
-//! size under the key's slot ID, so that `Store::bytes_in_use` can exclude it.
+//! Size accounting for shadowed (*hidden*) values. When a layer writes a key that has a value in a
+//! lower, immutable layer, that value stays stored but eventually becomes garbage. This table
+//! records its size under the key's slot ID, so that `Store::bytes_in_use` can exclude it.
 
 use super::slots::SlotId;
 use super::version::block_bytes;
@@ -36,7 +36,8 @@ impl HiddenBytes {
 
     /// Records that the slot's new key shadows `bytes` bytes.
     pub(super) fn insert(&mut self, slot: SlotId, bytes: usize) {
-        let (chunk, at) = (slot as usize / CHUNK_SLOTS, slot as usize % CHUNK_SLOTS);
+        let chunk = slot as usize / CHUNK_SLOTS;
+        let at = slot as usize % CHUNK_SLOTS;
         while self.chunks.len() <= chunk {
             self.chunks.push(Box::new([HiddenValue::default(); CHUNK_SLOTS]));
         }

@@ -46,16 +46,14 @@ impl Store {
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> Option<VersionId> {
-        let mut rejected = None;
-        let mut accepts = |version: VersionRef<'_>| {
-            rejected = (!each(version)).then(|| version.id());
-            rejected.is_none()
-        };
-        if from.0 > through
-            || from.0 <= self.checkpoint.at()
-                && !self.checkpoint.history(range, from, through, &mut accepts)
+        let (from_revision, _) = from;
+        if from_revision > through {
+            return None;
+        }
+        if from_revision <= self.checkpoint.at()
+            && let Some(resume_from) = self.checkpoint.history(range, from, through, each)
         {
-            return rejected;
+            return Some(resume_from);
         }
         self.history_in_memory(range, from, through, skipped_max, each)
     }
@@ -69,15 +67,20 @@ impl Store {
         skipped_max: usize,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> Option<VersionId> {
-        let frozen = self.frozen.as_ref().filter(|frozen| from.0 <= frozen.at);
-        let next = frozen.and_then(|it| it.history(range, from, through, skipped_max, each));
-        next.or_else(|| self.active.history(range, from, through, skipped_max, each))
+        let (from_revision, _) = from;
+        if let Some(frozen) = &self.frozen
+            && from_revision <= frozen.at
+            && let Some(resume_from) = frozen.history(range, from, through, skipped_max, each)
+        {
+            return Some(resume_from);
+        }
+        self.active.history(range, from, through, skipped_max, each)
     }
 }
 
 impl FrozenView {
-    /// Like [`Store::history_some`], for the frozen versions only. If `range` spans several parts,
-    /// merges the revision indexes of their layers.
+    /// Like [`Store::history_some`], for the frozen versions only. If `range` spans several frozen
+    /// parts, merges the revision indexes of their layers.
     fn history(
         &self,
         range: &KeyRange,
@@ -97,14 +100,24 @@ impl FrozenView {
             }
         }
         let mut indexes: Vec<_> = layers.iter().map(|layer| layer.revisions.from(from)).collect();
-        let mut head = |at: usize| indexes[at].next().map(|(id, slot)| Reverse((id, slot, at)));
-        let mut next: BinaryHeap<_> = (0..layers.len()).filter_map(&mut head).collect();
+        // A min-heap of each layer's next version, with its slot and the layer's number.
+        let mut next = BinaryHeap::new();
+        for (number, index) in indexes.iter_mut().enumerate() {
+            if let Some((id, slot)) = index.next() {
+                next.push(Reverse((id, slot, number)));
+            }
+        }
         let merged = std::iter::from_fn(|| {
-            let Reverse((id, slot, at)) = next.pop()?;
-            next.extend(head(at));
-            let entry = layers[at].slots.get(slot);
-            let is_read = self.layer_of(entry.key()).is_some_and(|it| Arc::ptr_eq(it, layers[at]));
-            Some((id, (is_read && range.contains(entry.key())).then_some(entry)))
+            let Reverse((id, slot, number)) = next.pop()?;
+            if let Some((next_id, next_slot)) = indexes[number].next() {
+                next.push(Reverse((next_id, next_slot, number)));
+            }
+            let layer = layers[number];
+            let entry = layer.slots.get(slot);
+            // A shared layer also holds the keys of other stores.
+            let is_owned = self.layer_of(entry.key()).is_some_and(|own| Arc::ptr_eq(own, layer));
+            let is_wanted = is_owned && range.contains(entry.key());
+            Some((id, is_wanted.then_some(entry)))
         });
         walk(merged, through, skipped_max, each)
     }
@@ -122,11 +135,14 @@ impl Layer {
     ) -> Option<VersionId> {
         if let Some(key) = range.as_single() {
             let entry = self.entry(key)?;
-            let mut versions = versions(entry, from, through);
-            return versions.find(|it| !each(it.view(entry.key()))).map(Version::id);
+            for version in versions(entry, from, through) {
+                if !each(version.view(entry.key())) {
+                    return Some(version.id());
+                }
+            }
+            return None;
         }
-        let (first, last) = self.ranks(range)?;
-        let keys = (last.keys - first.keys) as usize;
+        let keys = self.count_keys(range).keys as usize;
         let merge_cost = keys * KEY_COST;
         if keys == 0 {
             return None;
@@ -137,13 +153,16 @@ impl Layer {
             self.merge_history(range, from, through, each)
         } else {
             let is_all = *range == KeyRange::all();
-            let in_range = |entry: &&KeyEntry| is_all || range.contains(entry.key());
-            let entry = |slot| Some(self.slots.get(slot)).filter(in_range);
-            let indexed = self.revisions.from(from).map(|(id, slot)| (id, entry(slot)));
+            let indexed = self.revisions.from(from).map(|(id, slot)| {
+                let entry = self.slots.get(slot);
+                let is_wanted = is_all || range.contains(entry.key());
+                (id, is_wanted.then_some(entry))
+            });
             walk(indexed, through, skipped_max, each)
         }
     }
 
+    /// Like [`Layer::history`], by merging the version lists of all keys in `range`.
     fn merge_history(
         &self,
         range: &KeyRange,
@@ -151,30 +170,35 @@ impl Layer {
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
     ) -> Option<VersionId> {
+        // A min-heap of each key's next version, with its slot and its index in the version list.
         let mut next: BinaryHeap<Reverse<(VersionId, SlotId, usize)>> = BinaryHeap::new();
-        let within = |entry: &KeyEntry, at: usize| {
-            entry.versions.get(at).map(Version::id).filter(|p| p.0 <= through)
+        let wanted_id = |entry: &KeyEntry, index: usize| {
+            let (revision, sub) = entry.versions.get(index)?.id();
+            if revision <= through { Some((revision, sub)) } else { None }
         };
         self.visit(range, false, &mut |slot, entry| {
-            let at = entry.versions.before(from);
-            next.extend(within(entry, at).map(|id| Reverse((id, slot, at))));
+            let index = entry.versions.before(from);
+            if let Some(id) = wanted_id(entry, index) {
+                next.push(Reverse((id, slot, index)));
+            }
             true
         });
-        while let Some(Reverse((id, slot, at))) = next.pop() {
+        while let Some(Reverse((id, slot, index))) = next.pop() {
             let entry = self.slots.get(slot);
-            let version = entry.versions.get(at).expect("the heap holds valid indexes");
+            let version = entry.versions.get(index).expect("the heap holds valid indexes");
             if !each(version.view(entry.key())) {
                 return Some(id);
             }
-            let at = at + 1;
-            next.extend(within(entry, at).map(|id| Reverse((id, slot, at))));
+            if let Some(id) = wanted_id(entry, index + 1) {
+                next.push(Reverse((id, slot, index + 1)));
+            }
         }
         None
     }
 }
 
-/// Visits the versions that a revision index lists, as [`Store::history_some`] does. Those without
-/// an entry are skipped.
+/// Visits the versions that a revision index lists, as [`Store::history_some`] does. An entry of
+/// `None` marks a version of an unwanted key, which counts towards `skipped_max`.
 fn walk<'a>(
     indexed: impl Iterator<Item = (VersionId, Option<&'a KeyEntry>)>,
     through: Revision,
@@ -182,7 +206,7 @@ fn walk<'a>(
     each: &mut dyn FnMut(VersionRef<'_>) -> bool,
 ) -> Option<VersionId> {
     let mut skips_left = skipped_max;
-    for (id, entry) in indexed.take_while(|(id, _)| id.0 <= through) {
+    for (id, entry) in indexed.take_while(|((revision, _), _)| *revision <= through) {
         if skips_left == 0 {
             return Some(id);
         }
@@ -205,6 +229,6 @@ fn versions(
 ) -> impl Iterator<Item = &Version> {
     let first = entry.versions.before(from);
     (first..)
-        .map_while(|at| entry.versions.get(at))
+        .map_while(|index| entry.versions.get(index))
         .take_while(move |version| version.modified() <= through)
 }

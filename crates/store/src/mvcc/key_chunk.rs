@@ -22,10 +22,11 @@ pub struct KeyChunk {
     bytes: usize,
 }
 
+/// One key, with those of its active versions that are in this chunk.
 struct ChunkPart {
     entry: KeyEntry,
-    /// The key's version in the checkpoint. It does not move, since all shards share the
-    /// checkpoint.
+    /// Describes the key's latest version in the frozen layer or the checkpoint. That version is
+    /// not copied, since the stores share those layers.
     lower: LowerVersion,
 }
 
@@ -61,9 +62,12 @@ impl Store {
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> KeyChunk {
         self.restart_tallies();
         self.tallies.awaits_hand_over = false;
-        let frozen = self.frozen.as_mut().map_or(Vec::new(), |frozen| frozen.cut(range));
-        let frozen_at = self.frozen.as_ref().map(|frozen| frozen.at);
-        let mut chunk = KeyChunk { parts: Vec::new(), frozen, frozen_at, bytes: 0 };
+        let mut chunk =
+            KeyChunk { parts: Vec::new(), frozen: Vec::new(), frozen_at: None, bytes: 0 };
+        if let Some(frozen) = &mut self.frozen {
+            chunk.frozen = frozen.cut(range);
+            chunk.frozen_at = Some(frozen.at);
+        }
         while chunk.bytes <= max_bytes
             && let Some(slot) = self.active.first_slot(range)
         {
@@ -80,6 +84,7 @@ impl Store {
             chunk.bytes += moved.frame_bytes();
             chunk.parts.push(ChunkPart { entry: moved, lower });
         }
+        self.check_invariants();
         chunk
     }
 
@@ -87,7 +92,8 @@ impl Store {
     /// dropped immediately.
     ///
     /// # Panics
-    /// If the two stores are not frozen alike, or if both have frozen keys in the range.
+    /// If only one store is frozen, if they are frozen at different revisions, or if both have
+    /// frozen keys in the range.
     pub fn import(&mut self, chunk: KeyChunk) {
         self.restart_tallies();
         self.tallies.awaits_hand_over = false;
@@ -95,19 +101,20 @@ impl Store {
         assert_eq!(frozen_at, chunk.frozen_at, "both stores must be frozen at the same revision");
         if let Some(frozen) = &mut self.frozen {
             for part in chunk.frozen {
-                let (latest, _) = part.layer.revisions.last().expect("a part has a version");
-                self.highest = self.highest.max(latest.0);
+                let latest = part.layer.latest_revision().expect("a part has a version");
+                self.highest = self.highest.max(latest);
                 frozen.splice(part);
             }
         }
         for ChunkPart { mut entry, lower } in chunk.parts {
-            let mut slot = self.active.locate(entry.key());
+            let mut found = self.active.locate(entry.key());
             while let Some(version) = entry.versions.pop_oldest() {
-                let at = version.id();
-                slot = Ok(self.active.push(at, entry.key(), slot, version, lower).0);
-                self.highest = self.highest.max(at.0);
+                self.highest = self.highest.max(version.modified());
+                let outcome = self.active.push(version.id(), entry.key(), found, version, lower);
+                found = Ok(outcome.slot);
             }
-            self.prune(slot.expect("a part has a version"), usize::MAX);
+            self.prune(found.expect("a part has a version"), usize::MAX);
         }
+        self.check_invariants();
     }
 }

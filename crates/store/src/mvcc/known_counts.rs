@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use super::Store;
 use crate::types::{KeyRange, Revision};
 
-/// The number of lists that a store tracks. The one that has been idle longest is forgotten.
+/// The maximum number of paginated lists whose count a store remembers. The one that has been idle
+/// longest is forgotten.
 const COUNTS_MAX: usize = 64;
 
-/// A count is not remembered if the bounds of its range are larger than this.
+/// A count is not remembered if its range's start and end keys together exceed this size.
 const RANGE_BYTES_MAX: usize = 4096;
 
 /// The highest revision at which a store has created or deleted a key. Other threads read it to
@@ -56,15 +57,19 @@ impl KnownCounts {
     /// The count at `at` with the same end as `range` and the nearest start, preferably not after
     /// the start of `range`.
     pub(super) fn nearest(&self, range: &KeyRange, at: Revision) -> Option<&KnownCount> {
-        let following = || self.with_end(range, at).min_by_key(|(_, known)| &known.range.start);
-        self.preceding(range, at).or_else(following).map(|(_, known)| known)
+        if let Some((_, known)) = self.preceding(range, at) {
+            return Some(known);
+        }
+        self.with_end(range, at).map(|(_, known)| known).min_by_key(|known| &known.range.start)
     }
 
+    /// Of [`KnownCounts::with_end`], the count with the last start at or before that of `range`.
     fn preceding(&self, range: &KeyRange, at: Revision) -> Option<(usize, &KnownCount)> {
         let before = self.with_end(range, at).filter(|(_, known)| known.range.start <= range.start);
         before.max_by_key(|(_, known)| &known.range.start)
     }
 
+    /// The counts at `at` with the same end as `range`, each with its index.
     fn with_end<'a>(
         &'a self,
         range: &KeyRange,
@@ -97,8 +102,10 @@ impl Store {
         }
         let previous = self.counts.preceding(&range, at).map(|(index, _)| index);
         let counts = &mut self.counts.0;
-        if let Some(index) = previous.or((counts.len() == COUNTS_MAX).then_some(0)) {
+        if let Some(index) = previous {
             counts.remove(index);
+        } else if counts.len() == COUNTS_MAX {
+            counts.remove(0);
         }
         counts.push(KnownCount { range, at, count });
     }

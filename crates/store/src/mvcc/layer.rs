@@ -23,6 +23,13 @@ use crate::types::{KeyRange, Revision};
 ///
 /// Only a store's top layer takes writes. A frozen layer is immutable and may be read by other
 /// threads.
+///
+/// # Invariants
+/// - `index` has exactly the keys in `slots`, and `revisions` exactly their versions.
+/// - Version IDs are unique, and those of a key are ascending.
+/// - Every key has a version, and is marked live in `index` unless its latest one is a tombstone.
+///   A caller that removes the last version with `pop_oldest` restores this with `take_entry`.
+/// - `heap_bytes` and `logical_bytes` are exact sums, and so zero in an empty layer.
 #[derive(Default)]
 pub struct Layer {
     pub(super) slots: Slots,
@@ -42,6 +49,7 @@ pub struct Layer {
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct LowerVersion {
     pub(super) live: bool,
+    /// Its key and value bytes, or zero if it is not live.
     pub(super) bytes: usize,
 }
 
@@ -50,10 +58,12 @@ impl LowerVersion {
     pub(super) const NOTHING: LowerVersion = LowerVersion { live: false, bytes: 0 };
 
     pub(super) fn of(latest: Option<VersionRef<'_>>) -> LowerVersion {
-        latest.filter(|v| !v.is_tombstone()).map_or(LowerVersion::NOTHING, |version| LowerVersion {
-            live: true,
-            bytes: version.key.len() + version.value.len(),
-        })
+        match latest {
+            Some(version) if !version.is_tombstone() => {
+                LowerVersion { live: true, bytes: version.key.len() + version.value.len() }
+            }
+            _ => LowerVersion::NOTHING,
+        }
     }
 }
 
@@ -80,6 +90,12 @@ impl Layer {
     /// The number of versions, including tombstones and garbage.
     pub fn versions(&self) -> usize {
         self.revisions.len()
+    }
+
+    /// The revision of the latest version, unless the layer is empty.
+    pub(super) fn latest_revision(&self) -> Option<Revision> {
+        let ((revision, _), _) = self.revisions.last()?;
+        Some(revision)
     }
 
     /// The layer's memory usage, including the allocator's rounding.
@@ -134,15 +150,16 @@ impl Layer {
     }
 
     /// Adds a version of `key`. `found` is the result of [`Layer::locate`]. `lower` is used only if
-    /// the key is new to this layer. Also returns whether the version creates or deletes the key.
+    /// the key is new to this layer.
     pub(super) fn push(
         &mut self,
-        at: VersionId,
+        id: VersionId,
         key: &[u8],
         found: Result<SlotId, InsertPath>,
         version: Version,
         lower: LowerVersion,
-    ) -> (SlotId, bool) {
+    ) -> PushOutcome {
+        debug_assert_eq!(id, version.id(), "a version must be indexed under its own ID");
         let VersionStats { live, value_bytes, block_bytes } = version.stats();
         self.heap_bytes += block_bytes as usize;
         self.logical_bytes += key.len() + value_bytes as usize;
@@ -151,8 +168,8 @@ impl Layer {
                 let entry = self.slots.get_mut(slot);
                 let latest = entry.versions.latest().map(Version::id);
                 assert!(
-                    latest < Some(at),
-                    "{at:?} after {latest:?}: a key's version IDs must be ascending"
+                    latest < Some(id),
+                    "{id:?} after {latest:?}: a key's version IDs must be ascending"
                 );
                 let was_live = entry.is_live();
                 self.heap_bytes -= entry.frame_bytes();
@@ -178,14 +195,19 @@ impl Layer {
                 (slot, lower.live)
             }
         };
-        self.revisions.insert(at, slot, i8::from(live) - i8::from(was_live));
-        (slot, live != was_live)
+        self.revisions.insert(id, slot, i8::from(live) - i8::from(was_live));
+        self.check_invariants();
+        PushOutcome { slot, changes_key_set: live != was_live }
     }
 
     /// Removes the layer's latest version if it is above `through`. Also removes the key if that
     /// was its only version.
     pub(super) fn pop_above(&mut self, through: Revision) -> Option<PoppedVersion> {
-        let (id, slot) = self.revisions.last().filter(|(at, _)| at.0 > through)?;
+        let (id, slot) = self.revisions.last()?;
+        let (revision, _) = id;
+        if revision <= through {
+            return None;
+        }
         self.revisions.remove(id);
         let entry = self.slots.get_mut(slot);
         let was_live = entry.is_live();
@@ -220,6 +242,7 @@ impl Layer {
         version
     }
 
+    /// Subtracts a removed version from the layer's sizes.
     fn uncount(&mut self, slot: SlotId, version: &Version) {
         let VersionStats { value_bytes, block_bytes, .. } = version.stats();
         self.heap_bytes -= block_bytes as usize;
@@ -230,8 +253,20 @@ impl Layer {
     pub(super) fn take_entry(&mut self, slot: SlotId) {
         self.index.remove(self.slots.key(slot), &self.slots);
         let entry = self.slots.take(slot);
+        debug_assert!(entry.versions.is_empty(), "the revision index still refers to this key");
         self.heap_bytes -= entry.frame_bytes();
         self.hidden.remove(slot);
+        self.check_invariants();
+    }
+
+    /// Asserts the invariants that take O(1) to check, in debug builds.
+    pub(super) fn check_invariants(&self) {
+        debug_assert!(self.keys() <= self.versions(), "every key must have a version");
+        if self.keys() == 0 {
+            debug_assert_eq!(self.versions(), 0, "a version has outlived its key");
+            debug_assert_eq!(self.heap_bytes, 0, "an empty layer has no entries on the heap");
+            debug_assert_eq!(self.logical_bytes, 0, "an empty layer has no keys or values");
+        }
     }
 
     /// Marks the key's lower version as garbage, once every reader sees a version in this layer.
@@ -265,10 +300,10 @@ impl Layer {
         // sorts below it.
         let end = end.map(|end| if end <= start { &[] } else { end });
         let visit = Visit { slots: &self.slots, end, relevant_only };
-        LayerCursor { slots: &self.slots, places: self.index.cursor(start, visit) }
+        LayerCursor { slots: &self.slots, index: self.index.cursor(start, visit) }
     }
 
-    /// See [`Index::bisect`].
+    /// Binary search over the layer's keys; see [`Index::bisect`].
     pub(super) fn bisect<'a>(&'a self, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
         self.index.bisect(&self.slots, is_early);
     }
@@ -286,18 +321,25 @@ impl Layer {
         first
     }
 
-    /// The key counts before the start and before the end of `range`, or `None` if it is empty.
-    pub(super) fn ranks(&self, range: &KeyRange) -> Option<(index::Sum, index::Sum)> {
+    /// The key counts of `range`. O(log n).
+    pub(super) fn count_keys(&self, range: &KeyRange) -> index::Sum {
         if range.is_empty() {
-            return None;
+            return index::Sum::default();
         }
-        let first = self.index.rank(&range.start, &self.slots);
-        let last = match &range.end {
+        let mut counts = match &range.end {
             Some(end) => self.index.rank(end, &self.slots),
             None => self.index.sum(),
         };
-        Some((first, last))
+        counts.subtract(self.index.rank(&range.start, &self.slots));
+        counts
     }
+}
+
+/// The result of adding a version.
+pub(super) struct PushOutcome {
+    pub(super) slot: SlotId,
+    /// Whether the version creates or deletes its key.
+    pub(super) changes_key_set: bool,
 }
 
 /// A removed version, which was its key's latest.
@@ -310,23 +352,23 @@ pub(super) struct PoppedVersion {
 
 pub(super) struct LayerCursor<'a> {
     slots: &'a Slots,
-    places: index::IndexCursor<'a>,
+    index: index::IndexCursor<'a>,
 }
 
 impl<'a> LayerCursor<'a> {
     #[inline]
     pub(super) fn peek(&self) -> Option<&'a KeyEntry> {
-        self.places.peek().map(|slot| self.slots.get(slot))
+        self.index.peek().map(|slot| self.slots.get(slot))
     }
 
     /// Whether the next key, which must exist, was live in the layers below.
     #[inline]
     pub(super) fn is_below(&self) -> bool {
-        self.places.is_below()
+        self.index.is_below()
     }
 
     #[inline]
     pub(super) fn advance(&mut self) {
-        self.places.advance();
+        self.index.advance();
     }
 }

@@ -14,7 +14,8 @@ pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
     frozen: FrozenCursor<'a>,
     checkpoint: OwnedKeys<'a>,
-    /// The length of the last key, if it had to be compared between layers.
+    /// The length of the active or frozen key that the last `next` compared with the checkpoint, or
+    /// 0 if there was none. Scans charge it to their budget.
     pub(super) compared_bytes: usize,
 }
 
@@ -59,6 +60,7 @@ impl<'a> LayerMerge<'a> {
         checkpoint: OwnedKeys<'a>,
         relevant_only: bool,
     ) -> LayerMerge<'a> {
+        // A partial checkpoint already has the frozen versions of the keys before `merged_end`.
         let frozen_start = start.max(store.checkpoint.merged_end());
         LayerMerge {
             active: store.active.cursor(start, range.end.as_deref(), relevant_only),
@@ -87,6 +89,7 @@ impl<'a> LayerMerge<'a> {
         self.compared_bytes = 0;
         let active = self.active.peek();
         let frozen = self.frozen.peek();
+        // `first` has the lowest key of both layers. A layer whose next key is later is left out.
         let (first, active, frozen) = match (active, frozen) {
             (None, None) => return self.next_of_checkpoint(at),
             (Some(active), None) => (active, Some(active), None),
@@ -99,7 +102,8 @@ impl<'a> LayerMerge<'a> {
         };
         self.compared_bytes = first.key().len();
         // The lowest in-memory layer that has the key records whether it is live in the checkpoint.
-        // If it is, the checkpoint cursor can usually compare without reading a key.
+        // If it is, the checkpoint cursor has yet to pass it (`is_ahead`), and can usually compare
+        // without reading a key.
         let is_ahead =
             if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
         let order = self.checkpoint.compare(first.key(), is_ahead);
@@ -121,7 +125,8 @@ impl<'a> LayerMerge<'a> {
             debug_assert_eq!(self.checkpoint.peek().map(|key| key.key()), Some(first.key()));
             self.checkpoint.advance();
         }
-        Some(version.is_live().then(|| version.view(first.key())))
+        let visible = if version.is_live() { Some(version.view(first.key())) } else { None };
+        Some(visible)
     }
 
     /// Like [`LayerMerge::next`] for the checkpoint's next key, when no other layer has a version

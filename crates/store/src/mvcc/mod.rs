@@ -18,11 +18,10 @@
 //! All keys are in memory. The checkpoint's large values are on disk, and must be
 //! [loaded](Store::load).
 //!
-//! A version's *ID* is its revision and its index within that revision. A deletion adds a
-//! *tombstone* version, and a key is *live* if its visible version is not a tombstone. *Garbage* is
-//! the versions that a compaction has made unreadable but that are still stored.
-
-mod layer;
+//! A version's *ID* is its revision and its index within that revision (the *sub-revision*). A
+//! deletion adds a *tombstone* version, and a key is *live* if its visible version is not a
+//! tombstone. *Garbage* is the versions that a compaction has made unreadable but that are still
+//! stored. It is removed up to a revision called the *collection bound*.
 
 pub mod build;
 mod cache;
@@ -38,11 +37,15 @@ mod history;
 mod index;
 mod key_chunk;
 mod known_counts;
+mod layer;
 mod merge;
 mod owned_checkpoint;
 mod revisions;
 mod scan;
+mod search;
 mod slots;
+mod step_budget;
+mod stored_value;
 mod tallies;
 #[cfg(test)]
 mod tests;
@@ -58,7 +61,8 @@ pub use hash::{Digest, HashWalk, REVISION_KEY_BYTES, TOMBSTONE, push_record, rev
 pub use key_chunk::KeyChunk;
 pub use known_counts::KeySetRevision;
 pub use layer::Layer;
-pub use value::{Place, StoredValue, Value};
+pub use stored_value::StoredValue;
+pub use value::{Place, Value};
 pub use value_reads::{HeldValues, MissingValues, ValueRead};
 pub use version::{VersionId, VersionRef};
 
@@ -85,7 +89,8 @@ pub const VERSION_BYTES: usize = 110;
 
 /// The approximate memory that a log entry's versions need once applied. O(size of the entry).
 pub fn version_bytes(entry: &[u8]) -> usize {
-    let (mut reader, mut versions) = (Reader::new(entry), 0);
+    let mut reader = Reader::new(entry);
+    let mut versions = 0;
     while let Ok(Some(record)) = reader.record() {
         if let RecordRef::Write { writes, .. } = record {
             versions += writes.count();
@@ -98,6 +103,15 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 ///
 /// The store also holds versions that are not visible to clients yet, so readers specify a
 /// revision. Returned values borrow from the store.
+///
+/// # Invariants
+/// - The layers divide the revisions. The checkpoint's revision is at most that of the frozen
+///   layer, and every active version is above both. Only a partial checkpoint (see `freeze.rs`)
+///   duplicates versions of the frozen layer.
+/// - A key's version IDs are ascending.
+/// - `highest` is at least the checkpoint's revision and that of every active version.
+/// - The collection bound is at most `compacted`, and neither ever decreases.
+/// - A rollback or a freeze never reaches below the collection bound, or into a lower layer.
 #[derive(Default)]
 pub struct Store {
     active: Layer,
@@ -150,7 +164,10 @@ impl Store {
                 (lower, LowerVersion::of(lower))
             }
         };
-        let (create, number) = before.map_or((at.0, 1), |v| (v.create, v.version + 1));
+        let (create, number) = match before {
+            Some(before) => (before.create, before.version + 1),
+            None => (at.0, 1),
+        };
         self.put_bytes += (key.len() + value.len()) as u64;
         self.push(at, key, found, Version::put(at, create, number, lease, value), lower);
         (create, number)
@@ -160,8 +177,10 @@ impl Store {
     pub fn delete(&mut self, at: VersionId, key: &[u8]) {
         self.tally(key, None);
         let found = self.locate(key);
-        let lower = if found.is_ok() { None } else { self.lower_version(key) };
-        let lower = LowerVersion::of(lower);
+        let lower = match found {
+            Ok(_) => LowerVersion::NOTHING,
+            Err(_) => LowerVersion::of(self.lower_version(key)),
+        };
         self.push(at, key, found, Version::tombstone(at), lower);
     }
 
@@ -186,7 +205,8 @@ impl Store {
     ) {
         self.tally(key, Some(value.len()));
         let found = self.locate(key);
-        // A version number above 1 implies that the key was live.
+        // Version 1 creates the key, so only a later one can shadow a live version in a lower
+        // layer.
         let lower = match found {
             Err(_) if version > 1 => LowerVersion::of(self.lower_version(key)),
             _ => LowerVersion::NOTHING,
@@ -209,17 +229,18 @@ impl Store {
         if let Some(entry) = self.active_entry(key)
             && let Some(version) = entry.versions.at(at)
         {
-            return version.is_live().then(|| version.view(entry.key()));
+            return if version.is_live() { Some(version.view(entry.key())) } else { None };
         }
         self.lower_version_at(key, at).filter(|v| !v.is_tombstone())
     }
 
     /// The version of `key` at exactly `id`; it may be a tombstone.
     pub fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
-        if id.0 <= self.checkpoint.at() {
+        let (revision, _) = id;
+        if revision <= self.checkpoint.at() {
             return self.checkpoint.version_at(key, id);
         }
-        let is_active = id.0 > self.floor();
+        let is_active = revision > self.floor();
         let entry = if is_active { self.active_entry(key) } else { self.frozen_entry(key) }?;
         entry.version_at(id).map(|version| version.view(entry.key()))
     }
@@ -265,9 +286,9 @@ impl Store {
         self.scan_some(range, at.unwrap_or(Revision::MAX), usize::MAX, each);
     }
 
-    /// Like [`Store::scan`], but charges every key that it examines, live or not. In a range,
-    /// values count too, because the caller may load them. If it pauses because the turn of
-    /// `meter` is over, it returns the rest of the range.
+    /// Like [`Store::scan`], but charges `meter` for every key that it examines, live or not.
+    /// Unless `range` is a single key, value bytes are charged too, because the caller may load
+    /// them. If it pauses because the turn of `meter` is over, it returns the rest of the range.
     pub fn scan_metered<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -278,15 +299,21 @@ impl Store {
         if range.is_empty() || !meter.seek(range) {
             return None;
         }
-        let (keys_max, at) = (meter.keys_to_end_turn(), at.unwrap_or(Revision::MAX));
-        let (mut left, has_values, mut wants_more) = (keys_max, range.as_single().is_none(), true);
+        let keys_max = meter.keys_to_end_turn();
+        let at = at.unwrap_or(Revision::MAX);
+        let mut left = keys_max;
+        let has_values = range.as_single().is_none();
+        let mut wants_more = true;
         let next = self.scan_within(range, at, &mut left, &mut |row| {
             meter.bytes(row.key.len() + if has_values { row.value.len() } else { 0 });
             wants_more = each(row);
             wants_more && !meter.is_turn_over()
         });
         meter.keys(keys_max - left);
-        next.filter(|_| wants_more).map(|start| KeyRange { start, end: range.end.clone() })
+        if !wants_more {
+            return None;
+        }
+        next.map(|start| KeyRange { start, end: range.end.clone() })
     }
 
     /// Like [`Store::scan`], but examines at most `keys_max` keys, live or not. Returns the key to
@@ -307,7 +334,7 @@ impl Store {
         self.highest
     }
 
-    /// The number of versions in memory, including tombstones and garbage.
+    /// The number of active and frozen versions, including tombstones and garbage.
     ///
     /// Here and in all sizes, a frozen layer counts for the store that froze it.
     pub fn versions(&self) -> usize {
@@ -322,7 +349,7 @@ impl Store {
             + self.checkpoint.block_bytes()
     }
 
-    /// How much the keys that no checkpoint has yet will add to its
+    /// The bytes that keys created since the last checkpoint will add to the next one's
     /// [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes), at most. O(1).
     pub fn recovery_bytes(&self) -> u64 {
         self.active.recovery_bytes() + self.frozen().map_or(0, |layer| layer.recovery_bytes())
@@ -351,18 +378,23 @@ impl Store {
     /// next checkpoint removes it.
     ///
     /// After frozen versions have moved, one store may subtract garbage that another store counts.
-    /// Until the swap, the result can then be negative, and only the member's sum is meaningful.
+    /// Until the new checkpoint is swapped in, the result can then be negative, and only the sum
+    /// over the member's stores is meaningful.
     pub fn bytes_in_use(&self) -> i64 {
-        let layers = self.frozen().map(|layer| &**layer).into_iter().chain([&self.active]);
-        let (used, hidden) = layers
-            .fold((self.checkpoint.bytes_in_use(), 0), |(used, hidden), l| {
-                (used + l.logical_bytes(), hidden + l.hidden_garbage_bytes())
-            });
-        let bytes = used as i64 - hidden as i64;
-        if self.frozen.as_ref().is_some_and(|it| it.is_shared) { bytes } else { bytes.max(0) }
+        let net_bytes =
+            |layer: &Layer| layer.logical_bytes() as i64 - layer.hidden_garbage_bytes() as i64;
+        let mut bytes = self.checkpoint.bytes_in_use() as i64 + net_bytes(&self.active);
+        if let Some(frozen) = &self.frozen {
+            bytes += net_bytes(&frozen.layer);
+            if frozen.is_shared {
+                return bytes;
+            }
+        }
+        bytes.max(0)
     }
 
-    /// The first in-memory key in `range`. A range move exports keys until this is `None`.
+    /// The first key of `range` in the active or frozen layer. A range move exports keys until this
+    /// is `None`.
     pub fn first_key(&self, range: &KeyRange) -> Option<&[u8]> {
         let mut parts = self.frozen_parts(range).iter();
         let frozen = parts.find_map(|part| part.layer.first_key(&part.clip(range)));
@@ -377,15 +409,35 @@ impl Store {
         version: Version,
         lower: LowerVersion,
     ) {
-        assert!(at.0 > self.floor(), "{at:?} is not above the frozen layer");
+        let (revision, _) = at;
+        assert!(revision > self.floor(), "{at:?} is not above the frozen layer");
         let value_bytes = version.stats().value_bytes as usize;
         self.grown_bytes += (VERSION_BYTES + key.len() + value_bytes) as u64;
-        let (slot, changes_key_set) = self.active.push(at, key, found, version, lower);
-        self.recent.set(slot);
-        if changes_key_set {
-            self.key_set.raise(at.0);
+        let outcome = self.active.push(at, key, found, version, lower);
+        self.recent.set(outcome.slot);
+        if outcome.changes_key_set {
+            self.key_set.raise(revision);
         }
-        self.highest = self.highest.max(at.0);
+        self.highest = self.highest.max(revision);
+    }
+
+    /// Asserts the invariants between the layers and the revisions, in debug builds. O(log n).
+    fn check_invariants(&self) {
+        debug_assert!(
+            self.checkpoint.at() <= self.floor(),
+            "the frozen layer is older than the checkpoint"
+        );
+        debug_assert!(
+            self.active.revisions.first_revision().is_none_or(|oldest| oldest > self.floor()),
+            "an active version is not above the lower layers"
+        );
+        debug_assert!(self.checkpoint.at() <= self.highest, "the checkpoint is above `highest`");
+        debug_assert!(
+            self.active.latest_revision() <= Some(self.highest),
+            "an active version is above `highest`"
+        );
+        debug_assert!(self.collected() <= self.compacted, "collection has passed the compaction");
+        self.active.check_invariants();
     }
 
     /// Like [`Layer::locate`] in the active layer, but tries the most recent slot first.
@@ -400,14 +452,16 @@ impl Store {
         self.locate(key).ok().map(|slot| self.active.slots.get(slot))
     }
 
-    /// Whether the active layer is the only one.
-    fn is_single(&self) -> bool {
+    fn has_only_active_layer(&self) -> bool {
         self.frozen.is_none() && !self.checkpoint.is_some()
     }
 
     /// The active layer holds the versions above this revision, the lower layers all others.
     fn floor(&self) -> Revision {
-        self.frozen.as_ref().map_or(self.checkpoint.at(), |frozen| frozen.at)
+        match &self.frozen {
+            Some(frozen) => frozen.at,
+            None => self.checkpoint.at(),
+        }
     }
 
     #[inline]
@@ -422,7 +476,7 @@ impl Store {
 
     /// The latest version of `key` below the active layer; it may be a tombstone.
     fn lower_version(&self, key: &[u8]) -> Option<VersionRef<'_>> {
-        if self.is_single() { None } else { self.lower_version_at(key, Revision::MAX) }
+        if self.has_only_active_layer() { None } else { self.lower_version_at(key, Revision::MAX) }
     }
 
     /// The latest version of `key` at or before `at` below the active layer; it may be a tombstone.

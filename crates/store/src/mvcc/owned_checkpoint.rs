@@ -45,7 +45,7 @@ impl OwnedCheckpoint {
         before
     }
 
-    /// Returns whether the ranges have changed.
+    /// Sets the owned ranges, and returns whether they have changed.
     pub(super) fn own(&mut self, ranges: Vec<KeyRange>, collected: Revision) -> bool {
         let before = std::mem::replace(&mut self.owned, ranges);
         self.owned.retain(|range| !range.is_empty());
@@ -67,8 +67,8 @@ impl OwnedCheckpoint {
         self.checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at())
     }
 
-    /// Scans and counts must skip the frozen versions of the keys before this one, because a partial
-    /// checkpoint has them too.
+    /// The key before which a partial checkpoint already has the frozen versions. Scans and counts
+    /// must skip them in the frozen layer. Empty unless the checkpoint is partial.
     #[inline]
     pub(super) fn merged_end(&self) -> &[u8] {
         self.checkpoint.as_ref().map_or(&[], |checkpoint| checkpoint.merged_end())
@@ -91,7 +91,7 @@ impl OwnedCheckpoint {
 
     /// The latest version of `key` at or before `at`; it may be a tombstone.
     pub(super) fn get_at(&self, key: &[u8], at: Revision) -> Option<VersionRef<'_>> {
-        let checkpoint = self.of(key)?;
+        let checkpoint = self.checkpoint_for(key)?;
         if checkpoint.is_newer_than(at) {
             checkpoint.get_at(key, at)
         } else {
@@ -100,7 +100,7 @@ impl OwnedCheckpoint {
     }
 
     pub(super) fn version_at(&self, key: &[u8], id: VersionId) -> Option<VersionRef<'_>> {
-        self.of(key)?.version_at(key, id)
+        self.checkpoint_for(key)?.version_at(key, id)
     }
 
     /// The number of live keys in `range`. O(log n).
@@ -120,63 +120,75 @@ impl OwnedCheckpoint {
         if !checkpoint.is_newer_than(at) {
             return Some(self.live(range));
         }
-        let undo = |live, part: &KeyRange| Some(live - checkpoint.change_since(part, at, steps)?);
-        self.parts(range).iter().try_fold(self.live(range), undo)
+        let mut live = self.live(range);
+        for part in self.parts(range) {
+            live -= checkpoint.change_since(&part, at, steps)?;
+        }
+        Some(live)
     }
 
-    /// Visits versions in version ID order until `each` returns false. Returns whether to continue
-    /// with the next layer.
+    /// Visits versions in version ID order until `each` returns false. Returns the ID of the version
+    /// at which that happened, or `None` if all were visited.
     pub(super) fn history(
         &self,
         range: &KeyRange,
         from: VersionId,
         through: Revision,
         each: &mut dyn FnMut(VersionRef<'_>) -> bool,
-    ) -> bool {
-        let Some(checkpoint) = &self.checkpoint else { return true };
-        checkpoint.history_from(&self.parts(range), from, through.min(checkpoint.at())).all(each)
+    ) -> Option<VersionId> {
+        let checkpoint = self.checkpoint.as_ref()?;
+        let through = through.min(checkpoint.at());
+        for version in checkpoint.history_from(&self.parts(range), from, through) {
+            if !each(version) {
+                return Some(version.id());
+            }
+        }
+        None
     }
 
-    /// Iterates over all owned versions in version ID order, resuming from `left` if given.
+    /// Iterates over all owned versions in version ID order, resuming from `paused` if given.
     pub(super) fn walk(
         &self,
-        left: Option<HistoryMerge>,
+        paused: Option<HistoryMerge>,
         from: VersionId,
         through: Revision,
     ) -> Option<History<'_>> {
         let checkpoint = self.checkpoint.as_ref()?;
-        let begin = || {
-            checkpoint.history_from(
-                &self.parts(&KeyRange::all()),
-                from,
-                through.min(checkpoint.at()),
-            )
-        };
-        Some(left.map_or_else(begin, |left| checkpoint.resume(left)))
+        if let Some(paused) = paused {
+            return Some(checkpoint.resume(paused));
+        }
+        let through = through.min(checkpoint.at());
+        Some(checkpoint.history_from(&self.parts(&KeyRange::all()), from, through))
     }
 
     pub(super) fn keys(&self, range: &KeyRange) -> OwnedKeys<'_> {
         let mut parts = self.parts(range).into_iter();
-        let cursor = self
-            .checkpoint
-            .as_ref()
-            .zip(parts.next())
-            .map(|(checkpoint, part)| checkpoint.cursor(&part));
+        let cursor = self.next_cursor(&mut parts);
         OwnedKeys { owned: self, cursor, parts }
     }
 
+    /// Takes the next of `parts`, and returns a cursor over it.
+    fn next_cursor(
+        &self,
+        parts: &mut std::vec::IntoIter<KeyRange>,
+    ) -> Option<checkpoint::Cursor<'_>> {
+        let part = parts.next()?;
+        Some(self.checkpoint.as_ref()?.cursor(&part))
+    }
+
     /// The checkpoint, if `key` is owned.
-    fn of(&self, key: &[u8]) -> Option<&Checkpoint> {
+    fn checkpoint_for(&self, key: &[u8]) -> Option<&Checkpoint> {
         let checkpoint = self.checkpoint.as_deref()?;
         let count = self.owned.partition_point(|range| range.start.as_slice() <= key);
-        self.owned[..count].last().filter(|range| range.contains(key)).map(|_| checkpoint)
+        let range = self.owned[..count].last()?;
+        if range.contains(key) { Some(checkpoint) } else { None }
     }
 
     /// Visits every owned key whose latest version has a lease.
     pub(super) fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) {
         let Some(checkpoint) = &self.checkpoint else { return };
         checkpoint.leased(&mut |key, lease| {
-            if self.of(key).is_some() {
+            if self.checkpoint_for(key).is_some() {
                 visit(key, lease);
             }
         });
@@ -225,9 +237,9 @@ fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
         return 0;
     }
     let garbage = row.bytes / u64::from(row.versions) * u64::from(row.versions - row.live);
-    let time = |from: Revision, to: Revision| (to.0.saturating_sub(from.0)).max(1) as u128;
-    let whole = time(row.garbage_from, row.latest.next());
-    let passed = time(row.garbage_from, compacted.next()).min(whole);
+    let span = |from: Revision, to: Revision| (to.0.saturating_sub(from.0)).max(1) as u128;
+    let whole = span(row.garbage_from, row.latest.next());
+    let passed = span(row.garbage_from, compacted.next()).min(whole);
     (u128::from(garbage) * passed / whole) as u64
 }
 
@@ -250,10 +262,13 @@ impl<'a> OwnedKeys<'a> {
 
     #[inline]
     pub(super) fn advance(&mut self) {
-        self.cursor.iter_mut().for_each(checkpoint::Cursor::advance);
+        if let Some(cursor) = &mut self.cursor {
+            cursor.advance();
+        }
     }
 
-    /// Runs a query on the cursor at the next key, moving on to later ranges.
+    /// Calls `request` on the cursor. `None` means that the cursor is exhausted, so the call is
+    /// retried in the next owned range.
     #[inline]
     fn query<T>(
         &mut self,
@@ -263,8 +278,7 @@ impl<'a> OwnedKeys<'a> {
             if let Some(result) = request(self.cursor.as_mut()?) {
                 return Some(result);
             }
-            let next = self.owned.checkpoint.as_ref().zip(self.parts.next());
-            self.cursor = next.map(|(checkpoint, part)| checkpoint.cursor(&part));
+            self.cursor = self.owned.next_cursor(&mut self.parts);
         }
     }
 }

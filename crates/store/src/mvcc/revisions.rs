@@ -19,6 +19,10 @@ const CHUNK_JOINED_MAX: usize = 96;
 ///
 /// Nearly all inserts are at or near the end, so chunks are full and an entry takes 18 bytes, half
 /// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
+///
+/// # Invariants
+/// - IDs are strictly ascending, within and across chunks.
+/// - A chunk has between 1 and [`CHUNK_MAX`] entries, and `len` is their total.
 #[derive(Default)]
 pub(super) struct Revisions {
     /// Each chunk is keyed by a lower bound: at most its first ID, and above every ID
@@ -53,7 +57,8 @@ impl Revisions {
     /// Adds a version. Each version ID can be added only once.
     pub(super) fn insert(&mut self, id: VersionId, slot: SlotId, live_delta: i8) {
         self.len += 1;
-        let entry = RevisionEntry { revision: id.0, sub: id.1, slot, live_delta };
+        let (revision, sub) = id;
+        let entry = RevisionEntry { revision, sub, slot, live_delta };
         // Fast path: the version ID is almost always the highest. This skips the map search, which
         // dominates the cost.
         if let Some(mut last) = self.chunks.last_entry()
@@ -66,8 +71,11 @@ impl Revisions {
         let Some((_, chunk)) = self.chunks.range_mut(..=id).next_back() else {
             return self.insert_first(entry);
         };
-        let at = chunk.partition_point(|e| e.id() < id);
-        assert!(chunk.get(at).is_none_or(|e| e.id() != id), "version ID {id:?} was used twice");
+        let at = chunk.partition_point(|entry| entry.id() < id);
+        assert!(
+            chunk.get(at).is_none_or(|entry| entry.id() != id),
+            "version ID {id:?} was used twice"
+        );
         if chunk.len() < CHUNK_MAX {
             chunk.insert(at, entry);
         } else if at == chunk.len() {
@@ -85,7 +93,7 @@ impl Revisions {
 
     pub(super) fn remove(&mut self, id: VersionId) {
         let (&bound, chunk) = self.chunks.range_mut(..=id).next_back().expect("a known version");
-        let at = chunk.partition_point(|e| e.id() < id);
+        let at = chunk.partition_point(|entry| entry.id() < id);
         assert_eq!(chunk.get(at).map(RevisionEntry::id), Some(id), "a known version");
         chunk.remove(at);
         self.len -= 1;
@@ -95,14 +103,19 @@ impl Revisions {
         }
     }
 
+    pub(super) fn first_revision(&self) -> Option<Revision> {
+        let (_, chunk) = self.chunks.first_key_value()?;
+        chunk.first().map(|entry| entry.revision)
+    }
+
     pub(super) fn last(&self) -> Option<(VersionId, SlotId)> {
         let (_, chunk) = self.chunks.last_key_value()?;
-        chunk.last().map(|e| (e.id(), e.slot))
+        chunk.last().map(|entry| (entry.id(), entry.slot))
     }
 
     /// The index's memory usage, assuming full chunks.
     pub(super) fn bytes(&self) -> usize {
-        // Each chunk also costs a key and a `Vec` in the map, whose nodes are assumed to be two
+        // Each chunk also costs a key and a `Vec` in the map: 40 bytes, or 60 in nodes that are two
         // thirds full.
         let per_chunk = CHUNK_MAX * size_of::<RevisionEntry>() + 16 + 60;
         self.chunks.len() * per_chunk
@@ -129,7 +142,7 @@ impl Revisions {
 
     /// The versions at or after `from`, ascending.
     pub(super) fn from(&self, from: VersionId) -> impl Iterator<Item = (VersionId, SlotId)> {
-        self.chunks_from(from).flatten().map(|e| (e.id(), e.slot))
+        self.chunks_from(from).flatten().map(|entry| (entry.id(), entry.slot))
     }
 
     /// The versions above `at` that create (1) or delete (-1) a key, chunk by chunk.
@@ -137,17 +150,22 @@ impl Revisions {
         &self,
         at: Revision,
     ) -> impl Iterator<Item = impl Iterator<Item = (SlotId, i8)>> {
-        self.chunks_from((at.next(), 0))
-            .map(|chunk| chunk.iter().filter(|e| e.live_delta != 0).map(|e| (e.slot, e.live_delta)))
+        self.chunks_from((at.next(), 0)).map(|chunk| {
+            chunk
+                .iter()
+                .filter(|entry| entry.live_delta != 0)
+                .map(|entry| (entry.slot, entry.live_delta))
+        })
     }
 
     fn chunks_from(&self, from: VersionId) -> impl Iterator<Item = &[RevisionEntry]> {
         let bound = self.chunks.range(..=from).next_back().map_or(from, |(bound, _)| *bound);
-        let mut skip = true;
+        let mut is_first_chunk = true;
         self.chunks.range(bound..).map(move |(_, chunk)| {
-            let first = if skip { chunk.partition_point(|e| e.id() < from) } else { 0 };
+            let first =
+                if is_first_chunk { chunk.partition_point(|entry| entry.id() < from) } else { 0 };
             // Only the first chunk can have version IDs below `from`.
-            skip = false;
+            is_first_chunk = false;
             &chunk[first..]
         })
     }
@@ -167,6 +185,8 @@ impl Revisions {
 
     fn new_chunk(&mut self, entries: Vec<RevisionEntry>) {
         let bound = entries.first().expect("a chunk has entries").id();
+        debug_assert!(entries.len() <= CHUNK_MAX, "a chunk is too large");
+        debug_assert!(!self.chunks.contains_key(&bound), "two chunks start at {bound:?}");
         self.chunks.insert(bound, entries);
     }
 

@@ -1,21 +1,24 @@
-//! Walks over a range's keys in all layers, and skips long runs of keys that are not live.
+//! Walks over a range's keys in all layers, and skips long runs of *dead* keys, those that are not
+//! live.
 //!
-//! A deleted key stays until a compaction, so the first item of a queue can follow any number of
-//! them. Its tombstone and its value can be in different layers, so no single layer knows that it
-//! can be skipped. [Counts](super::count) do, and they take O(log n). The end of a run is therefore
-//! found by bisecting each layer's keys for the last one before which the count is still zero.
+//! A deleted key stays until a compaction, so in a range that is used as a queue, any number of
+//! dead keys can precede the first live one. A dead key's tombstone and its value can be in
+//! different layers, so no single layer knows that it can be skipped. [Counts](super::count) do,
+//! and they take O(log n). The end of a run is therefore found by bisecting each layer's keys for
+//! the last one before which the count is still zero.
 
-use super::count::spend;
 use super::merge::LayerMerge;
+use super::step_budget::spend;
 use super::{Store, VersionRef};
 use crate::types::{KeyRange, Revision};
 use crate::work::BYTES_PER_KEY;
 
-/// A scan bisects after this many dead keys in a row, which take about as long as that. Tests have
-/// few keys.
+/// A scan bisects after this many dead keys in a row, because stepping over them takes about as
+/// long as a bisection. The limit is lower in unit tests, which have few keys.
 const DEAD_KEYS_MAX: usize = if cfg!(test) { 4 } else { 512 };
 
-/// What one count of the bisection costs, in keys, apart from undoing later versions.
+/// The fixed cost of each count in a bisection, in steps (keys read). Undoing the versions above
+/// the scan's revision is charged separately.
 const COUNT_STEPS: usize = 8;
 
 impl Store {
@@ -34,36 +37,39 @@ impl Store {
             }
             return None;
         }
+        // The index's flags describe the latest versions, so an older read cannot skip by them.
         let relevant_only = at >= self.highest;
-        if !self.is_single() {
+        if !self.has_only_active_layer() {
             let keys = LayerMerge::new(self, range, relevant_only);
             return self.scan_merged(keys, range, at, keys_left, each);
         }
+        // Fast path for a single layer. After a long run of dead keys it switches to the merged
+        // scan, which can skip them.
         let mut next = None;
-        let mut dead = 0;
-        let mut run_end = None;
+        let mut dead_keys = 0;
+        let mut switch_key = None;
         self.active.visit(range, relevant_only, &mut |_, entry| {
             if *keys_left == 0 {
                 next = Some(entry.key().to_vec());
                 return false;
             }
-            if dead == DEAD_KEYS_MAX {
-                run_end = Some(entry.key());
+            if dead_keys == DEAD_KEYS_MAX {
+                switch_key = Some(entry.key());
                 return false;
             }
             *keys_left = keys_left.saturating_sub(1 + entry.key().len() / BYTES_PER_KEY);
             let Some(version) = entry.live_at(at) else {
-                dead += 1;
+                dead_keys += 1;
                 return true;
             };
-            dead = 0;
+            dead_keys = 0;
             let wants_more = each(version);
             if !wants_more {
                 next = Some(successor(entry.key()));
             }
             wants_more
         });
-        let Some(start) = run_end else { return next };
+        let Some(start) = switch_key else { return next };
         let keys = LayerMerge::starting_at(self, range, start, relevant_only);
         self.scan_merged(keys, range, at, keys_left, each)
     }
@@ -76,7 +82,7 @@ impl Store {
         keys_left: &mut usize,
         each: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) -> Option<Vec<u8>> {
-        let mut dead = 0;
+        let mut dead_keys = 0;
         let mut may_skip = true;
         loop {
             if *keys_left == 0 {
@@ -88,14 +94,14 @@ impl Store {
                 if !each(version) {
                     return Some(successor(version.key));
                 }
-                dead = 0;
+                dead_keys = 0;
                 continue;
             }
-            dead += 1;
-            if dead == DEAD_KEYS_MAX && may_skip {
-                dead = 0;
-                // Counts at an old revision can be costly. The scan keeps half of its budget, and
-                // does not try again if the other half was not enough.
+            dead_keys += 1;
+            if dead_keys == DEAD_KEYS_MAX && may_skip {
+                dead_keys = 0;
+                // Counts at an old revision can be costly. The bisection gets half of the remaining
+                // budget. If it uses that up, this scan does not bisect again.
                 let allowed = *keys_left / 2;
                 let mut steps = allowed;
                 let start = self.skip_dead(keys.next_key()?, range, at, &mut steps);
@@ -106,7 +112,7 @@ impl Store {
         }
     }
 
-    /// Returns a key of `range`, such that none from `from` up to it is live at `at`. Unless `steps`
+    /// Returns a key of `range`, such that no key in `from..key` is live at `at`. Unless `steps`
     /// run out, it is the first live key, or else the last key.
     fn skip_dead<'a>(
         &'a self,
@@ -142,6 +148,7 @@ impl Store {
     }
 }
 
+/// The lowest key after `key`.
 fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }

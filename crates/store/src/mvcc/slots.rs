@@ -20,6 +20,7 @@ const _: () = assert!(size_of::<Slot>() == 40, "the cost of a key without its ve
 
 pub(super) struct Slots {
     chunks: Vec<Vec<Slot>>,
+    /// The head of the free list.
     free: SlotId,
 }
 
@@ -184,12 +185,12 @@ impl KeyEntry {
 }
 
 impl Versions {
-    fn before_latest(&self) -> usize {
+    fn older_count(&self) -> usize {
         self.older.as_ref().map_or(0, |older| older.len())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.before_latest() + usize::from(!self.is_empty())
+        self.older_count() + usize::from(!self.is_empty())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -199,13 +200,14 @@ impl Versions {
     pub(super) fn get(&self, index: usize) -> Option<&Version> {
         match &self.older {
             Some(older) if index < older.len() => older.get(index),
-            _ => self.latest().filter(|_| index == self.before_latest()),
+            _ if index == self.older_count() => self.latest(),
+            _ => None,
         }
     }
 
     #[inline]
     pub(super) fn latest(&self) -> Option<&Version> {
-        (!self.is_empty()).then_some(&self.latest)
+        if self.is_empty() { None } else { Some(&self.latest) }
     }
 
     /// The latest version at or before `at`.
@@ -217,7 +219,7 @@ impl Versions {
         }
         let older = self.older.as_ref()?;
         let after = older.partition_point(|v| v.modified() <= at);
-        after.checked_sub(1).and_then(|index| older.get(index))
+        older.get(after.checked_sub(1)?)
     }
 
     /// The number of versions before `id`, which is the index of the first at or after it.
@@ -239,21 +241,23 @@ impl Versions {
 
     pub(super) fn pop_latest(&mut self) -> Option<Version> {
         let before = self.pop_older(VecDeque::pop_back).unwrap_or(Version::Absent);
-        let latest = std::mem::replace(&mut self.latest, before);
-        (!matches!(latest, Version::Absent)).then_some(latest)
+        match std::mem::replace(&mut self.latest, before) {
+            Version::Absent => None,
+            latest @ Version::Packed(_) => Some(latest),
+        }
     }
 
     pub(super) fn pop_oldest(&mut self) -> Option<Version> {
         self.pop_older(VecDeque::pop_front).or_else(|| self.pop_latest())
     }
 
-    /// Removes one of the older versions, if any. `end` pops the front or the back of their list.
+    /// Removes one of the older versions, if any. `pop` pops the front or the back of their list.
     fn pop_older(
         &mut self,
-        end: impl FnOnce(&mut VecDeque<Version>) -> Option<Version>,
+        pop: impl FnOnce(&mut VecDeque<Version>) -> Option<Version>,
     ) -> Option<Version> {
         let older = self.older.as_mut()?;
-        let version = end(older);
+        let version = pop(older);
         // Shrink a mostly unused list: the key may have had many versions only briefly.
         if older.is_empty() {
             self.older = None;

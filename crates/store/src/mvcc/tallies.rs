@@ -1,8 +1,9 @@
 //! Counts a store's live keys and their bytes under each [limited prefix](crate::tenants), and adds
 //! them to the member's meters.
 //!
-//! A *tally* starts with a scan, a part in each turn. Every change to a key that the scan has passed
-//! updates it. A range move or a rollback restarts the scan.
+//! A *tally* is the count for one prefix. It starts with a scan that is spread over several turns.
+//! Every change to a key that the scan has passed updates the tally. A range move or a rollback
+//! restarts the scan.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use crate::types::{KeyRange, Revision, prefix_end};
 #[derive(Default)]
 pub(super) struct Tallies {
     by_prefix: BTreeMap<Bytes, Tally>,
-    /// The prefixes whose scan may not have ended.
+    /// The prefixes whose scan may be incomplete.
     scanning: Vec<Bytes>,
     /// Whether the store has gained or lost a range whose versions have not moved yet.
     pub(super) awaits_hand_over: bool,
@@ -24,29 +25,52 @@ pub(super) struct Tallies {
 
 struct Tally {
     tenant: Tenant,
-    /// In the order of [`PREFIX_KINDS`].
-    counts: Cell<[i64; 2]>,
-    /// The first key that the scan has not passed. `None` once it has ended.
+    usage: Cell<Usage>,
+    /// The first key that the scan has not passed. `None` once the scan is complete.
     next: Option<Vec<u8>>,
 }
 
+/// Live keys and their key and value bytes, or a change in them.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Usage {
+    bytes: i64,
+    keys: i64,
+}
+
+impl Usage {
+    /// The usage of one key. `value_bytes` is `None` if the key is not live.
+    fn of(key: &[u8], value_bytes: Option<usize>) -> Usage {
+        match value_bytes {
+            Some(value_bytes) => Usage { bytes: (key.len() + value_bytes) as i64, keys: 1 },
+            None => Usage::default(),
+        }
+    }
+}
+
 impl Tally {
-    fn add(&self, change: [i64; 2]) {
-        self.counts.update(|[bytes, keys]| [bytes + change[0], keys + change[1]]);
-        PREFIX_KINDS.iter().zip(change).for_each(|(kind, it)| self.tenant.meters[*kind].add(it));
+    fn add(&self, change: Usage) {
+        let Usage { bytes, keys } = self.usage.get();
+        self.usage.set(Usage { bytes: bytes + change.bytes, keys: keys + change.keys });
+        let [bytes_kind, keys_kind] = PREFIX_KINDS;
+        self.tenant.meters[bytes_kind].add(change.bytes);
+        self.tenant.meters[keys_kind].add(change.keys);
     }
 
+    /// Sets the position of the scan, and tells the meters if the scan starts or finishes.
     fn set_next(&mut self, next: Option<Vec<u8>>) {
-        let meters = PREFIX_KINDS.iter().map(|kind| &self.tenant.meters[*kind]);
-        match (std::mem::replace(&mut self.next, next), &self.next) {
-            (None, Some(_)) => meters.for_each(|meter| meter.begin_recount()),
-            (Some(_), None) => meters.for_each(|meter| meter.end_recount()),
-            _ => {}
+        for kind in PREFIX_KINDS {
+            match (&self.next, &next) {
+                (None, Some(_)) => self.tenant.meters[kind].begin_recount(),
+                (Some(_), None) => self.tenant.meters[kind].end_recount(),
+                _ => {}
+            }
         }
+        self.next = next;
     }
 
     fn clear(&self) {
-        self.add(self.counts.get().map(|count| -count));
+        let Usage { bytes, keys } = self.usage.get();
+        self.add(Usage { bytes: -bytes, keys: -keys });
     }
 }
 
@@ -63,13 +87,15 @@ impl Store {
         let Tallies { by_prefix, scanning, .. } = &mut self.tallies;
         let mut before = std::mem::take(by_prefix);
         for (prefix, tenant) in tenants.prefixes() {
-            let mut tally = before.remove(prefix).unwrap_or_else(|| {
-                let mut new = Tally { tenant: tenant.clone(), counts: Cell::default(), next: None };
+            let tally = if let Some(mut existing) = before.remove(prefix) {
+                existing.tenant = tenant.clone();
+                existing
+            } else {
+                let mut new = Tally { tenant: tenant.clone(), usage: Cell::default(), next: None };
                 new.set_next(Some(prefix.to_vec()));
                 scanning.push(prefix.clone());
                 new
-            });
-            tally.tenant = tenant.clone();
+            };
             by_prefix.insert(prefix.clone(), tally);
         }
     }
@@ -87,19 +113,22 @@ impl Store {
         !self.tallies.scanning.is_empty()
     }
 
-    /// Continues the scans for about `keys_max` keys. Returns whether any remain.
+    /// Continues the scans for about `keys_max` keys. Returns whether any scan remains.
     pub fn count_prefixes(&mut self, mut keys_max: usize) -> bool {
         while keys_max > 0
             && let Some(prefix) = self.tallies.scanning.pop()
         {
             let tally = self.tallies.by_prefix.get(&prefix);
             let Some(start) = tally.and_then(|tally| tally.next.clone()) else { continue };
-            let (counts, next) = self.count_from(&prefix, start, keys_max);
-            keys_max =
-                if next.is_some() { 0 } else { keys_max.saturating_sub(counts[1] as usize + 1) };
-            self.tallies.scanning.extend(next.is_some().then(|| prefix.clone()));
+            let (usage, next) = self.count_from(&prefix, start, keys_max);
+            if next.is_some() {
+                keys_max = 0;
+                self.tallies.scanning.push(prefix.clone());
+            } else {
+                keys_max = keys_max.saturating_sub(usage.keys as usize + 1);
+            }
             let tally = self.tallies.by_prefix.get_mut(&prefix).expect("just seen");
-            tally.add(counts);
+            tally.add(usage);
             tally.set_next(next);
         }
         self.is_counting_prefixes()
@@ -107,30 +136,34 @@ impl Store {
 
     /// Asserts that each finished tally is exact. O(keys under the prefixes).
     pub fn check_tallies(&self) {
-        for (prefix, tally) in self.tallies.by_prefix.iter().filter(|(_, it)| it.next.is_none()) {
-            let (counts, _) = self.count_from(prefix, prefix.to_vec(), usize::MAX);
-            assert_eq!(counts, tally.counts.get(), "{prefix:?}");
+        for (prefix, tally) in &self.tallies.by_prefix {
+            if tally.next.is_some() {
+                continue;
+            }
+            let (usage, _) = self.count_from(prefix, prefix.to_vec(), usize::MAX);
+            assert_eq!(usage, tally.usage.get(), "{prefix:?}");
         }
     }
 
-    /// Must be called before a version is added. `value_bytes` is `None` for a tombstone.
+    /// Updates the tallies for a new version of `key`. Must be called before the version is added,
+    /// because it subtracts the latest one. `value_bytes` is `None` for a tombstone.
     #[inline]
     pub(super) fn tally(&self, key: &[u8], value_bytes: Option<usize>) {
         if !self.has_limited_prefixes() {
             return;
         }
-        let counts = |bytes: Option<usize>| bytes.map_or([0; 2], |it| [(key.len() + it) as i64, 1]);
         for (_, tally) in prefixes_of(&self.tallies.by_prefix, key) {
             if tally.next.as_deref().is_none_or(|next| key < next) {
-                let (old, new) =
-                    (counts(self.latest(key).map(|it| it.value.len())), counts(value_bytes));
-                tally.add([new[0] - old[0], new[1] - old[1]]);
+                let old = Usage::of(key, self.latest(key).map(|latest| latest.value.len()));
+                let new = Usage::of(key, value_bytes);
+                tally.add(Usage { bytes: new.bytes - old.bytes, keys: new.keys - old.keys });
             }
         }
     }
 
-    /// A new checkpoint normally has the same keys. During a range move, it also has those whose
-    /// versions are in another store, or on their way there.
+    /// Restarts the scans if a new checkpoint may have changed the store's keys. That happens only
+    /// during a range move, when the checkpoint includes versions that have not been handed over
+    /// yet.
     pub(super) fn tally_new_checkpoint(&mut self) {
         if self.tallies.awaits_hand_over {
             self.restart_tallies();
@@ -152,13 +185,16 @@ impl Store {
         prefix: &[u8],
         start: Vec<u8>,
         keys_max: usize,
-    ) -> ([i64; 2], Option<Vec<u8>>) {
-        let end = Some(prefix_end(prefix)).filter(|end| end != &[0]);
-        let (keys, mut counts) = (KeyRange { start, end }, [0; 2]);
+    ) -> (Usage, Option<Vec<u8>>) {
+        let end = prefix_end(prefix);
+        // As in etcd, an end of "\0" means that the range is unbounded.
+        let keys = KeyRange { start, end: if end == [0] { None } else { Some(end) } };
+        let mut usage = Usage::default();
         let next = self.scan_some(&keys, Revision::MAX, keys_max, &mut |row: VersionRef<'_>| {
-            counts = [counts[0] + (row.key.len() + row.value.len()) as i64, counts[1] + 1];
+            usage.bytes += (row.key.len() + row.value.len()) as i64;
+            usage.keys += 1;
             true
         });
-        (counts, next)
+        (usage, next)
     }
 }

@@ -1,7 +1,5 @@
 //! A version's value: either its bytes, or its place in a checkpoint file.
 
-use super::version::{VersionId, VersionRef};
-
 /// The size of an encoded [`Place`].
 pub(super) const PLACE_BYTES: usize = 20;
 
@@ -85,39 +83,5 @@ impl Place {
     /// Whether `bytes` have the length and the CRC of the value that was stored here.
     pub fn matches(self, bytes: &[u8]) -> bool {
         bytes.len() == self.len as usize && crc32c::crc32c(bytes) == self.crc
-    }
-}
-
-/// A version's value in a checkpoint file. Sorts by its place.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct StoredValue {
-    pub place: Place,
-    pub version: VersionId,
-}
-
-/// Identifies a value in memory. Unlike a [`Place`], it stays the same when a checkpoint moves the
-/// value.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct ValueId(i64, u64);
-
-impl StoredValue {
-    #[inline]
-    pub(super) fn id(&self) -> ValueId {
-        let (revision, sub) = self.version;
-        ValueId(revision.0, u64::from(sub) << 32 | u64::from(self.place.crc))
-    }
-}
-
-impl<'a> VersionRef<'a> {
-    /// Where the value is, unless it is loaded.
-    #[inline]
-    pub fn stored(&self) -> Option<StoredValue> {
-        let Value::Stored(place) = self.value else { return None };
-        Some(StoredValue { place: Place::decode(&place), version: self.id() })
-    }
-
-    #[inline]
-    pub fn with_value(self, bytes: &'a [u8]) -> VersionRef<'a> {
-        VersionRef { value: Value::Loaded(bytes), ..self }
     }
 }

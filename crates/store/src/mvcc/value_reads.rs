@@ -1,7 +1,8 @@
 //! How a core gets the values that are stored in checkpoint files, without waiting for the disk.
 //!
 //! An operation runs with the values that are in memory, and the store notes those that are not.
-//! The caller then discards the result, has another thread read them, and runs the operation again:
+//! The caller then discards the result, has another thread read them, and runs the operation again.
+//! Each such execution is an *attempt*:
 //!
 //! ```text
 //! core     load(a) hits, load(b) and load(c) miss ─▶ end_attempt: holds a, and needs two reads
@@ -20,14 +21,15 @@ use elsa::FrozenMap;
 use foldhash::fast::FixedState;
 
 use super::checkpoint::{Checkpoint, ReadError};
-use super::value::{StoredValue, ValueId};
+use super::stored_value::{StoredValue, ValueId};
 use super::{Store, VersionRef};
 
 /// One attempt requests at most this many values, and stops requesting at this many bytes.
 const MISSING_MAX: usize = 2048;
 const MISSING_BYTES_MAX: usize = 4 << 20;
 
-/// Values share a read if at most `GAP_BYTES_MAX` lie between them, up to `READ_BYTES_MAX` in all.
+/// Values share a disk read if at most `GAP_BYTES_MAX` lie between neighbors, and the read spans at
+/// most `READ_BYTES_MAX`, gaps included.
 const GAP_BYTES_MAX: u64 = 16 << 10;
 const READ_BYTES_MAX: u64 = 256 << 10;
 
@@ -46,19 +48,19 @@ impl HeldValues {
     }
 }
 
-/// What an attempt lacked.
+/// The values that an attempt needed but did not find in memory.
 #[derive(Debug)]
 pub struct MissingValues {
-    /// At least one.
+    /// The disk reads that fetch the missing values. Never empty.
     pub reads: Vec<ValueRead>,
-    /// The values that it had.
+    /// The values that the attempt did find.
     pub held: HeldValues,
-    /// Whether it began with values from the disk.
+    /// Whether the attempt began with values that were read for an earlier one.
     pub is_retry: bool,
 }
 
 impl MissingValues {
-    /// The size of the values that it lacked.
+    /// The size of the missing values.
     pub fn read_bytes(&self) -> u64 {
         self.reads.iter().map(ValueRead::bytes).sum()
     }
@@ -69,7 +71,8 @@ impl MissingValues {
     }
 }
 
-/// One read from the disk, of values that are close together. It keeps their file on the disk.
+/// One read from the disk, of values that are close together. Their file is not deleted while the
+/// read exists.
 #[derive(Debug)]
 pub struct ValueRead {
     checkpoint: Arc<Checkpoint>,
@@ -85,10 +88,21 @@ impl ValueRead {
         self.values.iter().map(|value| u64::from(value.place.len)).sum()
     }
 
+    /// Whether `value`, which is after this read's values in file order, is close enough to share
+    /// the read.
+    fn can_include(&self, value: &StoredValue) -> bool {
+        let first = self.values[0].place;
+        let last = self.values[self.values.len() - 1].place;
+        last.segment == value.place.segment
+            && value.place.offset <= last.end() + GAP_BYTES_MAX
+            && value.place.end() <= first.offset + READ_BYTES_MAX
+    }
+
     /// Reads and verifies the values. Blocks, so a core must not call it. The checkpoint records
     /// any corruption.
     pub fn run(self) -> Result<HeldValues, ReadError> {
-        let (mut reader, mut held) = (self.checkpoint.reader(), HeldValues::default());
+        let mut reader = self.checkpoint.reader();
+        let mut held = HeldValues::default();
         reader.expect(&self.values);
         for value in &self.values {
             let bytes: Arc<[u8]> = reader.read(value)?[..].into();
@@ -121,14 +135,17 @@ impl Store {
     pub fn load<'a>(&'a self, version: VersionRef<'a>) -> Option<VersionRef<'a>> {
         let Some(value) = version.stored() else { return Some(version) };
         let held = &self.attempt.held;
-        let cached = || {
-            self.attempt.is_used.set(true);
-            Some(held.insert(value.id(), self.look_up(value)?))
-        };
-        Some(version.with_value(held.get(&value.id()).or_else(cached)?))
+        if let Some(bytes) = held.get(&value.id()) {
+            return Some(version.with_value(bytes));
+        }
+        self.attempt.is_used.set(true);
+        let cached = self.look_up(value)?;
+        let bytes = held.insert(value.id(), cached);
+        Some(version.with_value(bytes))
     }
 
-    /// Like [`Store::load`], for a value that is needed only during `read`. This is faster.
+    /// Like [`Store::load`], for a value that is needed only during `read`. This is faster, because
+    /// the attempt does not hold the value.
     #[inline]
     pub fn read_loaded<T>(
         &self,
@@ -156,6 +173,7 @@ impl Store {
         Some(read(version.with_value(&bytes)))
     }
 
+    /// Looks for `value` in the cache, and notes it as missing if it is not there.
     #[inline]
     fn look_up(&self, value: StoredValue) -> Option<Arc<[u8]>> {
         let Attempt { missing, missing_bytes, is_used, cache_hits, cache_misses, .. } =
@@ -191,11 +209,15 @@ impl Store {
         self.attempt.is_used.set(true);
     }
 
-    /// Releases the values of an attempt, and returns what it lacked. Must follow every operation
-    /// that loads values, before the checkpoint changes.
+    /// Stops holding the attempt's values, and returns the reads for those it lacked, if any. Must
+    /// be called after every operation that loads values, before the checkpoint changes.
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
-        if self.attempt.is_used.take() { self.take_missing() } else { None }
+        if !self.attempt.is_used.get() {
+            return None;
+        }
+        self.attempt.is_used.set(false);
+        self.take_missing()
     }
 
     fn take_missing(&mut self) -> Option<MissingValues> {
@@ -205,28 +227,26 @@ impl Store {
         self.attempt.missing_bytes.set(0);
         missing.sort_unstable();
         missing.dedup();
-        let (checkpoint, mut reads) = (self.checkpoint.get()?, Vec::<ValueRead>::new());
+        let checkpoint = self.checkpoint.get()?;
+        let mut reads = Vec::<ValueRead>::new();
         for value in missing {
-            let is_close = |read: &&mut ValueRead| {
-                let (first, last) =
-                    (read.values[0].place, read.values[read.values.len() - 1].place);
-                last.segment == value.place.segment
-                    && value.place.offset <= last.end() + GAP_BYTES_MAX
-                    && value.place.end() <= first.offset + READ_BYTES_MAX
-            };
-            match reads.last_mut().filter(is_close) {
-                Some(read) => read.values.push(value),
-                None => reads.push(ValueRead {
+            match reads.last_mut() {
+                Some(read) if read.can_include(&value) => read.values.push(value),
+                _ => reads.push(ValueRead {
                     checkpoint: Arc::clone(checkpoint),
                     values: vec![value],
                     fills_cache: true,
                 }),
             }
         }
-        (!reads.is_empty()).then_some(MissingValues { reads, held, is_retry })
+        if reads.is_empty() {
+            return None;
+        }
+        Some(MissingValues { reads, held, is_retry })
     }
 
-    /// How many stored values this store has found in the cache, and how many it has requested.
+    /// How many stored values this store has found in the cache, and how many it has requested from
+    /// the disk.
     pub fn cache_lookups(&self) -> (u64, u64) {
         (self.attempt.cache_hits.get(), self.attempt.cache_misses.get())
     }

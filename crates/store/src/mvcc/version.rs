@@ -17,13 +17,14 @@ const SUB_AT: usize = 8;
 const FLAGS_AT: usize = 12;
 const FIXED_BYTES: usize = 13;
 
+/// The optional fields are `create`, `version` and `lease`, of 8 bytes each.
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + 24;
 
 /// An 8-byte handle to a version's packed bytes.
 pub(super) enum Version {
-    /// A placeholder, used only inside [`super::slots`].
+    /// The placeholder for a key without versions, used only inside [`super::slots`].
     Absent,
-    Alone(ThinBytes),
+    Packed(ThinBytes),
 }
 
 const _: () = assert!(size_of::<Version>() == 8, "part of the cost of a key");
@@ -45,7 +46,13 @@ struct Header {
 impl Header {
     fn put(at: VersionId, create: Revision, version: i64, lease: LeaseId) -> Header {
         let first = version == 1 && create == at.0;
-        let flags = if first { FIRST } else { 0 } | if lease.is_some() { LEASED } else { 0 };
+        let mut flags = 0;
+        if first {
+            flags |= FIRST;
+        }
+        if lease.is_some() {
+            flags |= LEASED;
+        }
         let mut header = Header::fixed(at, flags);
         if !first {
             header.push(&create.0.to_le_bytes());
@@ -59,8 +66,9 @@ impl Header {
 
     fn fixed(at: VersionId, flags: u8) -> Header {
         let mut header = Header { bytes: [0; HEADER_BYTES_MAX], len: 0 };
-        header.push(&at.0.0.to_le_bytes());
-        header.push(&at.1.to_le_bytes());
+        let (revision, sub) = at;
+        header.push(&revision.0.to_le_bytes());
+        header.push(&sub.to_le_bytes());
         header.push(&[flags]);
         header
     }
@@ -76,6 +84,8 @@ impl Header {
     }
 }
 
+/// The bytes of a version in a layer.
+///
 /// ```text
 /// offset  size  field
 ///      0     8  modified   little-endian, like all integers here
@@ -97,17 +107,17 @@ impl Version {
         lease: LeaseId,
         value: &[u8],
     ) -> Version {
-        Version::Alone(ThinBytes::concat(Header::put(at, create, version, lease).bytes(), value))
+        Version::Packed(ThinBytes::concat(Header::put(at, create, version, lease).bytes(), value))
     }
 
     pub(super) fn tombstone(at: VersionId) -> Version {
-        Version::Alone(ThinBytes::concat(Header::fixed(at, TOMBSTONE).bytes(), &[]))
+        Version::Packed(ThinBytes::concat(Header::fixed(at, TOMBSTONE).bytes(), &[]))
     }
 
     #[inline]
     fn packed(&self) -> PackedVersion<'_> {
         match self {
-            Version::Alone(bytes) => PackedVersion(bytes),
+            Version::Packed(bytes) => PackedVersion(bytes),
             Version::Absent => unreachable!("placeholders are never read"),
         }
     }
@@ -133,7 +143,7 @@ impl Version {
     pub(super) fn stats(&self) -> VersionStats {
         let packed = self.packed();
         let block_bytes = block_bytes(LENGTH_BYTES + packed.0.len()) as u32;
-        let value_bytes = (packed.0.len() - packed.value_at()) as u32;
+        let value_bytes = (packed.0.len() - packed.value_offset()) as u32;
         VersionStats { live: packed.is_live(), value_bytes, block_bytes }
     }
 }
@@ -151,7 +161,7 @@ impl<'a> PackedVersion<'a> {
     fn lease(&self) -> LeaseId {
         match self.0[FLAGS_AT] & LEASED {
             0 => LeaseId::NONE,
-            _ => LeaseId(self.number(self.value_at() - 8)),
+            _ => LeaseId(self.number(self.value_offset() - 8)),
         }
     }
 
@@ -164,11 +174,11 @@ impl<'a> PackedVersion<'a> {
             FIRST => (modified, 1),
             _ => (Revision::ZERO, 0),
         };
-        let value = Value::Loaded(&self.0[self.value_at()..]);
+        let value = Value::Loaded(&self.0[self.value_offset()..]);
         VersionRef { key, value, create, modified, sub, version, lease: self.lease() }
     }
 
-    fn value_at(&self) -> usize {
+    fn value_offset(&self) -> usize {
         let flags = self.0[FLAGS_AT];
         FIXED_BYTES
             + if flags & (FIRST | TOMBSTONE) == 0 { 16 } else { 0 }
@@ -196,6 +206,7 @@ pub struct VersionRef<'a> {
     /// Revision at which the key was created; zero for a tombstone.
     pub create: Revision,
     pub modified: Revision,
+    /// The sub-revision: the index of this change within revision `modified`.
     pub sub: u32,
     /// Number of puts since the key was created, including this one; zero for a tombstone.
     pub version: i64,

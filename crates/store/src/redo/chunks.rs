@@ -2,21 +2,13 @@
 //! each chunk is logged as a separate record, a *part*, and applied in a separate turn (R12).
 
 use super::fields::{Field, number};
-use super::{PART, Write, Writes, begin, begin_write};
+use super::{PART, Part, Write, Writes, begin, begin_write};
 use crate::limits::Limits;
 use crate::types::Position;
 
 /// A chunk is full at this size, or at [`Limits::chunk_writes`]. Its last write can exceed the
 /// limit.
 pub const CHUNK_BYTES: usize = 1 << 20;
-
-/// A record's place in a large revision.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Part {
-    pub first_sub: u32,
-    /// Whether it completes the revision. A revision without its last part is void.
-    pub is_last: bool,
-}
 
 /// Consecutive writes of one revision, encoded as in a record.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -65,7 +57,9 @@ pub struct Chunks {
 impl Chunks {
     pub fn of(writes: impl IntoIterator<Item = Write>, limits: &Limits) -> Chunks {
         let mut chunks = Chunks::default();
-        writes.into_iter().for_each(|write| chunks.push(&write, limits));
+        for write in writes {
+            chunks.push(&write, limits);
+        }
         chunks
     }
 
@@ -108,11 +102,12 @@ impl Chunks {
 
     /// The chunks, each with its [`Part`] if there is more than one.
     pub fn into_parts(self) -> impl Iterator<Item = (Option<Part>, Chunk)> {
-        let (count, mut next_sub) = (self.chunks.len(), 0);
+        let count = self.chunks.len();
+        let mut next_sub = 0;
         (1..).zip(self.chunks).map(move |(number, chunk)| {
             let part = Part { first_sub: next_sub, is_last: number == count };
             next_sub += chunk.count as u32;
-            ((count > 1).then_some(part), chunk)
+            if count > 1 { (Some(part), chunk) } else { (None, chunk) }
         })
     }
 }

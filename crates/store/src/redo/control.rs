@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 
-use super::text::list;
+use super::list::list;
 use super::{Auth, Epoch, FULL_MEMBER};
 use crate::format_version::{ClusterVersion, Downgrade};
 use crate::standby::{SourceRecord, StandbyChange};
@@ -56,7 +56,8 @@ pub enum Control {
     },
     /// A member's name and client URLs.
     Member(pb::Member),
-    /// The names and peer URLs of the members that the cluster should have. Empty if it has them.
+    /// The names and peer URLs of the members that the cluster should have. Empty once the
+    /// membership matches.
     Roster(Vec<pb::Member>),
     Standby(StandbyChange),
     Version(ClusterVersion),
@@ -124,7 +125,9 @@ pub(super) fn show_control(
         Control::NoOp => write!(out, "no-op at {at}"),
         Control::Move { range, to } => {
             write!(out, "range move at {at}: from {}", DisplayKey(&range.start))?;
-            range.end.iter().try_for_each(|end| write!(out, " below {}", DisplayKey(end)))?;
+            if let Some(end) = &range.end {
+                write!(out, " below {}", DisplayKey(end))?;
+            }
             write!(out, " to lane {}", to.0)
         }
         Control::Map { version, ranges } => {
@@ -136,8 +139,8 @@ pub(super) fn show_control(
         Control::Limits(limits) => {
             write!(out, "limits at {at}: ")?;
             list(out, limits.iter(), |out, limit| {
-                let (kind, subject) =
-                    (crate::tenants::name(limit.kind()), DisplayKey(&limit.subject));
+                let kind = crate::tenants::name(limit.kind());
+                let subject = DisplayKey(&limit.subject);
                 write!(out, "{kind} of {subject} {}", limit.max)
             })
         }
@@ -179,7 +182,9 @@ fn show_auth(out: &mut fmt::Formatter<'_>, at: Position, auth: &Auth) -> fmt::Re
     let Auth { enabled, revision, users, roles } = auth;
     let state = if *enabled { "enabled" } else { "disabled" };
     write!(out, "auth at {at}: {state}, auth revision {revision}")?;
-    out.write_str(if users.is_empty() && roles.is_empty() { "" } else { ", changed: " })?;
+    if !users.is_empty() || !roles.is_empty() {
+        out.write_str(", changed: ")?;
+    }
     let users = users.iter().map(|(name, user)| ("user", name, user.is_none()));
     let roles = roles.iter().map(|(name, role)| ("role", name, role.is_none()));
     list(out, users.chain(roles), |out, (kind, name, is_deleted)| {

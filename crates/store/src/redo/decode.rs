@@ -2,24 +2,13 @@
 
 use bytes::Bytes;
 
-use super::fields::{Field, Reader, Tagged};
+use super::fields::{DecodeError, Field, Reader, Tagged};
 use super::{
     Change, Configuration, Control, DELETE, MEMBERS, MEMBERS_WITH_IDS, OLD_EPOCH, OTHERS, PART,
     PUT, Part, REVOKE, Record, WRITE, Write, standby,
 };
 use crate::format_version::{RECORDS, Release};
 use crate::types::{LeaseId, Position, Revision};
-
-/// The bytes are not a record or message that this release knows. They have passed a checksum, so
-/// the cause is not disk or network corruption.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum DecodeError {
-    #[error("a record of a newer release, with tag {tag}")]
-    Newer { tag: u8 },
-    /// No release produces these bytes.
-    #[error("malformed at byte {offset_bytes}")]
-    At { offset_bytes: usize },
-}
 
 /// A decoded record. The common kinds borrow from the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -144,7 +133,9 @@ impl<'a> Iterator for Writes<'a> {
 pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
     let mut reader = Reader::new(entry);
     let (PART, _) = reader.tag().ok()? else { return None };
-    Some((Field::get(&mut reader).ok()?, reader.part().ok()?))
+    let revision = Revision::get(&mut reader).ok()?;
+    let part = reader.part().ok()?;
+    Some((revision, part))
 }
 
 /// The records of an entry that was validated when it was received or read from the log.
@@ -167,21 +158,21 @@ impl<'a> Reader<'a> {
             return Err(DecodeError::Newer { tag });
         }
         let at = Position { revision: Field::get(self)?, others };
-        let (ends, part) = match tag {
-            WRITE => (None, None),
-            PART => (None, Some(self.part()?)),
-            REVOKE => (Some(Field::get(self)?), None),
+        let mut ends = None;
+        let mut part = None;
+        match tag {
+            WRITE => {}
+            PART => part = Some(self.part()?),
+            REVOKE => ends = Some(LeaseId::get(self)?),
             _ => {
-                return Ok(Some(RecordRef::Other(Record::Control {
-                    at,
-                    control: self.control(tag)?,
-                })));
+                let control = self.control(tag)?;
+                return Ok(Some(RecordRef::Other(Record::Control { at, control })));
             }
-        };
+        }
         Ok(Some(RecordRef::Write { at, ends, writes: Writes { part, ..self.writes()? } }))
     }
 
-    /// The next record's tag, and the [`Position::others`] of its position.
+    /// The next record's tag, and its position's count of control records ([`Position::others`]).
     fn tag(&mut self) -> Result<(u8, u64), DecodeError> {
         match self.byte()? {
             OTHERS => {
@@ -193,9 +184,12 @@ impl<'a> Reader<'a> {
     }
 
     fn members(&mut self, tag: u8) -> Result<Configuration, DecodeError> {
-        let (version, members, joining) = (Field::get(self)?, Field::get(self)?, Field::get(self)?);
-        let mut configuration =
-            Configuration { version, members, joining, ..Configuration::default() };
+        let mut configuration = Configuration {
+            version: Field::get(self)?,
+            members: Field::get(self)?,
+            joining: Field::get(self)?,
+            ..Configuration::default()
+        };
         if tag == MEMBERS_WITH_IDS {
             configuration.incarnation = Field::get(self)?;
             configuration.directory_ids = Vec::get(self)?.into_iter().collect();
@@ -205,8 +199,11 @@ impl<'a> Reader<'a> {
 
     fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
         if tag == OLD_EPOCH {
-            // A restore needs neither the resume revision nor the barriers.
-            return <(Revision, Vec<(u64, u64)>)>::get(self).map(|_| Control::NoOp);
+            // Only old backups have this record, and a restore needs neither the end of the
+            // previous epoch's history (`resume`) nor the barriers.
+            let _resume = Revision::get(self)?;
+            let _barriers = Vec::<(u64, u64)>::get(self)?;
+            return Ok(Control::NoOp);
         }
         let control = Control::get_fields(tag, self)?;
         if let Some(change) = standby::from_old_record(&control) {
@@ -215,7 +212,7 @@ impl<'a> Reader<'a> {
         match &control {
             Control::Map { ranges, .. } => {
                 let has_all_keys = ranges.first().is_some_and(|(start, _)| start.is_empty());
-                if !has_all_keys || !ranges.is_sorted_by(|a, b| a.0 < b.0) {
+                if !has_all_keys || !ranges.is_sorted_by(|(start, _), (next, _)| start < next) {
                     return Err(self.malformed());
                 }
             }
@@ -236,7 +233,8 @@ impl<'a> Reader<'a> {
     fn writes(&mut self) -> Result<Writes<'a>, DecodeError> {
         let count = self.count()?;
         let first = if count > 0 { Some(self.write()?) } else { None };
-        let (from, left) = (self.at, count.saturating_sub(1));
+        let from = self.at;
+        let left = count.saturating_sub(1);
         for _ in 0..left {
             self.write()?;
         }

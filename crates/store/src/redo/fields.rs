@@ -14,9 +14,19 @@ use bytes::{Bytes, BytesMut};
 use cored_proto::{authpb, coredpb, etcdserverpb as pb};
 use prost::Message;
 
-use super::DecodeError;
 use crate::format_version::{ClusterVersion, Downgrade, Release};
 use crate::types::{CoreId, KeyRange, LaneId, LeaseId, Position, Revision};
+
+/// The bytes are not a record or message that this release knows. They have passed a checksum, so
+/// the cause is not disk or network corruption.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+pub enum DecodeError {
+    #[error("a record of a newer release, with tag {tag}")]
+    Newer { tag: u8 },
+    /// No release produces these bytes.
+    #[error("malformed at byte {offset_bytes}")]
+    At { offset_bytes: usize },
+}
 
 /// A value that can be encoded in a record or message.
 pub trait Field: Sized {
@@ -197,6 +207,7 @@ impl<'a> Reader<'a> {
         self.at == self.bytes.len()
     }
 
+    /// The error for invalid bytes at the current offset.
     pub fn malformed(&self) -> DecodeError {
         DecodeError::At { offset_bytes: self.at }
     }
@@ -256,7 +267,7 @@ written_as! {
     Option<Release> as u16: |release| release.map_or(0, Release::number),
         |n| Some((n > 0).then(|| Release::from_number(n)));
     Downgrade as u64: |downgrade| *downgrade as u64,
-        |n| [Downgrade::No, Downgrade::Begun, Downgrade::Written].into_iter().find(|it| *it as u64 == n);
+        |n| [Downgrade::No, Downgrade::Begun, Downgrade::Written].get(n as usize).copied();
     ClusterVersion as (u16, Downgrade): |version| (version.release.number(), version.downgrade),
         |(n, downgrade)| Some(ClusterVersion { release: Release::from_number(n), downgrade });
 }
@@ -307,6 +318,7 @@ strings! {
     Arc<str>: |bytes| std::str::from_utf8(bytes).ok().map(Arc::from);
 }
 
+/// Implements `Field` for protobuf messages.
 #[macro_export]
 macro_rules! messages {
     ($($name:ty),+ $(,)?) => { $(
@@ -332,7 +344,9 @@ messages! {
 impl<T: Field> Field for Vec<T> {
     fn put(&self, out: &mut Vec<u8>) {
         number(out, self.len() as u64);
-        self.iter().for_each(|item| item.put(out));
+        for item in self {
+            item.put(out);
+        }
     }
 
     fn get(from: &mut Reader<'_>) -> Result<Vec<T>, DecodeError> {
@@ -343,7 +357,9 @@ impl<T: Field> Field for Vec<T> {
 impl<T: Field> Field for Option<T> {
     fn put(&self, out: &mut Vec<u8>) {
         self.is_some().put(out);
-        self.iter().for_each(|value| value.put(out));
+        if let Some(value) = self {
+            value.put(out);
+        }
     }
 
     fn get(from: &mut Reader<'_>) -> Result<Option<T>, DecodeError> {
@@ -363,7 +379,8 @@ macro_rules! deletable {
 
             fn get(from: &mut Reader<'_>) -> Result<Option<$name>, DecodeError> {
                 let is_deleted = from.clone().number()? == 0;
-                from.message().map(|record| (!is_deleted).then_some(record))
+                let record = from.message()?;
+                Ok(if is_deleted { None } else { Some(record) })
             }
         }
     )+ };
@@ -384,7 +401,9 @@ impl<T: Field> Field for Arc<T> {
 impl Field for Arc<[u64]> {
     fn put(&self, out: &mut Vec<u8>) {
         number(out, self.len() as u64);
-        self.iter().for_each(|n| number(out, *n));
+        for &n in self.iter() {
+            number(out, n);
+        }
     }
 
     fn get(from: &mut Reader<'_>) -> Result<Arc<[u64]>, DecodeError> {

@@ -1,4 +1,4 @@
-//! Redo records, which form the payload of Raft entries. The format is specified in
+//! Redo records, which form the payload of Raft entries. The format is outlined in
 //! `docs/formats.md`, section "Redo".
 //!
 //! A record holds a request's result rather than the request itself: "at revision 41, key `a` got
@@ -9,13 +9,14 @@ mod chunks;
 mod control;
 mod decode;
 pub mod fields;
+mod list;
 mod standby;
 mod text;
 
-pub use chunks::{CHUNK_BYTES, Chunk, Chunks, Part};
+pub use chunks::{CHUNK_BYTES, Chunk, Chunks};
 pub use control::Control;
-pub use decode::{ChangeRef, DecodeError, RecordRef, WriteRef, Writes, part_in, records_in};
-pub use fields::Reader;
+pub use decode::{ChangeRef, RecordRef, WriteRef, Writes, part_in, records_in};
+pub use fields::{DecodeError, Reader};
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ pub enum Record {
     /// A write transaction: one revision, any number of keys.
     Write {
         at: Position,
-        /// The lease that ends with this write, which deletes its keys (lane 0).
+        /// The lease that this write revokes, by deleting its keys (lane 0).
         ends: Option<LeaseId>,
         /// In sub-revision order.
         writes: Vec<Write>,
@@ -66,6 +67,15 @@ pub enum Record {
     Members(Configuration),
 }
 
+/// A record's place in a large revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part {
+    /// The sub-revision of this part's first write.
+    pub first_sub: u32,
+    /// Whether it completes the revision. A revision without its last part is void.
+    pub is_last: bool,
+}
+
 /// The period in which one member leads all lanes (R6). The default precedes the first epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Epoch {
@@ -74,10 +84,11 @@ pub struct Epoch {
     /// P: the end of the gap-free history that earlier epochs committed. Their later records are
     /// void, and the epoch's own record takes the next position.
     pub resume: Position,
-    /// For each lane, the index of the epoch's first entry.
+    /// For each lane, the index of its barrier: the empty entry with which it starts this epoch.
     pub barriers: Vec<u64>,
 }
 
+/// One version of the cluster's membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
     /// Incremented by each change.
@@ -104,7 +115,7 @@ impl Configuration {
 
     /// Whether the member IDs are non-zero, sorted and unique, and at least one member is a voter.
     pub fn is_valid(&self) -> bool {
-        let votes = |it: &pb::Member| !it.is_learner && !self.joining.contains(&it.id);
+        let votes = |member: &pb::Member| !member.is_learner && !self.joining.contains(&member.id);
         self.members.iter().any(votes)
             && self.members[0].id != 0
             && self.members.is_sorted_by(|a, b| a.id < b.id)
@@ -116,10 +127,12 @@ impl Configuration {
     /// the one that a new member starts with. It never supersedes a membership that has directory
     /// IDs, and is superseded by one even at the same version.
     pub fn replaces(&self, known: &Configuration) -> bool {
-        match (self.incarnation != 0, known.incarnation != 0) {
-            (false, true) => false,
-            (true, false) => self.version >= known.version,
-            _ => self.version > known.version,
+        let has_ids = self.incarnation != 0;
+        let known_has_ids = known.incarnation != 0;
+        if has_ids == known_has_ids {
+            self.version > known.version
+        } else {
+            has_ids && self.version >= known.version
         }
     }
 }
@@ -154,6 +167,7 @@ crate::fields! {
     Epoch { number, resume, barriers }
 }
 
+// Record tags. Those of the control records are in `control.rs`.
 const WRITE: u8 = 1;
 const REVOKE: u8 = 2;
 /// The epoch record of releases before 0.3, which their backups contain.
@@ -161,9 +175,11 @@ const OLD_EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;
-/// Precedes a record, with the [`Position::others`] of its position unless that is 0.
+/// A prefix before a record's tag, followed by the position's count of control records
+/// ([`Position::others`]). Omitted if that count is 0.
 const OTHERS: u8 = 16;
 
+// Tags of the writes within a record.
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
 
@@ -209,7 +225,9 @@ pub fn delete(out: &mut Vec<u8>, key: &[u8]) {
 
 fn writes(out: &mut Vec<u8>, writes: &[Write]) {
     number(out, writes.len() as u64);
-    writes.iter().for_each(|it| write(out, it));
+    for change in writes {
+        write(out, change);
+    }
 }
 
 /// Appends one put or delete of a write record.
@@ -230,7 +248,9 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
     match record {
         Record::Write { at, ends, writes: changes } => {
             begin(out, if ends.is_some() { REVOKE } else { WRITE }, *at);
-            ends.iter().for_each(|lease| lease.put(out));
+            if let Some(lease) = ends {
+                lease.put(out);
+            }
             writes(out, changes);
         }
         Record::Control { at, control } => encode_control(out, *at, control, release),

@@ -59,16 +59,18 @@ fn to_member(source: &SourceRecord) -> pb::Member {
         Progress::Diverged(_) => "diverged",
     };
     let reason = source.reason().unwrap_or_default();
-    let mut peer_ur_ls: Vec<String> = members.iter().map(|it| it.peer_ur_ls.join(" ")).collect();
-    if members.iter().any(|it| it.id != 0) {
-        // 0.4 ignores an entry that has no counterpart in the client URLs.
-        let ids: Vec<String> = members.iter().map(|it| format!("{:x}", it.id)).collect();
+    let mut peer_ur_ls: Vec<String> =
+        members.iter().map(|member| member.peer_ur_ls.join(" ")).collect();
+    if members.iter().any(|member| member.id != 0) {
+        // The IDs go in an extra entry, which 0.4 ignores because it has no
+        // counterpart in the client URLs.
+        let ids: Vec<String> = members.iter().map(|member| format!("{:x}", member.id)).collect();
         peer_ur_ls.push(ids.join(" "));
     }
     pb::Member {
         name: format!("{cluster_id:x} {caught_up_ms} {progress} {reason}"),
         peer_ur_ls,
-        client_ur_ls: members.iter().map(|it| it.client_ur_ls.join(" ")).collect(),
+        client_ur_ls: members.iter().map(|member| member.client_ur_ls.join(" ")).collect(),
         ..pb::Member::default()
     }
 }
@@ -86,16 +88,19 @@ fn from_member(member: &pb::Member) -> Option<SourceRecord> {
     let urls = |urls: &str| urls.split_whitespace().map(str::to_owned).collect();
     let ids = member.peer_ur_ls.get(member.client_ur_ls.len()).map_or("", String::as_str);
     let mut ids = ids.split(' ').map(|id| u64::from_str_radix(id, 16).unwrap_or(0));
-    let of_source = |(peer, client): (&String, &String)| pb::Member {
-        id: ids.next().unwrap_or(0),
-        peer_ur_ls: urls(peer),
-        client_ur_ls: urls(client),
-        ..pb::Member::default()
-    };
+    let mut members = Vec::new();
+    for (peer, client) in member.peer_ur_ls.iter().zip(&member.client_ur_ls) {
+        members.push(pb::Member {
+            id: ids.next().unwrap_or(0),
+            peer_ur_ls: urls(peer),
+            client_ur_ls: urls(client),
+            ..pb::Member::default()
+        });
+    }
     Some(SourceRecord {
         cluster_id: u64::from_str_radix(cluster_id, 16).ok()?,
         caught_up_ms: caught_up_ms.parse().ok()?,
         progress,
-        members: member.peer_ur_ls.iter().zip(&member.client_ur_ls).map(of_source).collect(),
+        members,
     })
 }

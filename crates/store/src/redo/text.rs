@@ -4,11 +4,9 @@
 use std::fmt;
 
 use super::control::show_control;
+use super::list::list;
 use super::{ChangeRef, Configuration, Part, Record, RecordRef};
 use crate::types::{DisplayKey, LeaseId};
-
-/// Longer lists are truncated to this many items.
-const ITEMS_MAX: usize = 8;
 
 /// For example `write at 7+2: put "a" (5 bytes), delete "b"`.
 impl fmt::Display for RecordRef<'_> {
@@ -24,7 +22,7 @@ impl fmt::Display for RecordRef<'_> {
                 if let Some(lease) = ends {
                     write!(out, "revoke lease {:x}, ", lease.0)?;
                 }
-                list(out, *writes, change)
+                list(out, *writes, |out, (key, change)| show_write(out, key, change))
             }
             RecordRef::Other(Record::Control { at, control }) => show_control(out, *at, control),
             RecordRef::Other(Record::Members(configuration)) => show_members(out, configuration),
@@ -35,23 +33,7 @@ impl fmt::Display for RecordRef<'_> {
     }
 }
 
-/// Writes the first items of a list, and the number omitted.
-pub(super) fn list<T>(
-    out: &mut fmt::Formatter<'_>,
-    mut items: impl Iterator<Item = T>,
-    show: impl Fn(&mut fmt::Formatter<'_>, T) -> fmt::Result,
-) -> fmt::Result {
-    for (number, item) in items.by_ref().take(ITEMS_MAX).enumerate() {
-        out.write_str(if number == 0 { "" } else { ", " })?;
-        show(out, item)?;
-    }
-    match items.count() {
-        0 => Ok(()),
-        more => write!(out, " and {more} more"),
-    }
-}
-
-fn change(out: &mut fmt::Formatter<'_>, (key, change): (&[u8], ChangeRef<'_>)) -> fmt::Result {
+fn show_write(out: &mut fmt::Formatter<'_>, key: &[u8], change: ChangeRef<'_>) -> fmt::Result {
     match change {
         ChangeRef::Put { value, lease: LeaseId::NONE, .. } => {
             write!(out, "put {} ({} bytes)", DisplayKey(key), value.len())
@@ -68,10 +50,11 @@ fn show_members(out: &mut fmt::Formatter<'_>, configuration: &Configuration) -> 
     write!(out, "members: version {version}, ")?;
     list(out, members.iter(), |out, member| {
         write!(out, "{:x}", member.id)?;
-        match (member.is_learner, joining.contains(&member.id)) {
-            (true, _) => out.write_str(" (learner)"),
-            (false, true) => out.write_str(" (joining)"),
-            (false, false) => Ok(()),
+        if member.is_learner {
+            out.write_str(" (learner)")?;
+        } else if joining.contains(&member.id) {
+            out.write_str(" (joining)")?;
         }
+        Ok(())
     })
 }

@@ -20,14 +20,16 @@ pub struct MeterTable(Mutex<BTreeMap<Bytes, Weak<Meters>>>);
 impl MeterTable {
     pub fn of(&self, subject: &[u8]) -> Arc<Meters> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.get(subject).and_then(Weak::upgrade).unwrap_or_else(|| {
-            if all.len().is_power_of_two() {
-                all.retain(|_, meters| meters.strong_count() > 0);
-            }
-            let meters = Arc::default();
-            all.insert(Bytes::copy_from_slice(subject), Arc::downgrade(&meters));
-            meters
-        })
+        if let Some(meters) = all.get(subject).and_then(Weak::upgrade) {
+            return meters;
+        }
+        // Remove unused entries only occasionally, to amortize the cost.
+        if all.len().is_power_of_two() {
+            all.retain(|_, meters| meters.strong_count() > 0);
+        }
+        let meters = Arc::default();
+        all.insert(Bytes::copy_from_slice(subject), Arc::downgrade(&meters));
+        meters
     }
 }
 
@@ -48,10 +50,13 @@ impl Index<Kind> for Meters {
 pub struct Meter {
     used: AtomicI64,
     rejected: AtomicI64,
-    /// For a rate: the time at which all use so far would have ended at exactly that rate.
+    /// For a rate: the time by which the permitted rate will have paid off all use so far. A
+    /// request waits until this is at most `BURST_NS` in the future.
     due_ns: AtomicU64,
-    /// For a prefix: how many shards are counting their part again, and `used` before they began.
+    /// For a prefix: how many shards are counting their keys again.
     recounts: AtomicI64,
+    /// The use when the latest recount began. `used()` returns at least this during a recount,
+    /// because the count is then incomplete.
     before_recount: AtomicI64,
 }
 
@@ -90,7 +95,10 @@ impl Meter {
         let cost_ns = amount.saturating_mul(1_000_000_000).checked_div(per_second as u64)?;
         let wait_ns = |due_ns: u64| due_ns.saturating_sub(now_ns + BURST_NS);
         let charge = |due_ns| {
-            (wait_ns(due_ns) <= wait_ns_max).then(|| due_ns.max(now_ns).saturating_add(cost_ns))
+            if wait_ns(due_ns) > wait_ns_max {
+                return None;
+            }
+            Some(due_ns.max(now_ns).saturating_add(cost_ns))
         };
         let due_ns = self.due_ns.fetch_update(Relaxed, Relaxed, charge).ok()?;
         self.add(amount as i64);
@@ -102,7 +110,7 @@ impl Meter {
         self.due_ns.load(Relaxed).saturating_sub(now_ns + BURST_NS)
     }
 
-    /// Forgets the use of a rate so far, which a new limit must not judge by the old one.
+    /// Clears the backlog of a rate, so that use under the old limit causes no wait under a new one.
     pub fn reset_rate(&self) {
         self.due_ns.store(0, Relaxed);
     }
@@ -134,10 +142,16 @@ impl WatcherQuota {
     /// Fails with the error message if the user is at the limit.
     pub fn take(&self) -> Result<WatcherSlot, String> {
         let meter = &self.meters[Kind::Watchers];
-        let (others, slot) = (meter.used.fetch_add(1, Relaxed), WatcherSlot(self.meters.clone()));
-        let Some(max) = self.max.filter(|max| others >= *max) else { return Ok(slot) };
-        meter.count_rejection();
-        Err(rejection(Kind::Watchers, self.user.as_bytes(), max))
+        let others = meter.used.fetch_add(1, Relaxed);
+        // On rejection, dropping the slot undoes the increment.
+        let slot = WatcherSlot(self.meters.clone());
+        if let Some(max) = self.max
+            && others >= max
+        {
+            meter.count_rejection();
+            return Err(rejection(Kind::Watchers, self.user.as_bytes(), max));
+        }
+        Ok(slot)
     }
 }
 

@@ -34,8 +34,10 @@ pub const PREFIX_KINDS: [Kind; 2] = [Kind::Bytes, Kind::Keys];
 /// user has this name.
 pub const DEFAULT_USER: &[u8] = b"";
 
-/// The memory of a subject's entry without its name, and about how many it has outside the shards.
+/// The memory of a subject's entry without its name.
 const SUBJECT_BYTES: usize = 256;
+
+/// About how many copies of a subject's entry a member holds outside the shards.
 const SUBJECT_COPIES: usize = 4;
 
 /// A subject's limits, indexed by [`Kind`].
@@ -43,28 +45,42 @@ type Maxima = [Option<i64>; KINDS.len()];
 
 /// A kind's name in flags, errors and metrics.
 pub fn name(kind: Kind) -> &'static str {
-    ["requests", "write-bytes", "watchers", "leases", "bytes", "keys"][kind as usize]
+    match kind {
+        Kind::Requests => "requests",
+        Kind::WriteBytes => "write-bytes",
+        Kind::Watchers => "watchers",
+        Kind::Leases => "leases",
+        Kind::Bytes => "bytes",
+        Kind::Keys => "keys",
+    }
 }
 
 /// The error message for a request that exceeds a limit.
 pub fn rejection(kind: Kind, subject: &[u8], max: i64) -> String {
-    let of = if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" };
+    let scope = if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" };
     let unit = if matches!(kind, Kind::Requests | Kind::WriteBytes) { "/s" } else { "" };
-    format!("limit exceeded: {} of {of} \"{}\" is {max}{unit}", name(kind), subject.escape_ascii())
+    format!(
+        "limit exceeded: {} of {scope} \"{}\" is {max}{unit}",
+        name(kind),
+        subject.escape_ascii()
+    )
 }
 
 /// All limits by subject, which is a user name or a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table(BTreeMap<Bytes, Maxima>);
+pub struct Table {
+    /// Every entry has at least one limit.
+    by_subject: BTreeMap<Bytes, Maxima>,
+}
 
 impl Table {
     /// Sets each limit, or removes it if its maximum is negative.
     pub fn apply(&mut self, limits: &[Limit]) {
         for limit in limits {
-            let maxima = self.0.entry(Bytes::copy_from_slice(&limit.subject)).or_default();
-            maxima[limit.kind() as usize] = Some(limit.max).filter(|max| *max >= 0);
+            let maxima = self.by_subject.entry(Bytes::copy_from_slice(&limit.subject)).or_default();
+            maxima[limit.kind() as usize] = if limit.max >= 0 { Some(limit.max) } else { None };
             if *maxima == Maxima::default() {
-                self.0.remove(&limit.subject);
+                self.by_subject.remove(&limit.subject);
             }
         }
     }
@@ -73,7 +89,7 @@ impl Table {
     /// counts the keys of every limited prefix.
     pub fn memory_bytes(&self, shards: usize) -> usize {
         let mut bytes = 0;
-        for (subject, maxima) in &self.0 {
+        for (subject, maxima) in &self.by_subject {
             let is_prefix = PREFIX_KINDS.iter().any(|kind| maxima[*kind as usize].is_some());
             let copies = SUBJECT_COPIES + if is_prefix { shards } else { 0 };
             bytes += copies * (SUBJECT_BYTES + subject.len());
@@ -83,51 +99,64 @@ impl Table {
 
     /// The limits of the [`DEFAULT_USER`], if it has any.
     fn defaults(&self) -> Option<Maxima> {
-        let mut maxima = *self.0.get(DEFAULT_USER)?;
-        PREFIX_KINDS.iter().for_each(|kind| maxima[*kind as usize] = None);
-        Some(maxima).filter(|it| *it != Maxima::default())
+        let mut maxima = *self.by_subject.get(DEFAULT_USER)?;
+        for kind in PREFIX_KINDS {
+            maxima[kind as usize] = None;
+        }
+        if maxima == Maxima::default() { None } else { Some(maxima) }
     }
 
     pub fn has_defaults(&self) -> bool {
         self.defaults().is_some()
     }
 
-    /// The changes that turn this table into one with exactly `limits`. Empty if it is that already.
+    /// The changes that turn this table into one with exactly `limits`. Empty if nothing differs.
     pub fn changes_to(&self, limits: &[Limit]) -> Vec<Limit> {
         let mut wanted = Table::default();
         wanted.apply(limits);
         if wanted == *self {
             return Vec::new();
         }
-        let removals = self.limits().into_iter().map(|limit| Limit { max: -1, ..limit });
-        let is_gone = |limit: &Limit| {
-            wanted.0.get(&limit.subject).is_none_or(|it| it[limit.kind() as usize].is_none())
-        };
-        removals.filter(is_gone).chain(wanted.limits()).collect()
+        let mut changes = Vec::new();
+        for limit in self.limits() {
+            let maxima = wanted.by_subject.get(&limit.subject).copied().unwrap_or_default();
+            if maxima[limit.kind() as usize].is_none() {
+                changes.push(Limit { max: -1, ..limit });
+            }
+        }
+        changes.extend(wanted.limits());
+        changes
     }
 
     /// The changes that turn an empty table into this one, sorted by subject and kind.
     pub fn limits(&self) -> Vec<Limit> {
-        let of_subject = |(subject, maxima): (&Bytes, &Maxima)| {
-            let limit = |kind: Kind| {
-                let (subject, max) = (subject.clone(), maxima[kind as usize]?);
-                Some(Limit { kind: kind.into(), subject, max, ..Limit::default() })
-            };
-            KINDS.map(limit)
-        };
-        self.0.iter().flat_map(of_subject).flatten().collect()
+        let mut limits = Vec::new();
+        for (subject, maxima) in &self.by_subject {
+            for kind in KINDS {
+                let Some(max) = maxima[kind as usize] else { continue };
+                limits.push(Limit {
+                    kind: kind.into(),
+                    subject: subject.clone(),
+                    max,
+                    ..Limit::default()
+                });
+            }
+        }
+        limits
     }
 }
 
 /// The limits of a [`Table`] with their meters.
 #[derive(Debug, Default)]
-pub struct Tenants(BTreeMap<Bytes, Tenant>);
+pub struct Tenants {
+    by_subject: BTreeMap<Bytes, Tenant>,
+}
 
 /// A user or prefix that has limits.
 #[derive(Clone, Debug)]
 pub struct Tenant {
     maxima: Maxima,
-    /// Those of the [`DEFAULT_USER`], if they apply.
+    /// The limits of the [`DEFAULT_USER`], if they apply.
     defaults: Maxima,
     pub meters: Arc<Meters>,
 }
@@ -143,7 +172,7 @@ impl Tenant {
 }
 
 impl Tenants {
-    /// `users` are the names of those to whom default limits apply.
+    /// Attaches meters to the limits in `table`. Default limits apply to the user names in `users`.
     pub fn new<'a>(
         table: &Table,
         meters: &MeterTable,
@@ -154,36 +183,41 @@ impl Tenants {
             defaults: Maxima::default(),
             meters: meters.of(subject),
         };
-        let mut all: BTreeMap<_, _> =
-            table.0.iter().map(|(subject, own)| (subject.clone(), tenant(subject, *own))).collect();
+        let mut all: BTreeMap<_, _> = table
+            .by_subject
+            .iter()
+            .map(|(subject, own)| (subject.clone(), tenant(subject, *own)))
+            .collect();
         if let Some(defaults) = table.defaults() {
             for user in users {
                 let entry = all.entry(user.clone());
                 entry.or_insert_with(|| tenant(user, Maxima::default())).defaults = defaults;
             }
         }
-        Tenants(all)
+        Tenants { by_subject: all }
     }
 
-    /// The tenants that are subject to the limit of this kind that `subject` has.
+    /// The tenants to which `subject`'s limit of this kind applies: the subject itself, or for a
+    /// default limit, all users who inherit it.
     pub fn bound_by(&self, subject: &[u8], kind: Kind) -> Vec<&Tenant> {
         if subject != DEFAULT_USER || PREFIX_KINDS.contains(&kind) {
             return self.get(subject).into_iter().collect();
         }
-        let inherits = |it: &&Tenant| it.maxima[kind as usize].is_none() && it.max(kind).is_some();
-        self.0.values().filter(inherits).collect()
+        let inherits =
+            |tenant: &&Tenant| tenant.maxima[kind as usize].is_none() && tenant.max(kind).is_some();
+        self.by_subject.values().filter(inherits).collect()
     }
 
     pub fn get(&self, subject: &[u8]) -> Option<&Tenant> {
-        self.0.get(subject)
+        self.by_subject.get(subject)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Tenant)> {
-        self.0.iter()
+        self.by_subject.iter()
     }
 
     pub fn prefixes(&self) -> impl Iterator<Item = (&Bytes, &Tenant)> {
-        self.0.iter().filter(|(_, tenant)| tenant.is_prefix())
+        self.by_subject.iter().filter(|(_, tenant)| tenant.is_prefix())
     }
 
     /// The prefix that a [`TxnError::PrefixFull`](crate::txn::TxnError::PrefixFull) refers to.
@@ -194,17 +228,26 @@ impl Tenants {
     /// All limits with their use and rejections on this member, sorted by subject and kind. A default
     /// limit has the highest use among its users, and the sum of their rejections.
     pub fn report(&self) -> Vec<Limit> {
-        let of_subject = |(subject, tenant): (&Bytes, &Tenant)| {
-            KINDS.map(|kind| {
-                let max = tenant.maxima[kind as usize]?;
-                let meters = self.bound_by(subject, kind).into_iter().map(|it| &it.meters[kind]);
-                let (used, rejected) = meters.fold((0, 0), |(used, rejected), meter| {
-                    (meter.used().max(used), rejected + meter.rejected())
+        let mut limits = Vec::new();
+        for (subject, tenant) in &self.by_subject {
+            for kind in KINDS {
+                let Some(max) = tenant.maxima[kind as usize] else { continue };
+                let mut used = 0;
+                let mut rejected = 0;
+                for bound in self.bound_by(subject, kind) {
+                    used = used.max(bound.meters[kind].used());
+                    rejected += bound.meters[kind].rejected();
+                }
+                limits.push(Limit {
+                    kind: kind.into(),
+                    subject: subject.clone(),
+                    max,
+                    used,
+                    rejected,
                 });
-                Some(Limit { kind: kind.into(), subject: subject.clone(), max, used, rejected })
-            })
-        };
-        self.0.iter().flat_map(of_subject).flatten().collect()
+            }
+        }
+        limits
     }
 }
 
@@ -213,6 +256,7 @@ pub(crate) fn prefixes_of<'a, T>(
     entries: &'a BTreeMap<Bytes, T>,
     key: &[u8],
 ) -> impl Iterator<Item = (&'a Bytes, &'a T)> {
+    // The greatest length that the next prefix can have, or `None` after the empty prefix.
     let mut longest = Some(key.len());
     std::iter::from_fn(move || {
         loop {
@@ -224,6 +268,7 @@ pub(crate) fn prefixes_of<'a, T>(
                 longest = shared.checked_sub(1);
                 return Some((found, entry));
             }
+            // A prefix longer than the shared bytes would sort between `found` and `probe`.
             longest = Some(shared);
         }
     })

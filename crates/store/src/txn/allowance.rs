@@ -9,22 +9,12 @@
 //! member   reserves 128 KiB  ─▶ txn, 128 KiB      ─▶ shard   executes it
 //! ```
 
-use cored_proto::etcdserverpb as pb;
+use super::RESPONSE_BYTES_MAX;
 
-use super::{RESPONSE_BYTES_MAX, cost};
-use crate::limits::Limits;
-
-/// The keys that a small transaction may visit for each unit of its [work](cost::txn_work). A scan
-/// in any other transaction may visit as many per unit in one turn.
-const KEYS_PER_WORK: usize = 512;
-
-/// A retry allows this many times the rows, and at least [`RETRY_BYTES_MIN`]. A request is thus
-/// evaluated at most four times.
+/// A retry allows this many times the bytes of rows, and at least [`RETRY_BYTES_MIN`]. A request is
+/// thus evaluated at most four times.
 const RETRY_FACTOR: usize = 16;
 const RETRY_BYTES_MIN: usize = 128 << 10;
-
-/// A cross-shard transaction gathers more rows than it returns, up to this factor.
-const GATHERED_FACTOR: usize = 4;
 
 /// The limits of one attempt to evaluate a write. The default sets none beyond those of all writes.
 ///
@@ -44,11 +34,13 @@ impl Allowance {
 
     const SMALL: u8 = 0x20;
 
-    /// Allows at least `rows_bytes`, up to [`RESPONSE_BYTES_MAX`].
+    /// Allows `rows_bytes` rounded up to a power of two, up to [`RESPONSE_BYTES_MAX`]. The minimum
+    /// is 2, because the exponent 0 means no limit.
     pub fn of(rows_bytes: usize) -> Allowance {
         Allowance(rows_bytes.clamp(2, RESPONSE_BYTES_MAX).next_power_of_two().ilog2() as u8)
     }
 
+    /// Like [`Allowance::of`], but also limits the keys that the request's scans may visit.
     pub fn small(rows_bytes: usize) -> Allowance {
         Allowance(Allowance::of(rows_bytes).0 | Allowance::SMALL)
     }
@@ -74,7 +66,7 @@ impl Allowance {
         }
     }
 
-    /// Whether it can reject a request that [`Allowance::NONE`] would not.
+    /// Whether this allowance can reject a request that [`Allowance::NONE`] would not.
     pub fn is_limited(self) -> bool {
         self.is_small() || self.rows_bytes() < RESPONSE_BYTES_MAX
     }
@@ -87,19 +79,5 @@ impl Allowance {
     /// The allowance for the retry of a request that has exceeded this one.
     pub fn larger(self) -> Allowance {
         Allowance::of(RETRY_BYTES_MIN.max(RETRY_FACTOR * self.rows_bytes()))
-    }
-
-    /// The most keys that `txn` may visit.
-    pub(super) fn work_keys(self, txn: &pb::TxnRequest) -> usize {
-        if self.is_small() { KEYS_PER_WORK * cost::txn_work(txn, self) } else { usize::MAX }
-    }
-
-    /// The limits within which `txn` gathers rows from several shards.
-    pub fn restrict(self, txn: &pb::TxnRequest, mut limits: Limits) -> Limits {
-        if self.is_limited() {
-            limits.txn_work_keys = limits.txn_work_keys.min(self.work_keys(txn));
-            limits.txn_read_bytes = limits.txn_read_bytes.min(GATHERED_FACTOR * self.rows_bytes());
-        }
-        limits
     }
 }

@@ -1,14 +1,16 @@
 //! Evaluates a transaction's compares row by row, so that the rows can come from one shard, from
 //! several shards in sequence, or in slices. A compare's result so far is its *verdict*.
 
+use std::cell::LazyCell;
 use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use cored_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-use super::Plan;
+use super::{Plan, State};
 use crate::mvcc::VersionRef;
+use crate::types::KeyRange;
 use crate::work::Meter;
 
 /// A compare's result over the rows seen so far.
@@ -35,7 +37,9 @@ impl Verdict {
         row: &VersionRef<'_>,
         meter: &Meter,
     ) -> bool {
-        meter.bytes(if reads_value(compare) { row.value.len() } else { 0 });
+        if reads_value(compare) {
+            meter.bytes(row.value.len());
+        }
         self.add(compare, row)
     }
 
@@ -67,7 +71,32 @@ impl Verdicts {
     }
 }
 
-/// Whether the rows of a compare must be loaded.
+/// Evaluates a compare on a state that has all of its keys.
+pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) -> bool {
+    let mut verdict = Verdict::default();
+    let range = LazyCell::new(|| KeyRange::from_request(&compare.key, &compare.range_end));
+    let mut has_missed = false;
+    let mut add = |row| {
+        let loaded = if reads_value(compare) { state.load(row) } else { Some(row) };
+        let Some(loaded) = loaded else {
+            has_missed = true;
+            return meter.bytes(row.value.len());
+        };
+        verdict.add_metered(compare, &loaded, meter)
+    };
+    if !compare.range_end.is_empty() {
+        state.scan(&range, None, meter, &mut add);
+    } else if let Some(row) = state.get(&compare.key)
+        && !meter.is_exhausted()
+    {
+        add(row);
+    }
+    // A missing value causes a retry anyway. Treating the compare as satisfied lets the later
+    // compares request their values in the same attempt.
+    has_missed || verdict.holds(compare)
+}
+
+/// Whether a compare needs the values of its rows, which must then be loaded.
 pub(super) fn reads_value(compare: &pb::Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }

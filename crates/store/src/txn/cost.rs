@@ -5,12 +5,15 @@ use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
 use super::Allowance;
+use crate::limits::Limits;
 
 /// Quota overhead per key, excluding key and value bytes.
 const KEY_BYTES: u64 = 256;
 
+/// Quota cost of a lease.
 pub const LEASE_BYTES: u64 = 64;
 
+/// Quota cost of a put, in bytes.
 pub fn put(put: &pb::PutRequest) -> u64 {
     KEY_BYTES + put_bytes(put)
 }
@@ -18,7 +21,7 @@ pub fn put(put: &pb::PutRequest) -> u64 {
 /// Quota cost of a transaction, in bytes: the sum of all puts, nested ones included, on its more
 /// expensive branch.
 pub fn txn(txn: &pb::TxnRequest) -> u64 {
-    sum_of_puts(txn, put)
+    sum_put_costs(txn, put)
 }
 
 /// Like [`put`] and [`txn`], but only the bytes of keys and values.
@@ -27,22 +30,23 @@ pub fn put_bytes(put: &pb::PutRequest) -> u64 {
 }
 
 pub fn txn_bytes(txn: &pb::TxnRequest) -> u64 {
-    sum_of_puts(txn, put_bytes)
+    sum_put_costs(txn, put_bytes)
 }
 
-fn sum_of_puts(txn: &pb::TxnRequest, of_put: fn(&pb::PutRequest) -> u64) -> u64 {
+fn sum_put_costs(txn: &pb::TxnRequest, put_cost: fn(&pb::PutRequest) -> u64) -> u64 {
     let cost = |op: &pb::RequestOp| match &op.request {
-        Some(Request::RequestPut(nested)) => of_put(nested),
-        Some(Request::RequestTxn(nested)) => sum_of_puts(nested, of_put),
+        Some(Request::RequestPut(nested)) => put_cost(nested),
+        Some(Request::RequestTxn(nested)) => sum_put_costs(nested, put_cost),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => 0,
     };
     u64::max(txn.success.iter().map(cost).sum(), txn.failure.iter().map(cost).sum())
 }
 
-/// A scan of one step counts as the work of this many small requests.
+/// The estimated work of scanning a range for one turn. In this file, the unit of *work* is one
+/// small single-key request, not one visited key as in the module `work`.
 pub const SCAN_WORK: usize = 64;
 
-/// The work of a put for the core and the disk, in small requests.
+/// The work of a put for the core and the disk: one unit, plus one per 4 KiB stored.
 pub fn put_work(put: &pb::PutRequest) -> usize {
     let kept_bytes = if put.ignore_value { KEPT_VALUE_BYTES } else { 0 };
     1 + (put_bytes(put) as usize + kept_bytes) / 4096
@@ -54,8 +58,8 @@ pub fn scan_work(range_end: &[u8]) -> usize {
 }
 
 /// The work of the compares or of the larger branch, whichever is more: a compare usually visits the
-/// key that an operation then finds in the cache. A small `allowance` keeps the scans short, so each
-/// counts as one key. It does not limit deletions.
+/// key that an operation then finds in the cache. A small `allowance` keeps the scans short, so
+/// each counts as one unit. It does not limit range deletions, which count in full.
 pub fn txn_work(txn: &pb::TxnRequest, allowance: Allowance) -> usize {
     let read_work = |range_end: &[u8]| if allowance.is_small() { 1 } else { scan_work(range_end) };
     let work = |op: &pb::RequestOp| match &op.request {
@@ -69,6 +73,30 @@ pub fn txn_work(txn: &pb::TxnRequest, allowance: Allowance) -> usize {
     let success: usize = txn.success.iter().map(work).sum();
     let failure: usize = txn.failure.iter().map(work).sum();
     compares.max(success).max(failure).max(1)
+}
+
+/// The keys that a transaction with a small allowance may visit for each unit of its
+/// [work](txn_work). `SCAN_WORK * KEYS_PER_WORK` equals the server's `Limits::turn_work_keys`, so
+/// other scans are charged at the same rate.
+const KEYS_PER_WORK: usize = 512;
+
+/// A cross-shard transaction gathers more rows than it returns, up to this factor.
+const GATHERED_FACTOR: usize = 4;
+
+impl Allowance {
+    /// The most keys that `txn` may visit.
+    pub(super) fn work_keys(self, txn: &pb::TxnRequest) -> usize {
+        if self.is_small() { KEYS_PER_WORK * txn_work(txn, self) } else { usize::MAX }
+    }
+
+    /// The limits within which `txn` gathers rows from several shards.
+    pub fn restrict(self, txn: &pb::TxnRequest, mut limits: Limits) -> Limits {
+        if self.is_limited() {
+            limits.txn_work_keys = limits.txn_work_keys.min(self.work_keys(txn));
+            limits.txn_read_bytes = limits.txn_read_bytes.min(GATHERED_FACTOR * self.rows_bytes());
+        }
+        limits
+    }
 }
 
 /// The puts of a transaction that keep their value, in both branches.
@@ -87,7 +115,7 @@ pub fn kept_puts(txn: &pb::TxnRequest) -> Vec<&pb::PutRequest> {
 /// Assumed size of a value that `ignore_value` keeps, before its shard has been asked.
 pub const KEPT_VALUE_BYTES: usize = 128 << 10;
 
-/// A write without an allowance is assumed to keep at most this many such values.
+/// A write without an allowance is assumed to keep at most this many values with `ignore_value`.
 const KEPT_VALUES_MAX: usize = 16;
 
 /// Assumed size of a row whose value is unknown. Few values are larger.
@@ -114,10 +142,11 @@ const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// The memory to reserve for a write request of this size until its response is sent.
 pub fn write_reservation(request_bytes: usize) -> usize {
-    match request_bytes {
-        ..=SHORT_BYTES => 0,
-        large => (WEIGHT * large).min(WEIGHTED_BYTES_MAX).max(large).min(WRITTEN_BYTES_MAX),
+    if request_bytes <= SHORT_BYTES {
+        return 0;
     }
+    let weighted_bytes = (WEIGHT * request_bytes).min(WEIGHTED_BYTES_MAX);
+    weighted_bytes.max(request_bytes).min(WRITTEN_BYTES_MAX)
 }
 
 /// The bytes of the values that `puts` with `ignore_value` store again. An allowance bounds them;
@@ -129,15 +158,19 @@ pub fn kept_bytes(puts: usize, allowance: Allowance) -> usize {
     allowance.rows_bytes()
 }
 
+/// Estimated memory for a put's response, in bytes.
 pub fn put_response(put: &pb::PutRequest) -> usize {
     if put.prev_kv { UNKNOWN_ROW_BYTES } else { 0 }
 }
 
+/// Estimated memory for a deletion's response, in bytes.
 pub fn delete_response(delete: &pb::DeleteRangeRequest) -> usize {
-    match delete.prev_kv {
-        true if delete.range_end.is_empty() => UNKNOWN_ROW_BYTES,
-        true => RANGE_BYTES,
-        false => 0,
+    if !delete.prev_kv {
+        0
+    } else if delete.range_end.is_empty() {
+        UNKNOWN_ROW_BYTES
+    } else {
+        RANGE_BYTES
     }
 }
 
@@ -169,11 +202,11 @@ pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
 /// etcd also serves a transaction without operations locally, but cored does not: clients use such
 /// transactions to check that they still hold a lock, and a local result can be stale.
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
-    let mut ops = txn.success.iter().chain(&txn.failure).peekable();
-    ops.peek().is_some()
-        && ops.all(
-            |op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable),
-        )
+    if txn.success.is_empty() && txn.failure.is_empty() {
+        return false;
+    }
+    let mut ops = txn.success.iter().chain(&txn.failure);
+    ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
 #[cfg(test)]

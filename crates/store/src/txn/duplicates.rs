@@ -9,12 +9,18 @@ use super::write_set::{Cells, WriteSet};
 /// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
 /// branches of a nested transaction may write the same key.
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
-    let all = std::cell::LazyCell::new(|| WriteSet::for_txn(txn));
-    [&txn.success, &txn.failure].into_iter().any(|ops| match &ops[..] {
-        [] => false,
-        [only] if !matches!(only.request, Some(Request::RequestTxn(_))) => false,
-        ops => writes_of(ops, &all).is_none(),
-    })
+    let write_set = std::cell::LazyCell::new(|| WriteSet::for_txn(txn));
+    for branch in [&txn.success, &txn.failure] {
+        let may_write_twice = match &branch[..] {
+            [] => false,
+            [only] => matches!(only.request, Some(Request::RequestTxn(_))),
+            _ => true,
+        };
+        if may_write_twice && writes_of(branch, &write_set).is_none() {
+            return true;
+        }
+    }
+    false
 }
 
 /// The keys that a branch writes.
@@ -25,7 +31,7 @@ struct BranchWrites {
 }
 
 /// `None` if `ops` have duplicates. Deletions, nested transactions and puts are added in etcd's
-/// order, which decides which duplicates it overlooks.
+/// order, which decides which duplicates etcd overlooks.
 fn writes_of(ops: &[pb::RequestOp], keys: &WriteSet) -> Option<BranchWrites> {
     let mut all = BranchWrites::default();
     for op in ops {
@@ -37,16 +43,16 @@ fn writes_of(ops: &[pb::RequestOp], keys: &WriteSet) -> Option<BranchWrites> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            let mut then = writes_of(&nested.success, keys)?;
-            let other = writes_of(&nested.failure, keys)?;
+            let mut success = writes_of(&nested.success, keys)?;
+            let failure = writes_of(&nested.failure, keys)?;
             // Both branches may write the same key, since only one runs.
-            then.puts.join(other.puts);
-            if then.puts.intersects(&all.puts) || then.puts.intersects(&all.deletes) {
+            success.puts.join(failure.puts);
+            if success.puts.intersects(&all.puts) || success.puts.intersects(&all.deletes) {
                 return None;
             }
-            all.puts.join(then.puts);
-            all.deletes.join(then.deletes);
-            all.deletes.join(other.deletes);
+            all.puts.join(success.puts);
+            all.deletes.join(success.deletes);
+            all.deletes.join(failure.deletes);
         }
     }
     for op in ops {

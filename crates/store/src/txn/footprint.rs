@@ -3,6 +3,7 @@
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
+use super::range_request::{keys_of, revision_of};
 use crate::types::{KeyRange, LeaseId, Revision};
 
 /// The key ranges and leases used by all compares and branches. To run the transaction, either one
@@ -11,7 +12,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 pub struct Footprint {
     /// Sorted, disjoint and not empty, so that no key is latched or verified twice.
     pub ranges: Vec<KeyRange>,
-    /// The old revisions at which some of them are read.
+    /// The old revisions at which some of the ranges are read.
     pub revisions: Vec<Revision>,
     /// Leases referenced by puts.
     pub leases: Vec<LeaseId>,
@@ -29,7 +30,7 @@ pub fn sole_key(txn: &pb::TxnRequest) -> Option<&[u8]> {
     });
     let mut keys = compared.chain(used);
     let first = keys.next()??;
-    keys.all(|key| key == Some(first)).then_some(first)
+    if keys.all(|key| key == Some(first)) { Some(first) } else { None }
 }
 
 /// The leases of the puts in all branches.
@@ -55,6 +56,7 @@ impl Footprint {
         footprint.add(txn);
         footprint.ranges.retain(|range| !range.is_empty());
         footprint.ranges.sort_by(|a, b| a.start.cmp(&b.start));
+        // Merge in place: a range that overlaps or touches the last one extends it, and is removed.
         footprint.ranges.dedup_by(|next, last| {
             let Some(end) = &last.end else { return true };
             let touches = next.start <= *end;
@@ -67,14 +69,18 @@ impl Footprint {
     }
 
     fn add(&mut self, txn: &pb::TxnRequest) {
-        let compared = txn.compare.iter().map(|it| KeyRange::from_request(&it.key, &it.range_end));
+        let compared = txn
+            .compare
+            .iter()
+            .map(|compare| KeyRange::from_request(&compare.key, &compare.range_end));
         self.ranges.extend(compared);
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(Request::RequestRange(range)) => {
-                    let (keys, at) = super::read_by(range);
-                    self.ranges.push(keys);
-                    self.revisions.extend(at);
+                    self.ranges.push(keys_of(range));
+                    if let Some(revision) = revision_of(range) {
+                        self.revisions.push(revision);
+                    }
                 }
                 Some(Request::RequestPut(put)) => self.ranges.push(KeyRange::single(&put.key)),
                 Some(Request::RequestDeleteRange(delete)) => {
@@ -85,4 +91,15 @@ impl Footprint {
             }
         }
     }
+}
+
+/// The intersection of `range` with `owned`, which must be sorted and disjoint. O(log owned +
+/// parts).
+pub(super) fn within<'a>(
+    range: &'a KeyRange,
+    owned: &'a [KeyRange],
+) -> impl Iterator<Item = KeyRange> + 'a {
+    let is_before = |part: &KeyRange| part.end.as_ref().is_some_and(|end| *end <= range.start);
+    let first = owned.partition_point(is_before);
+    owned[first..].iter().map_while(|part| part.intersect(range))
 }

@@ -28,6 +28,21 @@ pub struct OwnedRow {
     pub lease: LeaseId,
 }
 
+impl OwnedRow {
+    pub(super) fn to_version<'a>(&'a self, key: &'a [u8]) -> VersionRef<'a> {
+        VersionRef {
+            key,
+            value: Value::Loaded(&self.value),
+            create: self.create,
+            modified: self.modified,
+            // Transactions do not use the sub-revision.
+            sub: 0,
+            version: self.version,
+            lease: self.lease,
+        }
+    }
+}
+
 /// What a transaction has read from its shards.
 #[derive(Clone, Debug, Default)]
 pub struct GatheredState {
@@ -41,13 +56,15 @@ pub struct GatheredState {
     /// For each delete operation, in execution order: the tombstones for its keys in
     /// `listed_ranges`, in key order. No earlier operation writes a key in a chunk's span.
     pub listed: VecDeque<Vec<Chunk>>,
-    /// Disjoint ranges that are deleted without reading their rows, from start to end.
+    /// Disjoint ranges that are deleted without reading their rows. Maps each start to its end
+    /// (`None` if unbounded).
     pub listed_ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     pub leases: BTreeSet<LeaseId>,
     pub compacted: Revision,
     /// The latest revision that a client can have seen.
     pub current: Revision,
-    /// The highest revision applied in the shards that were read. It is the response's gate (R1).
+    /// The highest revision applied in the shards that were read. The response waits until the
+    /// watermark reaches it, so that the client sees nothing that may still be lost (R1).
     pub highest: Revision,
     /// The transaction's writes, in sub-revision order.
     pub writes: Chunks,
@@ -56,7 +73,8 @@ pub struct GatheredState {
 }
 
 impl GatheredState {
-    /// Adds a range's rows. Some may already be present, with or without values.
+    /// Adds a range's rows. If two operations have read the same row, the copy with a value is
+    /// kept.
     pub(super) fn add(&mut self, at: Option<Revision>, added: Vec<(Bytes, OwnedRow)>) {
         let rows = match at {
             None => &mut self.latest,
@@ -94,21 +112,8 @@ impl GatheredState {
     ) -> impl Iterator<Item = (&Bytes, &OwnedRow)> {
         let bounds = range.bounds();
         // `BTreeMap::range` panics on an inverted range.
-        let rows = self.rows(at).filter(|_| !range.is_empty());
+        let rows = if range.is_empty() { None } else { self.rows(at) };
         rows.into_iter().flat_map(move |rows| rows.range::<[u8], _>(bounds))
-    }
-}
-
-pub(super) fn version<'a>((key, row): (&'a Bytes, &'a OwnedRow)) -> VersionRef<'a> {
-    VersionRef {
-        key,
-        value: Value::Loaded(&row.value),
-        create: row.create,
-        modified: row.modified,
-        // Transactions do not use the sub-revision.
-        sub: 0,
-        version: row.version,
-        lease: row.lease,
     }
 }
 
@@ -118,7 +123,7 @@ impl State for GatheredState {
     }
 
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>> {
-        self.latest.get_key_value(key).map(version)
+        self.latest.get_key_value(key).map(|(key, row)| row.to_version(key))
     }
 
     fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
@@ -132,8 +137,9 @@ impl State for GatheredState {
         meter: &Meter,
         visit: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) {
-        for row in self.within(range, at).map(version) {
-            if !(meter.keys(1) && meter.bytes(row.key.len()) && visit(row)) {
+        for row in self.within(range, at).map(|(key, row)| row.to_version(key)) {
+            let is_within_budget = meter.keys(1) && meter.bytes(row.key.len());
+            if !is_within_budget || !visit(row) {
                 return;
             }
         }
@@ -171,31 +177,32 @@ impl State for GatheredState {
         self.latest.insert(key, OwnedRow { value, create, modified: at, version, lease });
     }
 
-    fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
+    fn delete(&mut self, take_revision: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
         let keys: Vec<Bytes> = self.within(range, None).map(|(key, _)| key.clone()).collect();
         let mut listed = self.listed.pop_front().unwrap_or_default().into_iter().peekable();
         let mut deleted = 0;
-        // Merge rows and chunks in key order. `None` sorts after all keys.
-        for key in keys.into_iter().map(Some).chain([None]) {
-            let is_before = |chunk: &Chunk| {
-                let first = chunk.writes().next().map(|(first, _)| first);
-                key.as_deref().is_none_or(|key| first < Some(key))
-            };
+        // Merge rows and chunks in key order.
+        for key in keys {
+            let is_before =
+                |chunk: &Chunk| chunk.writes().next().is_none_or(|(first, _)| first < &key[..]);
             while let Some(chunk) = listed.next_if(is_before) {
                 deleted += chunk.count();
                 self.writes.append(chunk, &self.limits);
             }
-            let Some(key) = key else { break };
             self.latest.remove(&key);
             // A listed key can also have a row, if another operation read it. Its chunk already
-            // deletes it, so it needs no second tombstone.
+            // deletes it, so it needs no second tombstone, unless this transaction has put the key.
             if !self.is_listed(&key) || self.put_keys.contains(&key) {
                 deleted += 1;
                 self.writes.push(&Write { key, change: Change::Delete }, &self.limits);
             }
         }
+        for chunk in listed {
+            deleted += chunk.count();
+            self.writes.append(chunk, &self.limits);
+        }
         if deleted > 0 {
-            at();
+            take_revision();
         }
         deleted
     }

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
-use super::reads::within;
+use super::footprint::within;
 use super::{TxnError, WriteSet};
 use crate::limits::Limits;
 use crate::mvcc::Store;
-use crate::tenants::{Kind, PREFIX_KINDS, Tenant};
+use crate::tenants::{Kind, Tenant};
 use crate::types::{KeyRange, Revision};
 
 /// The net effect of a write.
@@ -20,8 +20,16 @@ use crate::types::{KeyRange, Revision};
 pub struct Growth {
     /// The bytes of the existing values that `ignore_value` puts store again.
     pub kept_bytes: i64,
-    /// For each limited prefix, the change in the order of [`PREFIX_KINDS`].
-    prefixes: BTreeMap<Bytes, (Tenant, [i64; 2])>,
+    /// The limited prefixes that the write touches.
+    prefixes: BTreeMap<Bytes, PrefixGrowth>,
+}
+
+/// The change in a prefix's usage, which is negative if the prefix shrinks.
+#[derive(Clone, Debug)]
+struct PrefixGrowth {
+    tenant: Tenant,
+    bytes: i64,
+    keys: i64,
 }
 
 impl Growth {
@@ -32,7 +40,7 @@ impl Growth {
     }
 
     /// Adds the effect of a transaction's `operations` on `owned`, the sorted and disjoint ranges
-    /// that `store` has of them. At most one chunk of deleted keys is set against the puts.
+    /// of its keys that `store` holds. Deletions offset the puts, up to one chunk of keys.
     pub fn add(
         &mut self,
         store: &Store,
@@ -40,7 +48,7 @@ impl Growth {
         owned: &[KeyRange],
         limits: &Limits,
     ) {
-        let has_put = operations.iter().any(|it| matches!(it, Request::RequestPut(_)));
+        let has_put = operations.iter().any(|op| matches!(op, Request::RequestPut(_)));
         let mut written = LazyCell::new(|| WriteSet::for_operations(operations.iter().copied()));
         let mut keys_left = limits.chunk_writes;
         for operation in operations {
@@ -57,7 +65,7 @@ impl Growth {
                     for unwritten in written.outside(&keys) {
                         for part in within(&unwritten, owned) {
                             store.scan_within(&part, Revision::MAX, &mut keys_left, &mut |row| {
-                                self.change(store, row.key, [-size(row.key, row.value.len()), -1]);
+                                self.change(store, row.key, -size(row.key, row.value.len()), -1);
                                 true
                             });
                         }
@@ -75,36 +83,46 @@ impl Growth {
         if self.kept_bytes > 0 && !has_space(self.kept_bytes) {
             return Err(TxnError::OverQuota);
         }
-        for (prefix, (tenant, changes)) in &self.prefixes {
-            for (kind, change) in PREFIX_KINDS.into_iter().zip(*changes) {
-                let is_beyond = |max| tenant.meters[kind].used() + change > max;
-                if change > 0 && tenant.max(kind).is_some_and(is_beyond) {
-                    let (crc, of_keys) = (crc32c::crc32c(prefix), kind == Kind::Keys);
-                    return Err(TxnError::PrefixFull { crc, of_keys });
+        for (prefix, PrefixGrowth { tenant, bytes, keys }) in &self.prefixes {
+            for (kind, change) in [(Kind::Bytes, *bytes), (Kind::Keys, *keys)] {
+                if change > 0
+                    && let Some(max) = tenant.max(kind)
+                    && tenant.meters[kind].used() + change > max
+                {
+                    return Err(TxnError::PrefixFull {
+                        crc: crc32c::crc32c(prefix),
+                        of_keys: kind == Kind::Keys,
+                    });
                 }
             }
         }
         Ok(())
     }
 
+    /// Adds the effect of one put. `is_deleted` means that an earlier operation of the transaction
+    /// has deleted the key.
     fn put(&mut self, store: &Store, put: &pb::PutRequest, is_deleted: bool) {
         if !put.ignore_value && store.limited_prefixes(&put.key).next().is_none() {
             return;
         }
-        match store.latest(&put.key).filter(|_| !is_deleted) {
+        let replaced = if is_deleted { None } else { store.latest(&put.key) };
+        match replaced {
             Some(old) if put.ignore_value => self.kept_bytes += old.value.len() as i64,
             Some(old) => {
-                self.change(store, &put.key, [put.value.len() as i64 - old.value.len() as i64, 0])
+                self.change(store, &put.key, put.value.len() as i64 - old.value.len() as i64, 0)
             }
-            None => self.change(store, &put.key, [size(&put.key, put.value.len()), 1]),
+            None => self.change(store, &put.key, size(&put.key, put.value.len()), 1),
         }
     }
 
-    fn change(&mut self, store: &Store, key: &[u8], [bytes, keys]: [i64; 2]) {
+    /// Adds `bytes` and `keys` to every limited prefix of `key`.
+    fn change(&mut self, store: &Store, key: &[u8], bytes: i64, keys: i64) {
         for (prefix, tenant) in store.limited_prefixes(key) {
             let entry = self.prefixes.entry(prefix.clone());
-            let (_, sum) = entry.or_insert_with(|| (tenant.clone(), [0; 2]));
-            *sum = [sum[0] + bytes, sum[1] + keys];
+            let growth =
+                entry.or_insert_with(|| PrefixGrowth { tenant: tenant.clone(), bytes: 0, keys: 0 });
+            growth.bytes += bytes;
+            growth.keys += keys;
         }
     }
 }

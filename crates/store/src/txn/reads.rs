@@ -15,21 +15,24 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::limits::Limits;
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
 use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
-use super::gathered_state::{GatheredState, OwnedRow, version};
+use super::footprint::within;
+use super::gathered_state::{GatheredState, OwnedRow};
+use super::range_request::{keys_of, revision_of};
 use super::{Footprint, Growth, Plan, Selection, State as _, TxnError, Verdicts, WriteSet};
+use crate::limits::Limits;
 use crate::mvcc::{Store, VERSION_BYTES, Value, VersionRef};
 use crate::probe::probe_if;
 use crate::redo::{CHUNK_BYTES, Chunk};
 use crate::types::{KeyRange, Revision};
 use crate::work::Meter;
 
-/// How far a scan looks ahead of a missing value.
+/// When a value must be read from the disk, a scan also requests the values of the next rows, up to
+/// this many keys and bytes.
 const PREFETCHED_KEYS_MAX: usize = 2048;
 const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
@@ -40,10 +43,15 @@ pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
 }
 
 /// A transaction's reads from the shards visited so far.
+///
+/// Invariants:
+/// - `reads` is empty until there is a `plan`.
+/// - `bytes` and `rows` are the sums over those `reads` that count toward the limits.
+/// - A shard lists its deleted keys only after it has completed its other reads.
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
     txn: Arc<pb::TxnRequest>,
-    /// Its compares, including nested ones.
+    /// The transaction's compares, including nested ones.
     compares: Vec<pb::Compare>,
     verdicts: Verdicts,
     /// The chosen branches; `None` until all shards have evaluated the compares.
@@ -54,17 +62,22 @@ pub struct TxnReads {
     bytes: usize,
     rows: usize,
     pub footprint: Footprint,
-    /// An empty set for the writes among `reads`.
-    writes: WriteSet,
-    /// The work so far, and since the last pause, in keys.
+    /// Created for the writes among `reads`. Each visit fills its own clones.
+    empty_write_set: WriteSet,
+    /// The work so far, in keys.
     work_keys: usize,
+    /// The work since the last pause, in keys.
     turn_keys: usize,
     paused: Option<Visit>,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
-    /// Half of the memory that their deletion needs, and of the index.
+    /// Half of the memory that deleting the keys listed so far needs: one of the two copies of the
+    /// encoded tombstones, plus `VERSION_BYTES / 2` per key.
     listed_bytes: usize,
-    index_bytes: usize,
+    /// Half of the size of the checkpoint's index, halved to match `listed_bytes`. Their sum must
+    /// not exceed [`Limits::deleted_key_bytes`]. Capped so that `listed_bytes` can always reach
+    /// [`guaranteed_deletion_bytes`].
+    half_index_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
     pub growth: Growth,
@@ -74,16 +87,20 @@ pub struct TxnReads {
 #[derive(Clone, Debug, Default)]
 struct Visit {
     owned: Vec<KeyRange>,
-    /// The number of compares or operations that have begun.
+    /// The number of compares or operations that have begun. The current one has the index
+    /// `begun - 1`.
     begun: usize,
-    /// The keys that the last of them has yet to count, and to read.
+    /// The keys that the current operation has yet to count.
     uncounted: VecDeque<KeyRange>,
+    /// The keys that the current compare or operation has yet to read.
     unread: VecDeque<KeyRange>,
+    /// The writes of the operations that have begun.
     written: WriteSet,
     /// The writes that replace or delete a key here. A read skips only those. Otherwise writes to
     /// absent keys would cut each later range into any number of parts.
     replaced: WriteSet,
-    /// The index of the last operation that only reads.
+    /// The index in `reads` of the last range operation, or 0 if there is none. No read sees later
+    /// writes, so they are left out of `replaced`.
     last_read: usize,
 }
 
@@ -94,8 +111,8 @@ struct OperationRead {
     request: pb::RangeRequest,
     /// Whether the operation writes every key in the range, so that later operations need not read
     /// them.
-    writes: bool,
-    /// Whether it deletes a range without `prev_kv`, and so needs only the keys.
+    is_write: bool,
+    /// Whether the operation deletes a range without `prev_kv`, and so needs only the keys.
     is_listed: bool,
     /// The tombstones of the listed keys. `None` unless the operation is a delete.
     listed: Option<Vec<Chunk>>,
@@ -159,14 +176,18 @@ impl TxnReads {
         }
         let plan = self.verdicts.choose(&self.txn);
         let operations = plan.operations(&self.txn);
-        self.writes = WriteSet::for_operations(operations.iter().copied());
+        self.empty_write_set = WriteSet::for_operations(operations.iter().copied());
         let mut reads: Vec<_> = operations.into_iter().map(OperationRead::of).collect();
         // If any operation sorts by value, gather all values. The operations share their rows, and
         // a row without its value would sort as if the value were empty.
         if reads.iter().any(|read| read.request.sort_target() == SortTarget::Value) {
-            reads.iter_mut().for_each(|read| read.request.keys_only = false);
+            for read in &mut reads {
+                read.request.keys_only = false;
+            }
         }
-        (self.plan, self.reads) = (Some(plan), reads);
+        debug_assert!(self.reads.is_empty(), "rows were read before the branches were chosen");
+        self.plan = Some(plan);
+        self.reads = reads;
         true
     }
 
@@ -188,7 +209,8 @@ impl TxnReads {
             }
         };
         let Limits { turn_work_keys, txn_work_keys, .. } = self.state.limits;
-        // A sort begins each turn with the rows that it has kept, so it must add at least as many.
+        // A sorted read starts each turn by processing the rows that it has kept. The turn must
+        // allow at least as many new keys, or that repeated work would dominate.
         let turn_keys = turn_work_keys.max(self.rows).saturating_sub(self.turn_keys);
         let meter = Meter::for_turn(turn_keys, txn_work_keys.saturating_sub(self.work_keys));
         let mut is_done = false;
@@ -211,9 +233,9 @@ impl TxnReads {
         }
         Visit {
             owned: owned.to_vec(),
-            written: self.writes.clone(),
-            replaced: self.writes.clone(),
-            last_read: self.reads.iter().rposition(|read| !read.writes).unwrap_or(0),
+            written: self.empty_write_set.clone(),
+            replaced: self.empty_write_set.clone(),
+            last_read: self.reads.iter().rposition(|read| !read.is_write).unwrap_or(0),
             ..Visit::default()
         }
     }
@@ -235,55 +257,70 @@ impl TxnReads {
             needs_value: &|_| super::compare::reads_value(compare),
             rows_max: usize::MAX,
         };
-        visit.unread.extend(needed.scan(store, (&part, None), meter, &mut add));
+        if let Some(rest) = needed.scan(store, &part, None, meter, &mut add) {
+            visit.unread.push_back(rest);
+        }
         false
     }
 
     /// Takes one step of the second pass. Returns whether the visit is done.
     fn read(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
         if visit.uncounted.is_empty() && visit.unread.is_empty() {
-            let is_done = visit.begun == self.reads.len();
-            if !is_done {
-                self.begin_read(store, visit, meter);
+            if visit.begun == self.reads.len() {
+                return true;
             }
-            return is_done;
+            self.begin_read(store, visit, meter);
+            return false;
         }
         let read = &mut self.reads[visit.begun - 1];
-        let at = read.revision();
+        let at = revision_of(&read.request);
         if at.is_some_and(|at| at < self.state.compacted) {
-            // The transaction will be rejected.
+            // The revision is compacted, so validation will reject the transaction.
             visit.uncounted.clear();
             visit.unread.clear();
         } else if let Some(part) = visit.uncounted.pop_front() {
             let (count, rest) = store.count_metered(&part, at, meter);
             read.count += count as i64;
-            visit.uncounted.extend(rest);
+            if let Some(rest) = rest {
+                visit.uncounted.push_back(rest);
+            }
         } else {
-            let (other_bytes, other_rows) = (self.bytes - read.bytes, self.rows - read.counted());
+            let other_bytes = self.bytes - read.bytes;
+            let other_rows = self.rows - read.counted_rows();
             let bytes_max = self.state.limits.txn_read_bytes.saturating_sub(other_bytes);
             read.add(store, &mut visit.unread, bytes_max, meter);
-            (self.bytes, self.rows) = (other_bytes + read.bytes, other_rows + read.counted());
+            self.bytes = other_bytes + read.bytes;
+            self.rows = other_rows + read.counted_rows();
         }
         false
     }
 
     /// Finds the keys that the next operation needs in this shard.
     fn begin_read(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) {
-        let (index, nothing) = (visit.begun, WriteSet::default());
+        let index = visit.begun;
+        let nothing = WriteSet::default();
         let read = &self.reads[index];
         visit.begun += 1;
         meter.keys(1);
-        let (keys, at) = super::read_by(&read.request);
-        let skipped = match at {
-            _ if read.writes => &visit.written,
-            None => &visit.replaced,
-            Some(_) => &nothing,
+        let keys = keys_of(&read.request);
+        let skipped = if read.is_write {
+            &visit.written
+        } else if revision_of(&read.request).is_none() {
+            &visit.replaced
+        } else {
+            // A read at an old revision sees none of the transaction's writes.
+            &nothing
         };
         let mut parts = VecDeque::new();
         for here in within(&keys, &visit.owned) {
-            parts.extend(skipped.outside(&here).take_while(|part| meter.seek(part)));
+            for part in skipped.outside(&here) {
+                if !meter.seek(&part) {
+                    break;
+                }
+                parts.push_back(part);
+            }
         }
-        if read.writes && !parts.is_empty() {
+        if read.is_write && !parts.is_empty() {
             let pb::RangeRequest { key, range_end, .. } = &read.request;
             visit.written.add(key, range_end);
             if index < visit.last_read && parts.iter().any(|part| store.count(part, None) > 0) {
@@ -291,11 +328,13 @@ impl TxnReads {
             }
         }
         if read.is_listed {
-            let ranges = parts.iter().cloned().map(|part| (part.start, part.end));
-            self.state.listed_ranges.extend(ranges);
-            return self.unlisted.extend(parts.into_iter().map(|part| (index, part)));
+            for part in parts {
+                self.state.listed_ranges.insert(part.start.clone(), part.end.clone());
+                self.unlisted.push_back((index, part));
+            }
+            return;
         }
-        if !read.writes {
+        if !read.is_write {
             visit.uncounted.clone_from(&parts);
         }
         if !read.request.count_only {
@@ -305,6 +344,7 @@ impl TxnReads {
 
     /// Lists the next chunk of keys in deleted ranges.
     fn list(&mut self, store: &Store) {
+        debug_assert!(self.paused.is_none(), "keys are listed before the shard's reads are done");
         let mut budget = Budget::new(&self.state.limits);
         while let Some((index, range)) = self.unlisted.pop_front() {
             let mut chunk = Chunk::default();
@@ -313,7 +353,8 @@ impl TxnReads {
             let half_bytes =
                 store.checkpoint().map_or(0, |checkpoint| checkpoint.index_bytes() as usize / 2);
             let limit_bytes = self.state.limits.deleted_key_bytes;
-            self.index_bytes = half_bytes.min(limit_bytes - guaranteed_deletion_bytes(limit_bytes));
+            self.half_index_bytes =
+                half_bytes.min(limit_bytes - guaranteed_deletion_bytes(limit_bytes));
             if chunk.count() > 0 {
                 self.reads[index].listed.get_or_insert_default().push(chunk);
             }
@@ -328,7 +369,7 @@ impl TxnReads {
         self.paused.is_some() || !self.unlisted.is_empty()
     }
 
-    /// The memory of the keys to delete that were listed so far. Applying them takes as much again.
+    /// The memory of the tombstones listed so far, in bytes. Applying them doubles it.
     pub fn listed_bytes(&self) -> usize {
         self.listed_bytes
     }
@@ -338,13 +379,15 @@ impl TxnReads {
         if self.work_keys > self.state.limits.txn_work_keys {
             return Some(TxnError::TooMuchWork);
         }
-        if self.listed_bytes + self.index_bytes > self.state.limits.deleted_key_bytes {
+        if self.listed_bytes + self.half_index_bytes > self.state.limits.deleted_key_bytes {
             return Some(TxnError::RecordTooLarge);
         }
         // Each operation reads at most one row beyond its limit.
         let rows_max = super::RESPONSE_BYTES_MAX / super::ROW_BYTES + self.reads.len();
-        let is_too_large = self.bytes > self.state.limits.txn_read_bytes || self.rows > rows_max;
-        is_too_large.then_some(TxnError::ResponseTooLarge)
+        if self.bytes > self.state.limits.txn_read_bytes || self.rows > rows_max {
+            return Some(TxnError::ResponseTooLarge);
+        }
+        None
     }
 
     /// Returns the transaction, its chosen branches, and a state to run them on. The caller must
@@ -353,20 +396,27 @@ impl TxnReads {
     /// # Panics
     /// If the branches have not been chosen yet.
     pub fn finish(self, meter: &Meter) -> (Arc<pb::TxnRequest>, Plan, GatheredState) {
-        let TxnReads { txn, plan, mut reads, mut state, writes: mut written, .. } = self;
+        let TxnReads { txn, plan, mut reads, mut state, empty_write_set: mut written, .. } = self;
         for read in &mut reads {
-            state.add(super::read_by(&read.request).1, std::mem::take(&mut read.rows));
-            state.listed.extend(read.listed.take());
+            state.add(revision_of(&read.request), std::mem::take(&mut read.rows));
+            if let Some(tombstones) = read.listed.take() {
+                state.listed.push_back(tombstones);
+            }
         }
-        for OperationRead { request, writes, count, .. } in reads {
-            if writes {
+        // For each range operation, find how many of its keys were counted but not gathered.
+        for OperationRead { request, is_write, count, .. } in reads {
+            if is_write {
                 written.add(&request.key, &request.range_end);
                 continue;
             }
-            let ((keys, at), mut rows) = (super::read_by(&request), 0);
+            let keys = keys_of(&request);
+            let at = revision_of(&request);
+            let mut rows = 0;
             let is_written = written.filter(&keys, at, meter);
             state.scan(&keys, at, meter, &mut |row| {
-                rows += i64::from(!is_written(row.key));
+                if !is_written(row.key) {
+                    rows += 1;
+                }
                 true
             });
             state.omitted.push_back(count - rows);
@@ -377,40 +427,45 @@ impl TxnReads {
 
 impl OperationRead {
     fn of(operation: &Request) -> OperationRead {
-        let read = |key: &Bytes, range_end: &Bytes, keys_only| {
-            let (key, range_end) = (key.clone(), range_end.clone());
-            pb::RangeRequest { key, range_end, keys_only, ..Default::default() }
-        };
-        let (request, writes) = match operation {
-            Request::RequestRange(range) => (range.clone(), false),
-            Request::RequestPut(put) => {
-                (read(&put.key, &Bytes::new(), !put.prev_kv && !put.ignore_value), true)
-            }
-            Request::RequestDeleteRange(delete) => {
-                (read(&delete.key, &delete.range_end, !delete.prev_kv), true)
-            }
+        let request = match operation {
+            Request::RequestRange(range) => range.clone(),
+            Request::RequestPut(put) => pb::RangeRequest {
+                key: put.key.clone(),
+                keys_only: !put.prev_kv && !put.ignore_value,
+                ..Default::default()
+            },
+            Request::RequestDeleteRange(delete) => pb::RangeRequest {
+                key: delete.key.clone(),
+                range_end: delete.range_end.clone(),
+                keys_only: !delete.prev_kv,
+                ..Default::default()
+            },
             Request::RequestTxn(_) => unreachable!("nested transactions are flattened"),
         };
-        let is_listed = writes && request.keys_only && !request.range_end.is_empty();
-        let listed = matches!(operation, Request::RequestDeleteRange(_)).then(Vec::new);
-        OperationRead { request, writes, is_listed, listed, count: 0, rows: Vec::new(), bytes: 0 }
+        let is_delete = matches!(operation, Request::RequestDeleteRange(_));
+        OperationRead {
+            is_write: !matches!(operation, Request::RequestRange(_)),
+            is_listed: is_delete && request.keys_only && !request.range_end.is_empty(),
+            listed: if is_delete { Some(Vec::new()) } else { None },
+            request,
+            count: 0,
+            rows: Vec::new(),
+            bytes: 0,
+        }
     }
 
-    fn revision(&self) -> Option<Revision> {
-        (self.request.revision > 0).then_some(Revision(self.request.revision))
-    }
-
-    /// A write that needs no value reads a single key, which is exempt from the limits.
+    /// Whether the rows count toward the limits on gathered bytes and rows. A write that needs no
+    /// value gathers at most one key, and is exempt.
     fn is_counted(&self) -> bool {
-        !self.writes || !self.request.keys_only
+        !self.is_write || !self.request.keys_only
     }
 
-    fn counted(&self) -> usize {
+    fn counted_rows(&self) -> usize {
         if self.is_counted() { self.rows.len() } else { 0 }
     }
 
-    /// Adds rows from `parts` until the turn is over, and leaves the keys that remain there. If all
-    /// its rows exceed `bytes_max`, it only adds their size.
+    /// Adds rows from `parts` until the turn is over, and leaves the unread keys in `parts`. If the
+    /// operation's rows exceed `bytes_max`, only their size is added, which rejects the transaction.
     fn add(
         &mut self,
         store: &Store,
@@ -421,12 +476,20 @@ impl OperationRead {
         // With a limit, the new rows can displace earlier ones.
         let mut before = Vec::new();
         if self.request.limit > 0 {
-            (before, self.bytes) = (std::mem::take(&mut self.rows), 0);
+            before = std::mem::take(&mut self.rows);
+            self.bytes = 0;
         }
         let bytes_max = if self.is_counted() { bytes_max } else { usize::MAX };
         let mut selection = Selection::new(&self.request, bytes_max - self.bytes, meter);
-        let mut wants_more = before.iter().all(|(key, row)| selection.add(version((key, row))));
-        let (mut rest, mut scanned) = (None, 0);
+        let mut wants_more = true;
+        for (key, row) in &before {
+            wants_more = selection.add(row.to_version(key));
+            if !wants_more {
+                break;
+            }
+        }
+        let mut rest = None;
+        let mut scanned = 0;
         let request = &self.request;
         let needs_value = |row: &VersionRef<'_>| {
             !request.keys_only && super::passes_filters(request, row.create, row.modified)
@@ -434,7 +497,7 @@ impl OperationRead {
         let needed = NeededValues { needs_value: &needs_value, rows_max: super::read_max(request) };
         let can_continue = || !meter.is_turn_over() && !store.has_missed();
         while wants_more && scanned < parts.len() && (scanned == 0 || can_continue()) {
-            rest = needed.scan(store, (&parts[scanned], self.revision()), meter, &mut |row| {
+            rest = needed.scan(store, &parts[scanned], revision_of(request), meter, &mut |row| {
                 wants_more = selection.add(row);
                 wants_more
             });
@@ -442,15 +505,25 @@ impl OperationRead {
         }
         let mut rows = selection.into_rows();
         if self.request.keys_only {
-            rows.iter_mut().for_each(|row| row.value = Value::EMPTY);
+            for row in &mut rows {
+                row.value = Value::EMPTY;
+            }
         }
         let bytes = rows.iter().map(super::row_bytes).sum();
-        self.bytes += if self.is_counted() { bytes } else { 0 };
+        if self.is_counted() {
+            self.bytes += bytes;
+        }
         if self.bytes <= bytes_max && meter.bytes(bytes) {
             self.rows.extend(rows.iter().map(owned_row));
         }
-        parts.drain(..if wants_more { scanned } else { parts.len() });
-        rest.into_iter().for_each(|rest| parts.push_front(rest));
+        if wants_more {
+            parts.drain(..scanned);
+        } else {
+            parts.clear();
+        }
+        if let Some(rest) = rest {
+            parts.push_front(rest);
+        }
     }
 }
 
@@ -467,21 +540,26 @@ impl NeededValues<'_> {
     fn scan<'a>(
         &self,
         store: &'a Store,
-        (range, at): (&'a KeyRange, Option<Revision>),
+        range: &'a KeyRange,
+        at: Option<Revision>,
         meter: &Meter,
         each: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) -> Option<KeyRange> {
         let load = |row| if (self.needs_value)(&row) { store.load(row) } else { Some(row) };
         let mut missing = None;
         let rest = store.scan_metered(range, at, meter, &mut |row| {
-            let loaded = load(row);
-            missing = loaded.is_none().then_some(row.key);
-            loaded.is_some_and(&mut *each)
+            let Some(loaded) = load(row) else {
+                missing = Some(row.key);
+                return false;
+            };
+            each(loaded)
         });
         let Some(key) = missing else { return rest };
         let rest = KeyRange { start: key.to_vec(), end: range.end.clone() };
-        // This is not charged, so that the disk does not decide whether a transaction is too large.
-        let (at, mut bytes) = (at.unwrap_or(Revision::MAX), 0);
+        // Prefetching is not charged, so that whether a transaction is too large does not depend on
+        // which values are in memory.
+        let at = at.unwrap_or(Revision::MAX);
+        let mut bytes = 0;
         store.scan_some(&rest, at, self.rows_max.min(PREFETCHED_KEYS_MAX), &mut |row| {
             if (self.needs_value)(&row) {
                 bytes += row.value.len();
@@ -500,17 +578,6 @@ fn add_compares(txn: &pb::TxnRequest, all: &mut Vec<pb::Compare>) {
             add_compares(nested, all);
         }
     }
-}
-
-/// The intersection of `range` with `owned`, which must be sorted and disjoint. O(log owned +
-/// parts).
-pub(crate) fn within<'a>(
-    range: &'a KeyRange,
-    owned: &'a [KeyRange],
-) -> impl Iterator<Item = KeyRange> + 'a {
-    let is_before = |part: &KeyRange| part.end.as_ref().is_some_and(|end| *end <= range.start);
-    let first = owned.partition_point(is_before);
-    owned[first..].iter().map_while(|part| part.intersect(range))
 }
 
 fn owned_row(row: &VersionRef<'_>) -> (Bytes, OwnedRow) {

@@ -7,7 +7,8 @@ use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;
 use pb::range_request::{SortOrder, SortTarget};
 
-use super::{ROW_BYTES, is_sorted, passes_filters};
+use super::range_request::{is_sorted, limit_of, passes_filters, read_max};
+use super::{ROW_BYTES, State};
 use crate::mvcc::{Value, VersionRef};
 use crate::types::{LeaseId, Revision};
 use crate::work::{COMPARISON_BYTES, Meter};
@@ -32,11 +33,12 @@ impl<'r, 'a> Selection<'r, 'a> {
         bytes_max: usize,
         meter: &'r Meter,
     ) -> Selection<'r, 'a> {
-        let limit = usize::try_from(request.limit).unwrap_or(0);
-        let rows_max = if limit > 0 { limit.saturating_add(1) } else { usize::MAX };
-        // Every row costs at least `ROW_BYTES`, so this many rows already exceed `bytes_max`.
+        let limit = limit_of(request);
+        let rows_max = limit.unwrap_or(usize::MAX).saturating_add(1);
+        // Every row costs at least `ROW_BYTES`, so `bytes_max / ROW_BYTES + 1` rows already exceed
+        // `bytes_max`. One further row is for the `more` flag.
         let rows_max = rows_max.min(bytes_max / ROW_BYTES + 2);
-        let replaces = limit > 0 && is_sorted(request);
+        let replaces = limit.is_some() && is_sorted(request);
         Selection { request, meter, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
     }
 
@@ -53,7 +55,7 @@ impl<'r, 'a> Selection<'r, 'a> {
         }
         self.rows.push(row);
         if self.replaces {
-            // Sort only occasionally, to amortize the cost.
+            // Sort only once there are `2 * rows_max` rows, to amortize the cost.
             if self.rows.len() / 2 >= self.rows_max {
                 self.sort_and_truncate();
             }
@@ -63,14 +65,29 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows.len() < self.rows_max && self.bytes <= self.bytes_max
     }
 
+    /// Like [`Selection::add`], but returns `None` if the order depends on a value that must be read
+    /// from the disk first.
+    pub(super) fn load_and_add(
+        &mut self,
+        state: &'a impl State,
+        row: VersionRef<'a>,
+    ) -> Option<bool> {
+        let row = if self.compares_value_of(&row) { state.load(row)? } else { row };
+        Some(self.add(row))
+    }
+
+    /// Sorts the rows. If that could take too long, it exhausts the meter instead.
     fn sort(&mut self) {
-        let (order, meter) = (RowOrder::of(self.request), self.meter);
-        let compared = |row: &VersionRef<'_>| {
-            COMPARISON_BYTES
-                + row.key.len()
-                + if order.needs_values() { row.value.len() } else { 0 }
-        };
-        if meter.admits(sort_work(self.rows.iter().map(compared).sum(), self.rows.len())) {
+        let order = RowOrder::of(self.request);
+        let meter = self.meter;
+        let mut compared_bytes = 0;
+        for row in &self.rows {
+            compared_bytes += COMPARISON_BYTES + row.key.len();
+            if order.needs_values() {
+                compared_bytes += row.value.len();
+            }
+        }
+        if meter.admits(sort_work(compared_bytes, self.rows.len())) {
             self.rows.sort_by(|a, b| {
                 meter.bytes(COMPARISON_BYTES);
                 order.compare_with(a, b, |a, b| meter.compare(a, b))
@@ -96,13 +113,35 @@ impl<'r, 'a> Selection<'r, 'a> {
         if is_sorted(self.request) {
             self.sort();
         }
-        let limit = usize::try_from(self.request.limit).unwrap_or(0);
-        let more = limit > 0 && self.rows.len() > limit;
-        if more {
-            self.rows.truncate(limit);
+        let limit = limit_of(self.request).unwrap_or(usize::MAX);
+        let more = self.rows.len() > limit;
+        self.rows.truncate(limit);
+        for row in &mut self.rows {
+            *row = visible_row(self.request, *row);
         }
-        self.rows.iter_mut().for_each(|row| *row = visible_row(self.request, *row));
         (self.rows, more)
+    }
+}
+
+/// Sorts the response rows, applies the limit, and strips values for `keys_only`. The rows must be
+/// in key order, and there must be at least [`read_max`] of them unless the range has fewer.
+pub fn sort_and_limit(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+    let kvs = &mut response.kvs;
+    kvs.truncate(read_max(request));
+    if is_sorted(request) {
+        let order = RowOrder::of(request);
+        kvs.sort_by(|a, b| order.compare(&version_of(a), &version_of(b)));
+    }
+    if let Some(limit) = limit_of(request)
+        && kvs.len() > limit
+    {
+        kvs.truncate(limit);
+        response.more = true;
+    }
+    if request.keys_only {
+        for kv in kvs {
+            kv.value.clear();
+        }
     }
 }
 

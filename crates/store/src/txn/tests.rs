@@ -1,8 +1,9 @@
 use bytes::Bytes;
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::range_request::{SortOrder, SortTarget};
+use pb::response_op::Response;
 
 use super::gathered_state::{GatheredState, OwnedRow};
-use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-
 use super::*;
 
 fn state(keys: &[(&str, &str)]) -> GatheredState {
@@ -61,7 +62,7 @@ fn version_is(key: &str, version: i64) -> pb::Compare {
 }
 
 fn holds(state: &GatheredState, compare: &pb::Compare) -> bool {
-    super::holds(state, compare, &Meter::unlimited())
+    super::compare::holds(state, compare, &Meter::unlimited())
 }
 
 fn run(state: &mut GatheredState, txn: &pb::TxnRequest) -> Result<TxnOutcome, TxnError> {
@@ -287,8 +288,12 @@ fn two_writes_of_a_key_on_one_branch_are_duplicates() {
 fn a_hundred_thousand_operations_are_checked_quickly() {
     let ops = |n| [put(&format!("put {n}"), ""), delete(&format!("delete {n}"), "")];
     let txn = pb::TxnRequest { success: (0..50_000).flat_map(ops).collect(), ..Default::default() };
+    write_set::COMPARISONS.set(0);
     assert!(!has_duplicates(&txn));
     assert!(plan(&state(&[]), &txn).is_ok());
+    // An operation has two endpoints. Each sort or search takes about 18 comparisons for one.
+    let per_operation = write_set::COMPARISONS.get() / txn.success.len();
+    assert!((1..500).contains(&per_operation), "{per_operation} comparisons per operation");
 }
 
 #[test]

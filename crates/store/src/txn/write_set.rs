@@ -1,8 +1,9 @@
 //! The keys that a transaction's operations have written so far.
 //!
 //! A request can have 60,000 operations, and one key of a megabyte. So the endpoints of its writes
-//! are sorted once, without copying them, and sets are intervals of integers. The cost of a query
-//! then depends on its own keys, and not on those of other operations.
+//! are sorted once, without copying them. They divide the key space into numbered *cells*, and a
+//! set consists of intervals of cell numbers. The cost of a query then depends on its own keys, and
+//! not on those of other operations.
 //!
 //! ```text
 //! delete a…c, put k     endpoints       a       c       k      k\0
@@ -21,8 +22,43 @@ use pb::request_op::Request;
 use crate::types::{KeyRange, Revision};
 use crate::work::{COMPARISON_BYTES, Meter};
 
-/// A key, and whether a zero byte follows it.
-type Endpoint<K> = (K, bool);
+/// The start or the end of a written range.
+#[derive(Clone, Debug)]
+struct Endpoint<K> {
+    key: K,
+    /// Whether a zero byte follows `key`. This represents the end of a single key without a copy.
+    has_zero: bool,
+}
+
+impl<K: AsRef<[u8]>> Endpoint<K> {
+    fn at(key: K) -> Endpoint<K> {
+        Endpoint { key, has_zero: false }
+    }
+
+    fn after(key: K) -> Endpoint<K> {
+        Endpoint { key, has_zero: true }
+    }
+
+    fn suffix(&self) -> &'static [u8] {
+        if self.has_zero { &[0] } else { &[] }
+    }
+
+    fn to_key(&self) -> Vec<u8> {
+        [self.key.as_ref(), self.suffix()].concat()
+    }
+
+    /// Takes time in proportion to the shorter key.
+    fn compare(&self, other: &Endpoint<impl AsRef<[u8]>>) -> Ordering {
+        #[cfg(test)]
+        COMPARISONS.set(COMPARISONS.get() + 1);
+        let a = self.key.as_ref();
+        let b = other.key.as_ref();
+        let shared = a.len().min(b.len());
+        let rest_of_a = a[shared..].iter().chain(self.suffix());
+        let rest_of_b = b[shared..].iter().chain(other.suffix());
+        a[..shared].cmp(&b[..shared]).then_with(|| rest_of_a.cmp(rest_of_b))
+    }
+}
 
 /// A union of some of the writes for which it was created. Clones share the endpoints.
 #[derive(Clone, Debug, Default)]
@@ -39,9 +75,11 @@ impl WriteSet {
 
     pub fn for_operations<'a>(operations: impl IntoIterator<Item = &'a Request>) -> WriteSet {
         let mut endpoints = Vec::new();
-        operations.into_iter().for_each(|operation| add_endpoints(operation, &mut endpoints));
-        endpoints.sort_by(|a, b| compare(a, (&b.0, b.1)));
-        endpoints.dedup_by(|a, b| compare(a, (&b.0, b.1)).is_eq());
+        for operation in operations {
+            add_endpoints(operation, &mut endpoints);
+        }
+        endpoints.sort_by(|a, b| a.compare(b));
+        endpoints.dedup_by(|a, b| a.compare(b).is_eq());
         WriteSet { endpoints: endpoints.into(), cells: Cells::default() }
     }
 
@@ -51,15 +89,15 @@ impl WriteSet {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        !self.cells.is_empty() && self.cells.contains(self.cell((key, false)))
+        !self.cells.is_empty() && self.cells.contains(self.cell(Endpoint::at(key)))
     }
 
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         self.cells.overlaps(self.cells_touched_by(range))
     }
 
-    /// Returns whether a key of `range` is in the set, and charges the search. A read at an old
-    /// revision sees none of the writes.
+    /// Returns a predicate that tells whether a key of `range` is in the set, and charges `meter`
+    /// for the search. A read at an old revision sees none of the writes.
     pub(super) fn filter<'a>(
         &'a self,
         range: &KeyRange,
@@ -69,20 +107,18 @@ impl WriteSet {
         let may_contain = at.is_none() && self.overlaps(range);
         let comparisons = self.endpoints.len().max(1).ilog2() as usize;
         move |key| {
-            may_contain && {
-                meter.bytes(comparisons * (COMPARISON_BYTES + key.len()));
-                self.contains(key)
+            if !may_contain {
+                return false;
             }
+            meter.bytes(comparisons * (COMPARISON_BYTES + key.len()));
+            self.contains(key)
         }
     }
 
     /// The parts of `range` that are not in the set, in ascending order.
     pub fn outside<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = KeyRange> + 'a {
         let touched = self.cells_touched_by(range);
-        let start_of = |cell: usize| {
-            let (key, is_followed) = &self.endpoints[cell - 1];
-            [key, &[0][..usize::from(*is_followed)]].concat()
-        };
+        let start_of = |cell: usize| self.endpoints[cell - 1].to_key();
         let parts = self.cells.gaps(touched.clone()).map(move |gap| KeyRange {
             start: if gap.start > touched.start {
                 start_of(gap.start)
@@ -91,28 +127,40 @@ impl WriteSet {
             },
             end: if gap.end < touched.end { Some(start_of(gap.end)) } else { range.end.clone() },
         });
-        // No key is below "\0", and as the end of a request's range it would mean "unbounded".
+        // Drop a part that ends at "\0". It holds no valid key, and as a request's `range_end`,
+        // "\0" would mean "unbounded".
         parts.filter(|part| part.end.as_deref() != Some(&[0]))
     }
 
     /// The cells of one of the writes for which the set was created.
     pub(super) fn cells_of(&self, key: &[u8], range_end: &[u8]) -> Range<usize> {
         let end = match range_end {
-            [] => self.cell((key, true)),
+            [] => self.cell(Endpoint::after(key)),
             [0] => self.endpoints.len() + 1,
-            end => self.cell((end, false)),
+            end => self.cell(Endpoint::at(end)),
         };
-        self.cell((key, false))..end
+        self.cell(Endpoint::at(key))..end
     }
 
+    /// The cell that contains `point`. Cell `n` starts at `endpoints[n - 1]`, and cell 0 is below
+    /// all endpoints.
     fn cell(&self, point: Endpoint<&[u8]>) -> usize {
-        self.endpoints.partition_point(|it| compare(it, point).is_le())
+        self.endpoints.partition_point(|endpoint| endpoint.compare(&point).is_le())
     }
 
     fn cells_touched_by(&self, range: &KeyRange) -> Range<usize> {
-        let below = |end| self.endpoints.partition_point(|it| compare(it, (end, false)).is_lt());
-        let last = range.end.as_deref().map_or(self.endpoints.len(), below);
-        if range.is_empty() { 0..0 } else { self.cell((&range.start, false))..last + 1 }
+        if range.is_empty() {
+            return 0..0;
+        }
+        let first = self.cell(Endpoint::at(&range.start));
+        let last = match &range.end {
+            Some(end) => {
+                let end = Endpoint::at(end);
+                self.endpoints.partition_point(|endpoint| endpoint.compare(&end).is_lt())
+            }
+            None => self.endpoints.len(),
+        };
+        first..last + 1
     }
 }
 
@@ -124,30 +172,38 @@ fn add_endpoints(operation: &Request, all: &mut Vec<Endpoint<Bytes>>) {
     let (key, range_end) = match operation {
         Request::RequestRange(_) => return,
         Request::RequestTxn(txn) => {
-            return operations_of(txn).for_each(|it| add_endpoints(it, all));
+            for nested in operations_of(txn) {
+                add_endpoints(nested, all);
+            }
+            return;
         }
         Request::RequestPut(put) => (&put.key, &Bytes::new()),
         Request::RequestDeleteRange(delete) => (&delete.key, &delete.range_end),
     };
-    let end = if range_end.is_empty() { (key.clone(), true) } else { (range_end.clone(), false) };
-    all.extend([(key.clone(), false), end]);
+    all.push(Endpoint::at(key.clone()));
+    if range_end.is_empty() {
+        all.push(Endpoint::after(key.clone()));
+    } else {
+        all.push(Endpoint::at(range_end.clone()));
+    }
 }
 
-/// Reads no more than the shorter key.
-fn compare(a: &Endpoint<Bytes>, b: Endpoint<&[u8]>) -> Ordering {
-    let shared = a.0.len().min(b.0.len());
-    let [rest_of_a, rest_of_b] = [(&a.0[..], a.1), b]
-        .map(|(key, is_followed)| key[shared..].iter().chain(is_followed.then_some(&0)));
-    a.0[..shared].cmp(&b.0[..shared]).then_with(|| rest_of_a.cmp(rest_of_b))
+#[cfg(test)]
+thread_local! {
+    /// The number of key comparisons on this thread.
+    pub(super) static COMPARISONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// A set of cells, as disjoint and non-adjacent intervals. Maps start to end.
+/// A set of cells. A *cell* is the range of keys between two consecutive endpoints.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cells(BTreeMap<usize, usize>);
+pub(super) struct Cells {
+    /// Disjoint and non-adjacent. Maps start to end.
+    intervals: BTreeMap<usize, usize>,
+}
 
 impl Cells {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.intervals.is_empty()
     }
 
     /// Amortized O(log intervals).
@@ -155,30 +211,37 @@ impl Cells {
         if added.is_empty() {
             return;
         }
-        while let Some((&start, &end)) = self.0.range(..=added.end).next_back()
+        while let Some((&start, &end)) = self.intervals.range(..=added.end).next_back()
             && end >= added.start
         {
-            self.0.remove(&start);
+            self.intervals.remove(&start);
             added = start.min(added.start)..end.max(added.end);
         }
-        self.0.insert(added.start, added.end);
+        self.intervals.insert(added.start, added.end);
     }
 
-    /// Takes time in proportion to the smaller set, as does [`Cells::intersects`].
+    /// Adds all cells of `other`. Takes time in proportion to the smaller set, as does
+    /// [`Cells::intersects`].
     pub(super) fn join(&mut self, mut other: Cells) {
-        if other.0.len() > self.0.len() {
+        if other.intervals.len() > self.intervals.len() {
             std::mem::swap(self, &mut other);
         }
-        other.0.into_iter().for_each(|(start, end)| self.add(start..end));
+        for (start, end) in other.intervals {
+            self.add(start..end);
+        }
     }
 
     pub(super) fn intersects(&self, other: &Cells) -> bool {
-        let (few, many) = if self.0.len() < other.0.len() { (self, other) } else { (other, self) };
-        few.0.iter().any(|(start, end)| many.overlaps(*start..*end))
+        let (few, many) = if self.intervals.len() < other.intervals.len() {
+            (self, other)
+        } else {
+            (other, self)
+        };
+        few.intervals.iter().any(|(start, end)| many.overlaps(*start..*end))
     }
 
     pub(super) fn overlaps(&self, cells: Range<usize>) -> bool {
-        let last = self.0.range(..cells.end).next_back();
+        let last = self.intervals.range(..cells.end).next_back();
         !cells.is_empty() && last.is_some_and(|(_, end)| *end > cells.start)
     }
 
@@ -186,13 +249,19 @@ impl Cells {
         self.overlaps(cell..cell + 1)
     }
 
+    /// The parts of `within` that are not in the set, in ascending order.
     fn gaps(&self, within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
-        let before = self.0.range(..within.start).next_back();
+        let before = self.intervals.range(..within.start).next_back();
         let mut next = before.map_or(0, |(_, end)| *end).max(within.start);
-        let inside = self.0.range(within.clone()).map(|(start, end)| (*start, *end));
-        let gaps = inside.chain([(within.end, within.end)]);
-        gaps.map(move |(start, end)| std::mem::replace(&mut next, end)..start)
-            .filter(|gap| !gap.is_empty())
+        let inside = self.intervals.range(within.clone()).map(|(start, end)| (*start, *end));
+        // Each gap ends where an interval starts. An empty interval ends the last gap.
+        let intervals = inside.chain([(within.end, within.end)]);
+        let gaps = intervals.map(move |(start, end)| {
+            let gap = next..start;
+            next = end;
+            gap
+        });
+        gaps.filter(|gap| !gap.is_empty())
     }
 }
 

@@ -5,6 +5,7 @@
 
 use super::KeyRange;
 
+/// The node index of an absent child, or of an empty tree's root.
 const NONE: u32 = u32::MAX;
 
 #[derive(Debug)]
@@ -19,6 +20,9 @@ struct Node<V> {
 }
 
 /// An interval tree whose nodes live in one vector and refer to each other by index.
+///
+/// Invariants: the nodes are ordered by range, the heights of siblings differ by at most one, and
+/// each node's `height` and `reach` are those of its current subtree.
 #[derive(Debug)]
 pub struct Intervals<V> {
     nodes: Vec<Node<V>>,
@@ -39,27 +43,30 @@ impl<V: Default> Intervals<V> {
 
     /// Looks up exactly `range`. O(log n).
     pub fn get_mut(&mut self, range: &KeyRange) -> Option<&mut V> {
-        let at = self.find(range)?;
-        Some(&mut self.nodes[at as usize].value)
+        let index = self.find(range)?;
+        Some(&mut self.nodes[index as usize].value)
     }
 
     /// Returns the value for `range`, inserting a default if it is absent. O(log n).
     pub fn entry(&mut self, range: &KeyRange) -> &mut V {
-        let at = self.find(range).unwrap_or_else(|| {
-            let node = self.add_node(range.clone());
-            self.root = self.insert(self.root, node);
-            node
-        });
-        &mut self.nodes[at as usize].value
+        let index = match self.find(range) {
+            Some(index) => index,
+            None => {
+                let node = self.add_node(range.clone());
+                self.root = self.insert(self.root, node);
+                node
+            }
+        };
+        &mut self.nodes[index as usize].value
     }
 
     /// Removes `range` and returns its value. O(log n).
     pub fn remove(&mut self, range: &KeyRange) -> Option<V> {
-        let at = self.find(range)?;
+        let index = self.find(range)?;
         self.root = self.take(self.root, range);
-        let node = &mut self.nodes[at as usize];
+        let node = &mut self.nodes[index as usize];
         node.range = KeyRange::all();
-        self.free.push(at);
+        self.free.push(index);
         Some(std::mem::take(&mut node.value))
     }
 
@@ -85,33 +92,44 @@ impl<V: Default> Intervals<V> {
         self.search_overlapping(self.root, range, probe)
     }
 
-    fn visit_containing(&self, mut at: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
-        while let Some(node) = self.node(at).filter(|node| self.reaches_beyond(node, key)) {
+    fn visit_containing(&self, mut index: u32, key: &[u8], visit: &mut impl FnMut(&V)) {
+        while let Some(node) = self.node(index)
+            && self.reaches_beyond(node, key)
+        {
             if key < node.range.start.as_slice() {
-                at = node.left;
+                index = node.left;
                 continue;
             }
             self.visit_containing(node.left, key, visit);
             if node.range.end.as_ref().is_none_or(|end| key < end.as_slice()) {
                 visit(&node.value);
             }
-            at = node.right;
+            index = node.right;
         }
     }
 
     fn search_overlapping<T>(
         &self,
-        at: u32,
+        index: u32,
         range: &KeyRange,
         probe: &mut impl FnMut(&KeyRange, &V) -> Option<T>,
     ) -> Option<T> {
-        let node = self.node(at).filter(|node| self.reaches_beyond(node, &range.start))?;
-        let found = self.search_overlapping(node.left, range, probe);
-        if found.is_some() || range.end.as_ref().is_some_and(|end| node.range.start >= *end) {
-            return found;
+        let node = self.node(index)?;
+        if !self.reaches_beyond(node, &range.start) {
+            return None;
         }
-        let here = node.range.overlaps(range).then(|| probe(&node.range, &node.value)).flatten();
-        here.or_else(|| self.search_overlapping(node.right, range, probe))
+        if let Some(found) = self.search_overlapping(node.left, range, probe) {
+            return Some(found);
+        }
+        if range.end.as_ref().is_some_and(|end| node.range.start >= *end) {
+            return None;
+        }
+        if node.range.overlaps(range)
+            && let Some(found) = probe(&node.range, &node.value)
+        {
+            return Some(found);
+        }
+        self.search_overlapping(node.right, range, probe)
     }
 
     /// Whether any range in the subtree ends after `key`.
@@ -120,16 +138,16 @@ impl<V: Default> Intervals<V> {
         end.as_ref().is_none_or(|end| end.as_slice() > key)
     }
 
-    fn node(&self, at: u32) -> Option<&Node<V>> {
-        self.nodes.get(at as usize)
+    fn node(&self, index: u32) -> Option<&Node<V>> {
+        self.nodes.get(index as usize)
     }
 
     fn find(&self, range: &KeyRange) -> Option<u32> {
-        let mut at = self.root;
-        while let Some(node) = self.node(at) {
-            at = match range.cmp(&node.range) {
+        let mut index = self.root;
+        while let Some(node) = self.node(index) {
+            index = match range.cmp(&node.range) {
                 std::cmp::Ordering::Less => node.left,
-                std::cmp::Ordering::Equal => return Some(at),
+                std::cmp::Ordering::Equal => return Some(index),
                 std::cmp::Ordering::Greater => node.right,
             };
         }
@@ -139,42 +157,42 @@ impl<V: Default> Intervals<V> {
     fn add_node(&mut self, range: KeyRange) -> u32 {
         let fresh =
             Node { range, value: V::default(), left: NONE, right: NONE, height: 1, reach: NONE };
-        let at = match self.free.pop() {
-            Some(at) => {
-                self.nodes[at as usize] = fresh;
-                at
+        let index = match self.free.pop() {
+            Some(index) => {
+                self.nodes[index as usize] = fresh;
+                index
             }
             None => {
                 self.nodes.push(fresh);
                 u32::try_from(self.nodes.len() - 1).expect("fewer ranges than 2^32")
             }
         };
-        self.nodes[at as usize].reach = at;
-        at
+        self.nodes[index as usize].reach = index;
+        index
     }
 
-    /// Inserts `node` into the subtree at `at`; returns the subtree's new root.
-    fn insert(&mut self, at: u32, node: u32) -> u32 {
-        if at == NONE {
+    /// Inserts `node` into the subtree at `index`; returns the subtree's new root.
+    fn insert(&mut self, index: u32, node: u32) -> u32 {
+        if index == NONE {
             return node;
         }
-        if self.nodes[node as usize].range < self.nodes[at as usize].range {
-            let left = self.insert(self.nodes[at as usize].left, node);
-            self.nodes[at as usize].left = left;
+        if self.nodes[node as usize].range < self.nodes[index as usize].range {
+            let left = self.insert(self.nodes[index as usize].left, node);
+            self.nodes[index as usize].left = left;
         } else {
-            let right = self.insert(self.nodes[at as usize].right, node);
-            self.nodes[at as usize].right = right;
+            let right = self.insert(self.nodes[index as usize].right, node);
+            self.nodes[index as usize].right = right;
         }
-        self.rebalance(at)
+        self.rebalance(index)
     }
 
-    /// Removes the node of `range` from the subtree at `at`; returns the subtree's new root.
-    fn take(&mut self, at: u32, range: &KeyRange) -> u32 {
-        let Node { left, right, .. } = self.nodes[at as usize];
-        match range.cmp(&self.nodes[at as usize].range) {
-            std::cmp::Ordering::Less => self.nodes[at as usize].left = self.take(left, range),
+    /// Removes the node of `range` from the subtree at `index`; returns the subtree's new root.
+    fn take(&mut self, index: u32, range: &KeyRange) -> u32 {
+        let Node { left, right, .. } = self.nodes[index as usize];
+        match range.cmp(&self.nodes[index as usize].range) {
+            std::cmp::Ordering::Less => self.nodes[index as usize].left = self.take(left, range),
             std::cmp::Ordering::Greater => {
-                self.nodes[at as usize].right = self.take(right, range);
+                self.nodes[index as usize].right = self.take(right, range);
             }
             std::cmp::Ordering::Equal if right == NONE => return left,
             std::cmp::Ordering::Equal => {
@@ -184,66 +202,69 @@ impl<V: Default> Intervals<V> {
                 return self.rebalance(first);
             }
         }
-        self.rebalance(at)
+        self.rebalance(index)
     }
 
     /// Removes the first node of a subtree; returns it, and the subtree's new root.
-    fn take_first(&mut self, at: u32) -> (u32, u32) {
-        let Node { left, right, .. } = self.nodes[at as usize];
+    fn take_first(&mut self, index: u32) -> (u32, u32) {
+        let Node { left, right, .. } = self.nodes[index as usize];
         if left == NONE {
-            return (at, right);
+            return (index, right);
         }
         let (first, rest) = self.take_first(left);
-        self.nodes[at as usize].left = rest;
-        (first, self.rebalance(at))
+        self.nodes[index as usize].left = rest;
+        (first, self.rebalance(index))
     }
 
     /// Restores the balance of a subtree whose children differ in height by at most two; returns
     /// its new root.
-    fn rebalance(&mut self, at: u32) -> u32 {
-        let Node { left, right, .. } = self.nodes[at as usize];
-        let (of_left, of_right) = (self.height(left), self.height(right));
-        if of_left > of_right + 1 {
+    fn rebalance(&mut self, index: u32) -> u32 {
+        let Node { left, right, .. } = self.nodes[index as usize];
+        let left_height = self.height(left);
+        let right_height = self.height(right);
+        debug_assert!(left_height.abs_diff(right_height) <= 2, "the tree was already unbalanced");
+        if left_height > right_height + 1 {
             let Node { left: outer, right: inner, .. } = self.nodes[left as usize];
             if self.height(inner) > self.height(outer) {
                 let rotated = self.rotate_left(left);
-                self.nodes[at as usize].left = rotated;
+                self.nodes[index as usize].left = rotated;
             }
-            return self.rotate_right(at);
+            return self.rotate_right(index);
         }
-        if of_right > of_left + 1 {
+        if right_height > left_height + 1 {
             let Node { left: inner, right: outer, .. } = self.nodes[right as usize];
             if self.height(inner) > self.height(outer) {
                 let rotated = self.rotate_right(right);
-                self.nodes[at as usize].right = rotated;
+                self.nodes[index as usize].right = rotated;
             }
-            return self.rotate_left(at);
+            return self.rotate_left(index);
         }
-        self.refresh(at);
-        at
+        self.refresh(index);
+        index
     }
 
-    fn rotate_left(&mut self, at: u32) -> u32 {
-        let up = self.nodes[at as usize].right;
-        self.nodes[at as usize].right = self.nodes[up as usize].left;
-        self.nodes[up as usize].left = at;
-        self.refresh(at);
+    fn rotate_left(&mut self, index: u32) -> u32 {
+        let up = self.nodes[index as usize].right;
+        self.nodes[index as usize].right = self.nodes[up as usize].left;
+        self.nodes[up as usize].left = index;
+        self.refresh(index);
         self.refresh(up);
         up
     }
 
-    fn rotate_right(&mut self, at: u32) -> u32 {
-        let up = self.nodes[at as usize].left;
-        self.nodes[at as usize].left = self.nodes[up as usize].right;
-        self.nodes[up as usize].right = at;
-        self.refresh(at);
+    fn rotate_right(&mut self, index: u32) -> u32 {
+        let up = self.nodes[index as usize].left;
+        self.nodes[index as usize].left = self.nodes[up as usize].right;
+        self.nodes[up as usize].right = index;
+        self.refresh(index);
         self.refresh(up);
         up
     }
 
-    fn refresh(&mut self, at: u32) {
-        let Node { left, right, .. } = self.nodes[at as usize];
-        let mut reach = at;
+    /// Recomputes a node's `height` and `reach` from its children.
+    fn refresh(&mut self, index: u32) {
+        let Node { left, right, .. } = self.nodes[index as usize];
+        let mut reach = index;
         for child in [left, right] {
             if let Some(child) = self.node(child)
                 && self.ends_after(child.reach, reach)
@@ -252,12 +273,13 @@ impl<V: Default> Intervals<V> {
             }
         }
         let height = 1 + self.height(left).max(self.height(right));
-        let node = &mut self.nodes[at as usize];
-        (node.height, node.reach) = (height, reach);
+        let node = &mut self.nodes[index as usize];
+        node.height = height;
+        node.reach = reach;
     }
 
-    fn height(&self, at: u32) -> u8 {
-        self.node(at).map_or(0, |node| node.height)
+    fn height(&self, index: u32) -> u8 {
+        self.node(index).map_or(0, |node| node.height)
     }
 
     fn ends_after(&self, a: u32, b: u32) -> bool {
@@ -279,8 +301,8 @@ mod tests {
 
     impl Intervals<u64> {
         /// Checks a subtree's balance and `reach` invariants, and returns its height.
-        fn check(&self, at: u32) -> u8 {
-            let Some(node) = self.node(at) else { return 0 };
+        fn check(&self, index: u32) -> u8 {
+            let Some(node) = self.node(index) else { return 0 };
             let (left, right) = (self.check(node.left), self.check(node.right));
             assert!(left.abs_diff(right) <= 1, "subtree heights {left} and {right}");
             assert_eq!(node.height, 1 + left.max(right));

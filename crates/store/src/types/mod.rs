@@ -62,7 +62,8 @@ impl Position {
         Position { revision: self.revision.next(), ..self }
     }
 
-    /// The position of a control record that follows this one. No later position is lower.
+    /// The position of a control record that follows this one. It is the lowest position above
+    /// `self`, because positions are ordered by revision first.
     pub fn next_control(self) -> Position {
         Position { others: self.others + 1, ..self }
     }
@@ -78,7 +79,7 @@ impl Position {
     }
 }
 
-/// A bound that the history reaches together with the revision.
+/// The lowest position with this revision. The history has reached it once it has the revision.
 impl From<Revision> for Position {
     fn from(revision: Revision) -> Position {
         Position { revision, others: 0 }
@@ -155,7 +156,7 @@ impl KeyRange {
     /// Returns the key if this is a single-key range.
     pub fn as_single(&self) -> Option<&[u8]> {
         let prefix = self.end.as_ref()?.strip_suffix(&[0])?;
-        (prefix == self.start).then_some(&self.start)
+        if prefix == self.start { Some(&self.start) } else { None }
     }
 
     /// The bounds for `BTreeMap::range`, which may panic if this range is empty.
@@ -183,21 +184,27 @@ impl KeyRange {
 
     /// Whether `other` is a subset of this range.
     pub fn covers(&self, other: &KeyRange) -> bool {
-        other.is_empty()
-            || (self.start <= other.start
-                && match (&self.end, &other.end) {
-                    (None, _) => true,
-                    (Some(_), None) => false,
-                    (Some(mine), Some(theirs)) => theirs <= mine,
-                })
+        if other.is_empty() {
+            return true;
+        }
+        if other.start < self.start {
+            return false;
+        }
+        match (&self.end, &other.end) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(mine), Some(theirs)) => theirs <= mine,
+        }
     }
 
     /// Returns `None` if the intersection is empty.
     pub fn intersect(&self, other: &KeyRange) -> Option<KeyRange> {
         let start = (&self.start).max(&other.start);
         let end = self.end.iter().chain(&other.end).min();
-        end.is_none_or(|end| start < end)
-            .then(|| KeyRange { start: start.clone(), end: end.cloned() })
+        if end.is_some_and(|end| end <= start) {
+            return None;
+        }
+        Some(KeyRange { start: start.clone(), end: end.cloned() })
     }
 }
 
@@ -217,11 +224,11 @@ pub struct DisplayKey<'a>(pub &'a [u8]);
 impl fmt::Display for DisplayKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const BYTES_MAX: usize = 48;
-        match self.0.get(..BYTES_MAX) {
-            Some(beginning) if self.0.len() > BYTES_MAX => {
-                write!(f, "\"{}…\" ({} bytes)", beginning.escape_ascii(), self.0.len())
-            }
-            _ => write!(f, "\"{}\"", self.0.escape_ascii()),
+        let DisplayKey(key) = *self;
+        if key.len() > BYTES_MAX {
+            write!(f, "\"{}…\" ({} bytes)", key[..BYTES_MAX].escape_ascii(), key.len())
+        } else {
+            write!(f, "\"{}\"", key.escape_ascii())
         }
     }
 }

@@ -49,15 +49,18 @@ impl KeySet {
         }
     }
 
-    /// Adds the ranges of `other` that overlap or touch either end of one of its own. Whatever the two
-    /// sets cover together is then covered by one of them alone, and this one has no more ranges than
-    /// before.
+    /// Adds the ranges of `other` that overlap or touch either end of a range in this set. Any range
+    /// that the two sets cover together is then covered by one set alone. The number of ranges in
+    /// this set does not grow.
     pub fn extend_with_touching(&mut self, other: &KeySet) {
         let mut touching = Vec::new();
         for (start, end) in &self.0 {
             for key in std::iter::once(start).chain(end) {
-                let found = other.last_from(key).filter(|(_, end)| reaches(end.as_deref(), key));
-                touching.extend(found);
+                if let Some((other_start, other_end)) = other.last_from(key)
+                    && reaches(other_end.as_deref(), key)
+                {
+                    touching.push((other_start, other_end));
+                }
             }
         }
         touching.dedup();
@@ -95,6 +98,7 @@ fn reaches(end: Option<&[u8]>, key: &[u8]) -> bool {
     end.is_none_or(|end| end >= key)
 }
 
+/// The greater of two range ends, where `None` is unbounded.
 fn later(a: Option<Vec<u8>>, b: Option<Vec<u8>>) -> Option<Vec<u8>> {
     Some(a?.max(b?))
 }

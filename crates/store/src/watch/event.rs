@@ -14,6 +14,10 @@ const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
 const KV_TAG: u8 = 2 << 3 | 2;
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 
+/// The sub-revisions that mark an [`Event::placeholder`] and an [`Event::overflow`].
+const PLACEHOLDER_SUB: u32 = u32::MAX;
+const OVERFLOW_SUB: u32 = u32::MAX - 1;
+
 /// A change to one key. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
@@ -32,7 +36,7 @@ impl Event {
     /// A put. `before` is the live version that it replaced, if any watcher needs it.
     pub fn put(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
         // As in etcd, there is no `prev_kv` if a transaction deletes a key and puts it again.
-        let before = before.filter(|_| version.create < version.modified);
+        let before = if version.create < version.modified { before } else { None };
         Event::new(version, false, before)
     }
 
@@ -59,22 +63,28 @@ impl Event {
     /// Stands in for a large revision's events, which watchers read from the history (R12). It
     /// sorts after all of them and is never sent to a client.
     pub fn placeholder(revision: Revision) -> Event {
-        let (sub, body) = (u32::MAX, Bytes::new());
-        Event { revision, sub, delete: false, lacks_previous: false, body, plain_bytes: 0 }
+        Event {
+            revision,
+            sub: PLACEHOLDER_SUB,
+            delete: false,
+            lacks_previous: false,
+            body: Bytes::new(),
+            plain_bytes: 0,
+        }
     }
 
     /// Tells watchers that they get no events from `revision` on, because there are too many to
     /// queue. They must catch up from the history and register again.
     pub fn overflow(revision: Revision) -> Event {
-        Event { sub: u32::MAX - 1, ..Event::placeholder(revision) }
+        Event { sub: OVERFLOW_SUB, ..Event::placeholder(revision) }
     }
 
     pub(super) fn is_overflow(&self) -> bool {
-        self.sub == u32::MAX - 1
+        self.sub == OVERFLOW_SUB
     }
 
     pub fn is_placeholder(&self) -> bool {
-        self.sub == u32::MAX
+        self.sub == PLACEHOLDER_SUB
     }
 
     fn new(version: &VersionRef<'_>, delete: bool, before: Option<&VersionRef<'_>>) -> Event {

@@ -19,6 +19,11 @@ pub struct WatcherRange {
 }
 
 /// The watchers of one shard.
+///
+/// Invariants:
+/// - A watcher's ranges are not empty, and neither overlap nor touch.
+/// - Each range in `by_watcher` is in `singles` if it is one key, and otherwise in `ranges`.
+/// - No map has an empty entry.
 #[derive(Debug, Default)]
 pub struct Registry {
     singles: BTreeMap<Vec<u8>, Watchers>,
@@ -43,11 +48,12 @@ impl Registry {
             return;
         }
         let range = self.join(watcher, range);
-        match range.as_single() {
+        let watchers = match range.as_single() {
             Some(key) => self.singles.entry(key.to_vec()).or_default(),
             None => self.ranges.entry(&range),
-        }
-        .insert(watcher, prev_kv);
+        };
+        let replaced = watchers.insert(watcher, prev_kv);
+        debug_assert!(replaced.is_none(), "a watcher's range is indexed twice");
         self.by_watcher.entry(watcher).or_default().push(range);
     }
 
@@ -60,7 +66,8 @@ impl Registry {
 
     /// Appends each watcher of `key` once, with its `prev_kv` flag. O(log watchers · (1 + found)).
     pub fn matching(&self, key: &[u8], out: &mut Vec<(WatcherId, bool)>) {
-        let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
+        let mut found =
+            |watchers: &Watchers| out.extend(watchers.iter().map(|(id, prev_kv)| (*id, *prev_kv)));
         if let Some(watchers) = self.singles.get(key) {
             found(watchers);
         }
@@ -69,9 +76,12 @@ impl Registry {
 
     /// Like [`Registry::matching`], for any key in `range`. A watcher may appear more than once.
     pub fn overlapping(&self, range: &KeyRange, out: &mut Vec<(WatcherId, bool)>) {
-        let mut found = |watchers: &Watchers| out.extend(watchers.iter().map(|(w, p)| (*w, *p)));
+        let mut found =
+            |watchers: &Watchers| out.extend(watchers.iter().map(|(id, prev_kv)| (*id, *prev_kv)));
         let singles = self.singles.range(range.start.clone()..);
-        singles.take_while(|(key, _)| range.contains(key)).for_each(|(_, of_key)| found(of_key));
+        for (_, watchers) in singles.take_while(|(key, _)| range.contains(key)) {
+            found(watchers);
+        }
         self.ranges.overlapping(range, &mut |_, watchers| found(watchers));
     }
 
@@ -82,7 +92,7 @@ impl Registry {
         if !range.is_empty() {
             let singles = self.singles.range(range.start.clone()..);
             let inside = singles.take_while(|(key, _)| range.contains(key));
-            hit.extend(inside.map(|(key, of_key)| (KeyRange::single(key), of_key.clone())));
+            hit.extend(inside.map(|(key, watchers)| (KeyRange::single(key), watchers.clone())));
             self.ranges.overlapping(range, &mut |other, watchers| {
                 hit.push((other.clone(), watchers.clone()));
             });
@@ -92,8 +102,9 @@ impl Registry {
             let moving = whole.intersect(range).expect("the ranges overlap");
             for (watcher, prev_kv) in watchers {
                 self.remove_range(watcher, &whole);
-                let staying = outside(&whole, &moving);
-                staying.into_iter().for_each(|part| self.add(watcher, part, prev_kv));
+                for part in outside(&whole, &moving) {
+                    self.add(watcher, part, prev_kv);
+                }
                 exported.push(WatcherRange { watcher, range: moving.clone(), prev_kv });
             }
         }
@@ -110,7 +121,7 @@ impl Registry {
     /// moves would fragment a range without bound.
     fn join(&mut self, watcher: WatcherId, mut range: KeyRange) -> KeyRange {
         loop {
-            let registered = self.by_watcher.get(&watcher).map_or(&[][..], Vec::as_slice);
+            let Some(registered) = self.by_watcher.get(&watcher) else { return range };
             let touches = |other: &&KeyRange| {
                 other.overlaps(&range)
                     || other.end.as_ref() == Some(&range.start)
@@ -128,7 +139,7 @@ impl Registry {
 
     fn remove_range(&mut self, watcher: WatcherId, range: &KeyRange) {
         let registered = self.by_watcher.get_mut(&watcher).expect("the watcher is registered");
-        registered.retain(|chunk| chunk != range);
+        registered.retain(|other| other != range);
         if registered.is_empty() {
             self.by_watcher.remove(&watcher);
         }
@@ -137,15 +148,15 @@ impl Registry {
 
     fn unindex(&mut self, watcher: WatcherId, range: &KeyRange) {
         if let Some(key) = range.as_single() {
-            let of_key = self.singles.get_mut(key).expect("the key is indexed");
-            of_key.remove(&watcher);
-            if of_key.is_empty() {
+            let watchers = self.singles.get_mut(key).expect("the key is indexed");
+            watchers.remove(&watcher);
+            if watchers.is_empty() {
                 self.singles.remove(key);
             }
         } else {
-            let of_range = self.ranges.get_mut(range).expect("the range is indexed");
-            of_range.remove(&watcher);
-            if of_range.is_empty() {
+            let watchers = self.ranges.get_mut(range).expect("the range is indexed");
+            watchers.remove(&watcher);
+            if watchers.is_empty() {
                 self.ranges.remove(range);
             }
         }

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cored_proto::etcdserverpb as pb;
+use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use prost::Message as _;
 
 use super::Event;
 use super::run::{id_len, put_id};
-use cored_proto::sizes::MESSAGE_BYTES_MAX;
 
 /// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
 const COPIED_BYTES_MAX: usize = 8 << 20;
@@ -74,7 +74,7 @@ impl EncodedHeader {
 
     /// The length of a response with `events_len` bytes of events.
     fn len(&self, id: i64, is_fragment: bool, events_len: usize) -> usize {
-        self.bytes.len() + id_len(id) + if is_fragment { 2 } else { 0 } + events_len
+        self.bytes.len() + id_len(id) + if is_fragment { FRAGMENT.len() } else { 0 } + events_len
     }
 
     fn begin(&self, id: i64, out: &mut BytesMut) {
@@ -83,11 +83,11 @@ impl EncodedHeader {
     }
 
     /// Encodes a response with events, but without a watch ID.
-    fn events(&self, events: &[&Event], previous: bool, more: bool) -> Bytes {
+    fn events(&self, events: &[&Event], previous: bool, is_fragment: bool) -> Bytes {
         let events_len = events.iter().map(|event| event.field_len(previous)).sum();
-        let mut bytes = BytesMut::with_capacity(self.len(0, more, events_len));
+        let mut bytes = BytesMut::with_capacity(self.len(0, is_fragment, events_len));
         bytes.put_slice(&self.bytes);
-        if more {
+        if is_fragment {
             bytes.put_slice(&FRAGMENT);
         }
         for event in events {
@@ -108,12 +108,14 @@ impl EncodedHeader {
         fragment_bytes: Option<usize>,
         send: &mut dyn FnMut(Bytes),
     ) {
-        let (mut first, mut len) = (0, 0);
-        for (at, event) in events.iter().enumerate() {
-            let begins = at > first && events[at - 1].revision != event.revision;
-            if begins && len >= bytes_wanted {
-                self.fragments(id, &events[first..at], previous, fragment_bytes, send);
-                (first, len) = (at, 0);
+        let mut first = 0;
+        let mut len = 0;
+        for (index, event) in events.iter().enumerate() {
+            let starts_revision = index > first && events[index - 1].revision != event.revision;
+            if starts_revision && len >= bytes_wanted {
+                self.fragments(id, &events[first..index], previous, fragment_bytes, send);
+                first = index;
+                len = 0;
             }
             len += event.field_len(previous);
         }
@@ -133,14 +135,16 @@ impl EncodedHeader {
         if self.len(id, false, total) < limit || events.len() < 2 {
             return send(self.events(events, previous, false));
         }
-        let (mut first, mut len) = (0, 0);
-        for (at, event) in events.iter().enumerate() {
-            let more = event.field_len(previous);
-            if at > first && self.len(id, true, len + more) >= limit {
-                send(self.events(&events[first..at], previous, true));
-                (first, len) = (at, 0);
+        let mut first = 0;
+        let mut len = 0;
+        for (index, event) in events.iter().enumerate() {
+            let event_len = event.field_len(previous);
+            if index > first && self.len(id, true, len + event_len) >= limit {
+                send(self.events(&events[first..index], previous, true));
+                first = index;
+                len = 0;
             }
-            len += more;
+            len += event_len;
         }
         send(self.events(&events[first..], previous, false));
     }
@@ -149,7 +153,7 @@ impl EncodedHeader {
 /// The response or fragments for one large revision, encoded incrementally.
 #[derive(Debug)]
 pub(super) struct LargeResponse {
-    head: EncodedHeader,
+    header: EncodedHeader,
     id: i64,
     previous: bool,
     fragment_bytes: Option<usize>,
@@ -157,41 +161,51 @@ pub(super) struct LargeResponse {
     /// The message being built; empty until it has an event.
     last: BytesMut,
     pub(super) events: u64,
-    /// The encoded length of those events.
+    /// The total encoded length of the events pushed so far, in all fragments.
     pub(super) bytes: usize,
 }
 
 impl LargeResponse {
     /// See [`EncodedHeader::responses`] for the parameters.
     pub(super) fn new(
-        head: EncodedHeader,
+        header: EncodedHeader,
         id: i64,
         previous: bool,
         fragment_bytes: Option<usize>,
     ) -> Self {
-        let (fragments, last) = (Vec::new(), BytesMut::new());
-        LargeResponse { head, id, previous, fragment_bytes, fragments, last, events: 0, bytes: 0 }
+        LargeResponse {
+            header,
+            id,
+            previous,
+            fragment_bytes,
+            fragments: Vec::new(),
+            last: BytesMut::new(),
+            events: 0,
+            bytes: 0,
+        }
     }
 
     /// Appends an event. Returns false if the message would exceed gRPC's size limit.
     pub(super) fn push(&mut self, event: &Event) -> bool {
-        let more = event.field_len(self.previous);
-        let is_full = |limit| self.last.len() + FRAGMENT.len() + more >= limit;
-        if !self.last.is_empty() && self.fragment_bytes.is_some_and(is_full) {
+        let event_len = event.field_len(self.previous);
+        if let Some(limit) = self.fragment_bytes
+            && !self.last.is_empty()
+            && self.last.len() + FRAGMENT.len() + event_len >= limit
+        {
             self.last.put_slice(&FRAGMENT);
             self.fragments.push(std::mem::take(&mut self.last));
         }
         if self.last.is_empty() {
-            self.head.begin(self.id, &mut self.last);
+            self.header.begin(self.id, &mut self.last);
         }
-        let fits = self.last.len() + more <= MESSAGE_BYTES_MAX;
-        if fits {
-            self.reserve(more);
-            event.put_field(&mut self.last, self.previous);
-            self.events += 1;
-            self.bytes += more;
+        if self.last.len() + event_len > MESSAGE_BYTES_MAX {
+            return false;
         }
-        fits
+        self.reserve(event_len);
+        event.put_field(&mut self.last, self.previous);
+        self.events += 1;
+        self.bytes += event_len;
+        true
     }
 
     /// The length of the message being built: the whole response, or its latest fragment.
@@ -199,15 +213,16 @@ impl LargeResponse {
         self.last.len()
     }
 
-    /// Makes room for `more` bytes. Growing a buffer copies it within one turn, which took half a
+    /// Makes room for `event_len` bytes. Growing a buffer copies it within one turn, which took half a
     /// second at 128 MiB. A large message therefore reserves address space for the maximum size, if
     /// the system allows it. Only pages that are written use memory.
-    fn reserve(&mut self, more: usize) {
-        let (len, mut largest) = (self.last.len() + more, Vec::new());
-        if len > self.last.capacity().max(COPIED_BYTES_MAX)
-            && self.fragment_bytes.is_none()
-            && largest.try_reserve_exact(MESSAGE_BYTES_MAX).is_ok()
-        {
+    fn reserve(&mut self, event_len: usize) {
+        let len = self.last.len() + event_len;
+        if len <= self.last.capacity().max(COPIED_BYTES_MAX) || self.fragment_bytes.is_some() {
+            return;
+        }
+        let mut largest = Vec::new();
+        if largest.try_reserve_exact(MESSAGE_BYTES_MAX).is_ok() {
             largest.extend_from_slice(&self.last);
             self.last = Bytes::from(largest).into();
         }
@@ -215,8 +230,10 @@ impl LargeResponse {
 
     /// The messages in order; none if there were no events.
     pub(super) fn finish(self) -> impl Iterator<Item = Bytes> {
-        let LargeResponse { head, fragments, last, .. } = self;
-        let all = fragments.into_iter().chain((!last.is_empty()).then_some(last));
-        all.map(move |bytes| head.memory.count(bytes))
+        let LargeResponse { header, mut fragments, last, .. } = self;
+        if !last.is_empty() {
+            fragments.push(last);
+        }
+        fragments.into_iter().map(move |bytes| header.memory.count(bytes))
     }
 }

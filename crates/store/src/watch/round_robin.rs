@@ -1,23 +1,35 @@
-//! A queue of watchers in which owners take turns, and within an owner its clients.
+//! A queue of watchers in which owners take turns, and within an owner its clients. Unlike
+//! `FairQueue`, it can skip the clients that are not ready.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many clients one call to [`RoundRobin::next`] examines.
+/// Soft limit on the clients that one call to [`RoundRobin::next`] examines. It is checked after
+/// each owner, and also limits the clients examined per owner.
 const EXAMINED_MAX: usize = 64;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct ClientId {
+    /// The user or address that the connection belongs to.
+    pub(super) owner: u64,
+    /// The connection.
+    pub(super) client: u64,
+}
+
+/// Invariant: an owner or a client is listed, once, exactly if it has a waiting watcher.
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin {
     /// The owners that have waiting watchers, the next one first.
     owners: VecDeque<u64>,
-    /// The same for each owner's clients.
+    /// Each owner's clients that have waiting watchers, the next one first.
     clients: BTreeMap<u64, VecDeque<u64>>,
     /// Watcher numbers by owner and client.
-    watchers: BTreeMap<(u64, u64), VecDeque<u64>>,
+    watchers: BTreeMap<ClientId, VecDeque<u64>>,
 }
 
 impl RoundRobin {
-    pub(super) fn push(&mut self, (owner, client): (u64, u64), watcher: u64) {
-        let watchers = self.watchers.entry((owner, client)).or_default();
+    pub(super) fn push(&mut self, id: ClientId, watcher: u64) {
+        let ClientId { owner, client } = id;
+        let watchers = self.watchers.entry(id).or_default();
         if watchers.is_empty() {
             let clients = self.clients.entry(owner).or_default();
             if clients.is_empty() {
@@ -28,7 +40,7 @@ impl RoundRobin {
         watchers.push_back(watcher);
     }
 
-    /// Dequeues a watcher of the next client that `is_ready`. The others lose their turn.
+    /// Dequeues a watcher of the next client that `is_ready`. Skipped clients move to the back.
     pub(super) fn next(&mut self, is_ready: impl Fn(u64) -> bool) -> Option<u64> {
         let mut examined = 0;
         for _ in 0..self.owners.len() {
@@ -50,22 +62,28 @@ impl RoundRobin {
         None
     }
 
-    /// Dequeues the client's next watcher out of turn, if it `is_wanted` and is not its last.
+    /// Dequeues the client's next watcher out of turn, if it `is_wanted` and is not the client's only
+    /// one. The client thus keeps its place in the queue.
     pub(super) fn next_of(
         &mut self,
-        client: (u64, u64),
+        client: ClientId,
         is_wanted: impl Fn(u64) -> bool,
     ) -> Option<u64> {
-        let watchers = self.watchers.get_mut(&client).filter(|watchers| watchers.len() > 1)?;
+        let watchers = self.watchers.get_mut(&client)?;
+        if watchers.len() <= 1 {
+            return None;
+        }
         watchers.pop_front_if(|watcher| is_wanted(*watcher))
     }
 
-    /// Dequeues a watcher of the last client of the last owner.
+    /// Dequeues a watcher of a client that has just been rotated to the back, as has its owner.
     fn take(&mut self, owner: u64, client: u64) -> Option<u64> {
-        let watchers = self.watchers.get_mut(&(owner, client))?;
+        debug_assert_eq!(self.owners.back(), Some(&owner), "the owner was not rotated");
+        let id = ClientId { owner, client };
+        let watchers = self.watchers.get_mut(&id)?;
         let watcher = watchers.pop_front();
         if watchers.is_empty() {
-            self.watchers.remove(&(owner, client));
+            self.watchers.remove(&id);
             let clients = self.clients.get_mut(&owner)?;
             clients.pop_back();
             if clients.is_empty() {
@@ -85,9 +103,11 @@ mod tests {
     fn more_clients_and_watchers_do_not_get_an_owner_more_turns() {
         let mut queue = RoundRobin::default();
         for (owner, client, watcher) in [(1, 1, 10), (1, 1, 11), (1, 2, 20), (1, 3, 30)] {
-            queue.push((owner, client), watcher);
+            queue.push(ClientId { owner, client }, watcher);
         }
-        [40, 41].into_iter().for_each(|watcher| queue.push((2, 4), watcher));
+        for watcher in [40, 41] {
+            queue.push(ClientId { owner: 2, client: 4 }, watcher);
+        }
         let order = Vec::from_iter(std::iter::from_fn(|| queue.next(|client| client != 3)));
         assert_eq!(order, [10, 40, 20, 41, 11]);
         assert_eq!([queue.next(|_| true), queue.next(|_| true)], [Some(30), None]);

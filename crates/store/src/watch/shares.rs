@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::response::ResponseMemory;
-use super::round_robin::RoundRobin;
+use super::round_robin::{ClientId, RoundRobin};
 use crate::pool::{Account, Pool};
 use crate::types::KeyRange;
 
@@ -19,8 +19,7 @@ const SMALL_PARTS: usize = 1 << 13;
 
 #[derive(Debug, Default)]
 pub(super) struct ClientAccount {
-    client: u64,
-    owner: u64,
+    id: ClientId,
     unread_bytes: Account,
     /// Each watcher counts by its [`weight`].
     watchers: Account,
@@ -33,9 +32,8 @@ fn weight(keys: &KeyRange) -> usize {
 }
 
 impl ClientAccount {
-    /// The IDs of the owner and the client.
-    pub(super) fn id(&self) -> (u64, u64) {
-        (self.owner, self.client)
+    pub(super) fn id(&self) -> ClientId {
+        self.id
     }
 
     pub(super) fn add(&self, bytes: usize) {
@@ -87,15 +85,15 @@ impl Shares {
         let account = self.clients.entry(client).or_insert_with(|| {
             let unread_bytes = self.unread_bytes.account(owner);
             let watchers = self.watchers.account(owner);
-            Rc::new(ClientAccount { client, owner, unread_bytes, watchers })
+            Rc::new(ClientAccount { id: ClientId { owner, client }, unread_bytes, watchers })
         });
         Rc::clone(account)
     }
 
     pub(super) fn close(&mut self, account: Rc<ClientAccount>) {
-        // The map has the other reference.
+        // If only `clients` has another reference, this was the client's last stream.
         if Rc::strong_count(&account) == 2 {
-            self.clients.remove(&account.client);
+            self.clients.remove(&account.id.client);
         }
     }
 
@@ -133,15 +131,19 @@ impl Shares {
     }
 
     /// Dequeues the next watcher whose client has room for `more` bytes, or is gone. Each of the
-    /// `reads` in flight may return as much.
+    /// `reads` in flight may also return `more` bytes, so `used() + (reads + 1) * more` must fit in
+    /// the pool, unless nothing is used or in flight.
     pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {
         let used = self.used() + reads * more;
         if used > 0 && used + more > self.unread_bytes.size() {
             return None;
         }
+        // The queue is moved out so that the predicate can borrow `self`.
         let mut waiting = std::mem::take(&mut self.waiting);
-        let next =
-            waiting.next(|id| self.clients.get(&id).is_none_or(|it| self.has_room(it, more)));
+        let next = waiting.next(|client| match self.clients.get(&client) {
+            Some(account) => self.has_room(account, more),
+            None => true,
+        });
         self.waiting = waiting;
         next
     }

@@ -24,13 +24,17 @@ impl<T> Default for NumberedSlots<T> {
 
 impl<T> NumberedSlots<T> {
     pub(super) fn insert(&mut self, entry: T) -> usize {
-        let index = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(NumberedSlot { generation: 0, entry: None });
-            self.slots.len() - 1
-        });
+        let index = match self.free.pop() {
+            Some(index) => index,
+            None => {
+                self.slots.push(NumberedSlot { generation: 0, entry: None });
+                self.slots.len() - 1
+            }
+        };
         assert!(index < 1 << INDEX_BITS, "more than 2^{INDEX_BITS} entries");
         let slot = &mut self.slots[index];
         slot.generation += 1;
+        debug_assert!(slot.entry.is_none(), "a free slot is occupied");
         slot.entry = Some(entry);
         index
     }
@@ -51,12 +55,21 @@ impl<T> NumberedSlots<T> {
     pub(super) fn find(&self, number: u64) -> Option<usize> {
         let index = (number & ((1 << INDEX_BITS) - 1)) as usize;
         let slot = self.slots.get(index)?;
-        (slot.generation == number >> INDEX_BITS && slot.entry.is_some()).then_some(index)
+        if slot.generation == number >> INDEX_BITS && slot.entry.is_some() {
+            Some(index)
+        } else {
+            None
+        }
+    }
+
+    /// The entry, or `None` if `number` is stale.
+    pub(super) fn by_number(&self, number: u64) -> Option<&T> {
+        self.find(number).map(|index| self.get(index))
     }
 
     /// The entry at `index`, which must exist.
     #[inline]
-    pub(super) fn at(&mut self, index: usize) -> &mut T {
+    pub(super) fn get_mut(&mut self, index: usize) -> &mut T {
         self.slots[index].entry.as_mut().expect("stale index")
     }
 
@@ -98,7 +111,7 @@ mod tests {
         assert_eq!(b, a, "indexes are reused");
         assert_eq!(slots.find(second), None, "numbers are not");
         let third = slots.renumber(b);
-        assert_eq!(slots.find(third).map(|index| *slots.at(index)), Some('b'));
+        assert_eq!(slots.find(third).map(|index| *slots.get_mut(index)), Some('b'));
         assert_eq!(slots.find(u64::MAX), None);
     }
 }

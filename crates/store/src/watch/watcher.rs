@@ -13,6 +13,7 @@ use crate::types::{KeyRange, Revision};
 pub(super) struct WatchOptions {
     pub(super) puts: bool,
     pub(super) deletes: bool,
+    /// The request's `prev_kv`.
     pub(super) previous: bool,
     pub(super) fragments: bool,
     pub(super) progress: bool,
@@ -20,12 +21,15 @@ pub(super) struct WatchOptions {
 
 impl WatchOptions {
     pub(super) fn accepts(self, event: &Event) -> bool {
-        event.is_placeholder() || if event.delete { self.deletes } else { self.puts }
+        if event.is_placeholder() {
+            return true;
+        }
+        if event.delete { self.deletes } else { self.puts }
     }
 
     /// Whether the event is missing data that the watcher must then read from the history.
     pub(super) fn needs_history(self, event: &Event) -> bool {
-        event.is_placeholder() || self.previous && event.lacks_previous
+        event.is_placeholder() || (self.previous && event.lacks_previous)
     }
 }
 
@@ -68,7 +72,8 @@ pub(super) struct Watcher {
     pub(super) phase: Phase,
     /// No event was sent since the last check for progress notifications.
     pub(super) quiet: bool,
-    /// Scratch space for `release`: the indexes of this watcher's events.
+    /// Scratch space for `Hub::release`: this watcher's events, as indexes into the events that are
+    /// due in this turn.
     pub(super) batch: Vec<u32>,
     /// Counts the watcher toward its user's limit.
     pub(super) slot: Option<WatcherSlot>,
@@ -77,22 +82,29 @@ pub(super) struct Watcher {
 impl Watcher {
     /// `next`, if the watcher is live.
     pub(super) fn live_from(&self) -> Option<Revision> {
-        matches!(self.phase, Phase::Live).then_some(self.next)
+        match self.phase {
+            Phase::Live => Some(self.next),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_reading(&self) -> bool {
+        matches!(self.phase, Phase::Reading { .. })
     }
 
     pub(super) fn is_slow(&self) -> bool {
         !matches!(self.phase, Phase::Live | Phase::Canceled)
     }
 
-    /// Whether the watcher cannot be synced to the watermark `w`, because it was canceled or starts
-    /// after `w`.
-    pub(super) fn is_beyond(&self, w: Revision) -> bool {
-        matches!(self.phase, Phase::Canceled) || self.start > w
+    /// Whether the watcher cannot be synced to `watermark`, because it was canceled or starts
+    /// at a later revision.
+    pub(super) fn is_beyond(&self, watermark: Revision) -> bool {
+        matches!(self.phase, Phase::Canceled) || self.start > watermark
     }
 
-    /// Whether all events up to `w` were sent.
-    pub(super) fn is_synced(&self, w: Revision) -> bool {
-        self.live_from().is_some_and(|next| w >= next.prev())
+    /// Whether all events up to `watermark` were sent.
+    pub(super) fn is_synced(&self, watermark: Revision) -> bool {
+        self.live_from().is_some_and(|next| watermark >= next.prev())
     }
 }
 
@@ -104,29 +116,39 @@ pub(super) struct Stream {
     /// Watcher indexes by watch ID.
     pub(super) watchers: BTreeMap<i64, usize>,
     pub(super) next_id: i64,
-    /// Response bytes that the client has not received yet.
+    /// The stream's *unread* bytes: responses that the client has not received yet.
     pub(super) waiting_bytes: usize,
     /// The account shared by all of the client's streams.
-    pub(super) unread: Rc<ClientAccount>,
+    pub(super) account: Rc<ClientAccount>,
+    /// Indexes of the watchers in phase `Stalled`.
     pub(super) stalled: BTreeSet<usize>,
-    /// Whether the last read of the history for one of its watchers has returned a lot.
+    /// Whether the last history read for one of its watchers returned at least
+    /// `HubConfig::history_bytes / SHARING_MAX` bytes.
     pub(super) has_large_reads: bool,
     /// Requests and authentication results deferred by backpressure.
     pub(super) deferred: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,
-    /// Scratch space for `release`: the index of the action that sends the latest events.
+    /// Scratch space for `Hub::release`: the index, among the output actions, of this stream's
+    /// latest `Action::Send` with events. It can be stale, so `send_shared` checks the action.
     pub(super) last_send: usize,
 }
 
 impl Stream {
+    /// Whether a request must wait: responding to a client that does not read would take unbounded
+    /// memory, and a request must not overtake a deferred one.
+    pub(super) fn must_defer(&self, waiting_bytes_max: usize) -> bool {
+        self.waiting_bytes > 2 * waiting_bytes_max || !self.deferred.is_empty()
+    }
+
+    /// Counts response bytes as unread.
     pub(super) fn add(&mut self, bytes: usize) {
         self.waiting_bytes += bytes;
-        self.unread.add(bytes);
+        self.account.add(bytes);
     }
 
     pub(super) fn received(&mut self, bytes: usize) {
         let bytes = bytes.min(self.waiting_bytes);
         self.waiting_bytes -= bytes;
-        self.unread.remove(bytes);
+        self.account.remove(bytes);
     }
 }

@@ -47,15 +47,28 @@ impl Lease {
         self.deadline_ms.saturating_sub(now_ms).div_ceil(1000) as i64
     }
 
+    /// The remaining TTL in the latest record, which may not be durable yet.
+    fn last_logged_s(&self) -> i64 {
+        self.logging_s.unwrap_or(self.logged_s)
+    }
+
     /// When the remaining TTL must next be logged, or `None` if the lease expires first.
     fn log_due_ms(&self) -> Option<u64> {
-        let known_s = self.logging_s.unwrap_or(self.logged_s);
-        let left_s = known_s - RELOG_MIN_S.max(self.ttl_s / RELOG_TTL_DIVISOR);
-        let due_ms = self.deadline_ms.saturating_sub(millis(left_s));
-        (left_s > 0 && !self.is_expiring).then_some(due_ms)
+        let left_s = self.last_logged_s() - RELOG_MIN_S.max(self.ttl_s / RELOG_TTL_DIVISOR);
+        if left_s <= 0 || self.is_expiring {
+            return None;
+        }
+        Some(self.deadline_ms.saturating_sub(millis(left_s)))
     }
 }
 
+/// The deadlines of all leases.
+///
+/// Invariants:
+/// - `deadlines` has exactly one entry for each lease that is not expiring.
+/// - `log_due` has exactly one entry for each lease whose remaining TTL must be logged again.
+///
+/// Both are keyed by a lease's fields, so every change to a lease replaces its entries.
 #[derive(Debug, Default)]
 pub struct Clock {
     leases: BTreeMap<LeaseId, Lease>,
@@ -96,6 +109,7 @@ impl Clock {
         let lease = *lease;
         self.unindex(id, &before);
         self.index(id, &lease);
+        // A restart could find either the durable record or the one in flight.
         let known_s = lease.logging_s.map_or(lease.logged_s, |s| s.min(lease.logged_s));
         Some(Renewal { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
@@ -103,7 +117,7 @@ impl Clock {
     /// Gives each lease at least its logged remaining TTL again, as a new leader would.
     pub fn restart(&mut self, now_ms: u64) {
         for (id, mut lease) in std::mem::take(self).leases {
-            let left_ms = millis(lease.logging_s.unwrap_or(lease.logged_s));
+            let left_ms = millis(lease.last_logged_s());
             lease.deadline_ms = lease.deadline_ms.max(now_ms.saturating_add(left_ms));
             self.insert(id, lease);
         }
@@ -117,8 +131,8 @@ impl Clock {
 
     /// All leases in expiry order.
     pub fn by_expiry(&self) -> impl Iterator<Item = LeaseId> + '_ {
-        let ending = self.leases.iter().filter(|(_, lease)| lease.is_expiring).map(|(id, _)| *id);
-        ending.chain(self.deadlines.iter().map(|(_, id)| *id))
+        let expiring = self.leases.iter().filter(|(_, lease)| lease.is_expiring).map(|(id, _)| *id);
+        expiring.chain(self.deadlines.iter().map(|(_, id)| *id))
     }
 
     pub fn revoke(&mut self, id: LeaseId) {
@@ -131,7 +145,7 @@ impl Clock {
         let due = self.deadlines.iter().take_while(|(deadline_ms, _)| *deadline_ms <= now_ms);
         let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
         for &id in &due {
-            let mut lease = self.remove(id).expect("it has a deadline");
+            let mut lease = self.remove(id).expect("a lease with a deadline exists");
             lease.is_expiring = true;
             self.insert(id, lease);
         }
@@ -152,27 +166,34 @@ impl Clock {
     pub fn take_times_to_log(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, i64)> {
         let due = self.log_due.iter().take_while(|(due_ms, _)| *due_ms <= now_ms);
         let due: Vec<LeaseId> = due.take(max).map(|(_, id)| *id).collect();
-        due.into_iter().filter_map(|id| self.log_now(id, now_ms)).collect()
+        self.start_logging(&due, now_ms)
     }
 
     /// Like [`Clock::take_times_to_log`], but for every lease whose remaining TTL has changed. Used
     /// for the last record before a clean shutdown.
     pub fn all_remaining(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
-        let known = |lease: &Lease| lease.logging_s.unwrap_or(lease.logged_s);
-        let differs = |lease: &Lease| lease.left_s(now_ms) != known(lease);
-        let ids = self.leases.iter().filter(|(_, lease)| !lease.is_expiring && differs(lease));
-        let ids: Vec<LeaseId> = ids.map(|(id, _)| *id).collect();
-        ids.into_iter().filter_map(|id| self.log_now(id, now_ms)).collect()
+        let mut changed = Vec::new();
+        for (&id, lease) in &self.leases {
+            if !lease.is_expiring && lease.left_s(now_ms) != lease.last_logged_s() {
+                changed.push(id);
+            }
+        }
+        self.start_logging(&changed, now_ms)
     }
 
-    fn log_now(&mut self, id: LeaseId, now_ms: u64) -> Option<(LeaseId, i64)> {
-        let mut lease = self.remove(id)?;
-        // Log at least 1 s, because a logged 0 means the full TTL.
-        let left_s = lease.left_s(now_ms).max(1);
-        // From now on a renewal must be logged, even if this record is not durable yet.
-        lease.logging_s = Some(left_s);
-        self.insert(id, lease);
-        Some((id, left_s))
+    /// Marks the remaining TTLs of these leases as being logged, and returns them in seconds.
+    fn start_logging(&mut self, ids: &[LeaseId], now_ms: u64) -> Vec<(LeaseId, i64)> {
+        let mut remaining = Vec::with_capacity(ids.len());
+        for &id in ids {
+            let Some(mut lease) = self.remove(id) else { continue };
+            // Log at least 1 s, because a logged 0 means the full TTL.
+            let left_s = lease.left_s(now_ms).max(1);
+            // From now on a renewal must be logged, even if this record is not durable yet.
+            lease.logging_s = Some(left_s);
+            self.insert(id, lease);
+            remaining.push((id, left_s));
+        }
+        remaining
     }
 
     /// Records that these remaining TTLs are durable; 0 means the full TTL. Must be called in log
@@ -197,7 +218,9 @@ impl Clock {
     }
 
     fn remove(&mut self, id: LeaseId) -> Option<Lease> {
-        self.leases.remove(&id).inspect(|lease| self.unindex(id, lease))
+        let lease = self.leases.remove(&id)?;
+        self.unindex(id, &lease);
+        Some(lease)
     }
 
     fn index(&mut self, id: LeaseId, lease: &Lease) {
@@ -210,9 +233,11 @@ impl Clock {
     }
 
     fn unindex(&mut self, id: LeaseId, lease: &Lease) {
-        self.deadlines.remove(&(lease.deadline_ms, id));
+        let had_deadline = self.deadlines.remove(&(lease.deadline_ms, id));
+        debug_assert_eq!(had_deadline, !lease.is_expiring, "a lease's deadline is out of date");
         if let Some(due_ms) = lease.log_due_ms() {
-            self.log_due.remove(&(due_ms, id));
+            let was_due = self.log_due.remove(&(due_ms, id));
+            debug_assert!(was_due, "a lease's time to be logged is out of date");
         }
     }
 }

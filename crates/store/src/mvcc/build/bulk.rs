@@ -1,5 +1,5 @@
-//! Builds a first checkpoint from a stream of sorted keys, for a restore or a conversion. Its memory
-//! does not depend on the size of the store, so the values are written in key order.
+//! Builds a first checkpoint from a stream of sorted keys, for a restore or a conversion. Values
+//! are written in key order, because sorting them by revision would take memory for every value.
 
 use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use super::super::value::Value;

@@ -1,37 +1,39 @@
 //! Chooses the files that a checkpoint empties.
 //!
 //! Compactions leave garbage in the segments. *Cleaning* copies the live values out of the emptiest
-//! ones. It needs space before it frees any, so a build cleans only as much as fits on the disk, and
-//! the next one has that much more room. *Defragmenting* is cleaning until almost no garbage is left.
+//! ones. It needs space before it frees any, so a build cleans only as much as fits on the disk,
+//! and the next build can use the freed space. *Defragmenting* is cleaning until almost no garbage
+//! is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::checkpoint::{Checkpoint, FileId, Format, SegmentUse};
 use super::segments::SEGMENT_VALUES_MAX;
 
-/// Cleaning keeps the segments at this percentage of their live values. Under uniform updates it
-/// then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
+/// Cleaning keeps the segments' total size at this percentage of their live bytes. Under uniform
+/// updates it then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
 const SPACE_PERCENT: u64 = 150;
 
-/// Above this percentage, plus `SPACE_SLACK_BYTES`, cleaning does not wait for the next regular
-/// checkpoint.
+/// If the segments' total size exceeds this percentage of their live bytes, plus
+/// `SPACE_SLACK_BYTES`, cleaning does not wait for the next regular checkpoint.
 const SPACE_PERCENT_MAX: u64 = 175;
 const SPACE_SLACK_BYTES: u64 = 1 << 20;
 
 /// Defragmenting leaves a file alone if at most this fraction (1/n) of it is garbage.
 const GARBAGE_DIVISOR: u64 = 32;
 
-/// One build may always clean this many full segments, and otherwise twice as much as it adds.
-/// Writes would be throttled during a much longer one.
+/// A build's budget for copying is twice the bytes that it adds, but at least this many full
+/// segments. A much longer build would throttle writes.
 const CLEANED_SEGMENTS_MIN: u64 = 4;
 
-/// Cleaning takes memory for each value that it moves. One build stops choosing segments at this
-/// many values, or twice as many as it adds, or this fraction (1/n) of all versions.
+/// Cleaning takes memory for each value that it moves. A build stops choosing segments once their
+/// live values reach the largest of: this number, twice the number of values that it adds, and the
+/// number of all versions divided by `MOVED_VALUES_DIVISOR`.
 const MOVED_VALUES_MIN: u64 = 2 * SEGMENT_VALUES_MAX;
 const MOVED_VALUES_DIVISOR: u64 = 128;
 
-/// Above this many block files, or this many segments below a quarter of the full size, the
-/// smallest are merged.
+/// Above this many block files, or this many small segments, the smallest are merged. A segment is
+/// small if it has less than a quarter of both the bytes and the values of a full one.
 const SMALL_FILES_MAX: usize = 32;
 
 /// How much a build copies in order to free files.
@@ -59,7 +61,8 @@ struct FileUse {
     bytes: u64,
     live_bytes: u64,
     live_values: u64,
-    /// A segment without an ID in a checkpoint that could record one.
+    /// Whether this is a segment without an ID, although the checkpoint's format records IDs.
+    /// Cleaning rewrites it even without garbage, so that its values get verifiable tags.
     is_outdated: bool,
 }
 
@@ -68,12 +71,17 @@ impl FileUse {
         self.bytes.saturating_sub(self.live_bytes)
     }
 
+    /// The live share of the file, in units of 2^-32. `| 1` avoids a division by zero.
+    fn live_fraction(&self) -> u128 {
+        (u128::from(self.live_bytes) << 32) / u128::from(self.bytes | 1)
+    }
+
     fn is_fragmented(&self) -> bool {
         self.garbage_bytes() > self.bytes / GARBAGE_DIVISOR || self.is_outdated
     }
 }
 
-/// The files chosen so far, and what is left for further ones.
+/// The files chosen so far, and the remaining budgets of disk space and moved values.
 struct Selection {
     files: BTreeSet<FileId>,
     space_bytes: u64,
@@ -81,18 +89,20 @@ struct Selection {
 }
 
 impl Selection {
-    /// Returns false if the file was chosen before, or its live data does not fit.
+    /// Returns false if the file was chosen before, its live data does not fit, or the budget of
+    /// moved values is exhausted.
     fn add(&mut self, file: &FileUse) -> bool {
         let fits = file.live_bytes <= self.space_bytes && self.values > 0;
-        let is_added = fits && self.files.insert(file.id);
-        if is_added {
-            self.space_bytes -= file.live_bytes;
-            self.values = self.values.saturating_sub(file.live_values);
+        if !fits || self.files.contains(&file.id) {
+            return false;
         }
-        is_added
+        self.files.insert(file.id);
+        self.space_bytes -= file.live_bytes;
+        self.values = self.values.saturating_sub(file.live_values);
+        true
     }
 
-    /// Adds the smallest of `files` that exceed [`SMALL_FILES_MAX`].
+    /// Adds the smallest of `files` until [`SMALL_FILES_MAX`] remain, as far as the budgets allow.
     fn add_smallest(&mut self, mut files: Vec<FileUse>) {
         files.sort_unstable_by_key(|file| (file.live_bytes, file.id));
         files.truncate(files.len().saturating_sub(SMALL_FILES_MAX));
@@ -105,8 +115,13 @@ impl Selection {
 impl Checkpoint {
     /// The size of the segments, and of the live values in them.
     pub fn segment_bytes(&self) -> (u64, u64) {
-        let segments = self.segments().values();
-        segments.fold((0, 0), |(all, live), it| (all + it.len_bytes(), live + it.live_bytes))
+        let mut all = 0;
+        let mut live = 0;
+        for segment in self.segments().values() {
+            all += segment.len_bytes();
+            live += segment.live_bytes;
+        }
+        (all, live)
     }
 
     /// The garbage in the segments.
@@ -130,12 +145,19 @@ impl Checkpoint {
         files.any(|file| cleaning.defragments(&file) && !faulty.contains(&file.id))
     }
 
-    /// The files that the next checkpoint should empty. It writes the values `added`.
+    /// The files that the next checkpoint should empty. `added` counts its new values.
     pub(super) fn files_to_empty(&self, added: SegmentUse, cleaning: Cleaning) -> BTreeSet<FileId> {
         let space_bytes = cleaning.space_bytes.saturating_sub(added.bytes);
         let values =
             MOVED_VALUES_MIN.max(2 * added.values).max(self.versions() / MOVED_VALUES_DIVISOR);
         let mut chosen = Selection { files: self.faulty_files(), space_bytes, values };
+        self.choose_block_files(&mut chosen, cleaning);
+        self.choose_segments(&mut chosen, added, cleaning);
+        chosen.files
+    }
+
+    /// Chooses the block files that are mostly garbage, fragmented or too numerous.
+    fn choose_block_files(&self, chosen: &mut Selection, cleaning: Cleaning) {
         let blocks = self.block_files();
         for file in &blocks {
             if 2 * file.live_bytes < file.bytes || cleaning.defragments(file) {
@@ -143,37 +165,46 @@ impl Checkpoint {
             }
         }
         chosen.add_smallest(blocks.clone());
-        // A value that moves changes its block, and that could be any of the others.
+        // Moving a value rewrites its block, which can be in any file. So also reserve space for
+        // the blocks of the files that were not chosen.
         let staying = blocks.iter().filter(|file| !chosen.files.contains(&file.id));
         let staying_bytes: u64 = staying.map(|file| file.live_bytes).sum();
         chosen.space_bytes = chosen.space_bytes.saturating_sub(staying_bytes);
+    }
 
+    /// Chooses the surplus of small segments, and then the emptiest ones.
+    fn choose_segments(&self, chosen: &mut Selection, added: SegmentUse, cleaning: Cleaning) {
         let full_bytes = u64::from(self.settings().segment_bytes);
         let mut segments = self.segment_files();
-        let is_small =
-            |it: &FileUse| it.bytes < full_bytes / 4 && it.live_values < SEGMENT_VALUES_MAX / 4;
+        let is_small = |file: &FileUse| {
+            file.bytes < full_bytes / 4 && file.live_values < SEGMENT_VALUES_MAX / 4
+        };
         chosen.add_smallest(segments.iter().copied().filter(is_small).collect());
-        segments.sort_by_key(|it| (u128::from(it.live_bytes) << 32) / u128::from(it.bytes | 1));
+        segments.sort_by_key(FileUse::live_fraction);
         let (mut all, live) = self.segment_bytes();
         let mut budget = (2 * added.bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
         if cleaning.defragments_through.is_some() {
-            // Otherwise a large store would rewrite its index for every few segments.
+            // Each build may rewrite the whole index, so let it copy at least as many bytes of
+            // values. Otherwise a large store would rewrite its index for every few segments.
             budget = budget.max(self.block_bytes());
         }
         for segment in &segments {
             let is_needed = all > live * SPACE_PERCENT / 100 && segment.garbage_bytes() > 0;
             let is_wanted = is_needed || segment.is_outdated || cleaning.defragments(segment);
-            if is_wanted && budget > 0 && chosen.add(segment) {
+            if !is_wanted || budget == 0 {
+                continue;
+            }
+            if chosen.add(segment) {
                 all -= segment.garbage_bytes();
                 budget = budget.saturating_sub(segment.live_bytes);
             }
         }
-        chosen.files
     }
 
     fn block_files(&self) -> Vec<FileUse> {
         let mut live: BTreeMap<FileId, u64> = BTreeMap::new();
         for row in self.blocks() {
+            // Blocks are aligned to 4 KiB in their file, and the padding is not garbage.
             *live.entry(row.file_id()).or_default() += u64::from(row.len).next_multiple_of(4096);
         }
         let file = |(id, live_bytes)| FileUse {

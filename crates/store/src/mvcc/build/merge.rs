@@ -1,5 +1,11 @@
 //! Builds a member's checkpoint by merging all shards' frozen layers into the old one. Only
 //! the blocks that change are rewritten.
+//!
+//! Values are written first, because the blocks record their places:
+//!
+//! 1. The layers' values are appended to new segments.
+//! 2. [Cleaning](super::cleaning) chooses old files to empty, and their live values are appended.
+//! 3. Each old block is either reused, or merged with the layers' keys and rewritten.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -9,14 +15,15 @@ use super::super::checkpoint::{
 };
 use super::super::layer::{Layer, LayerCursor};
 use super::super::slots::KeyEntry;
-use super::super::value::{StoredValue, Value};
-use super::super::version::VersionRef;
+use super::super::stored_value::StoredValue;
+use super::super::value::Value;
+use super::super::version::{VersionId, VersionRef};
 use super::segments::{NewPlaces, SegmentWriter};
 use super::{Builder, Cleaning, Sink, is_garbage, with_next};
 use crate::types::{KeyRange, Revision};
 
 /// The input of a build. The layers must have disjoint keys, and their versions must be newer than
-/// the previous checkpoint's. If that is partial, it must be from a build of the same layers.
+/// the previous checkpoint's. A partial `previous` must come from a build of the same layers.
 pub struct Build<'a> {
     pub previous: Option<&'a Checkpoint>,
     pub layers: &'a [&'a Layer],
@@ -26,12 +33,21 @@ pub struct Build<'a> {
     pub cleaning: Cleaning,
 }
 
-/// What a build does to the values of the old checkpoint.
-struct Moves {
+/// A value in memory that the build writes to a segment.
+struct PendingValue<'a> {
+    version: VersionId,
+    bytes: &'a [u8],
+    /// Whether the version is the latest of its key.
+    is_latest: bool,
+}
+
+/// Where a build has put the values, and which segments are still needed.
+struct ValueMoves {
     /// The numbers of the segments whose values move.
     emptied: BTreeSet<u32>,
     places: NewPlaces,
-    /// The numbers of the segments that the new blocks refer to.
+    /// The numbers of the segments that the new checkpoint's blocks refer to, including reused
+    /// blocks.
     used: BTreeSet<u32>,
 }
 
@@ -50,8 +66,8 @@ impl<'a> Build<'a> {
     ///
     /// An old block is reused if it has no garbage, no layer has a key in its range, and neither it
     /// nor its values move. The exception is a block that follows an undersized one: the two are
-    /// merged. Of a key that spans several blocks, new versions change only the last, and a
-    /// compaction the first that remains.
+    /// merged. If a key spans several blocks, new versions change only its last block, and a
+    /// compaction only the first block that survives.
     ///
     /// # Errors
     /// Sink errors, and those of reading the values that move. What was stored so
@@ -60,32 +76,41 @@ impl<'a> Build<'a> {
         let mut writer = SegmentWriter::new(self.settings, self.previous);
         let mut places = NewPlaces::default();
         let added = self.write_values(sink, &mut writer, &mut places)?;
-        let mut files = BTreeSet::new();
+
+        let mut emptied_files = BTreeSet::new();
         let mut emptied = BTreeSet::new();
         if let Some(checkpoint) = self.previous {
-            files = checkpoint.files_to_empty(added, self.cleaning);
-            emptied = files.iter().filter_map(|file| file.segment).collect();
+            emptied_files = checkpoint.files_to_empty(added, self.cleaning);
+            emptied = emptied_files.iter().filter_map(|file| file.segment).collect();
             let is_emptied = |segment| emptied.contains(&segment);
             writer.move_values(sink, checkpoint, is_emptied, self.compacted, &mut places)?;
         }
-        let written = writer.finish(sink)?;
+        let new_segments = writer.finish(sink)?;
         places.sort();
-        let builder = Builder::new(sink, self.settings.block_bytes);
-        let moves = Moves { emptied, places, used: BTreeSet::new() };
-        let mut merge = BlockMerge { build: self, builder, layers: self.new_keys(), moves };
+
+        let mut merge = BlockMerge {
+            build: self,
+            builder: Builder::new(sink, self.settings.block_bytes),
+            new_keys: self.new_keys(),
+            moves: ValueMoves { emptied, places, used: BTreeSet::new() },
+        };
         if let Some(checkpoint) = self.previous {
-            merge.add_checkpoint(checkpoint, &files)?;
+            merge.add_checkpoint(checkpoint, &emptied_files)?;
         }
         merge.add_new_keys(None)?;
-        let is_used = |row: &SegmentRef| merge.moves.used.contains(&row.number);
-        let old = self.previous.map_or(&[][..], |checkpoint| &checkpoint.contents().segments);
-        let segments = old.iter().copied().chain(written).filter(is_used).collect();
+
+        let old_segments: &[SegmentRef] = match self.previous {
+            Some(checkpoint) => &checkpoint.contents().segments,
+            None => &[],
+        };
+        let is_used = |segment: &SegmentRef| merge.moves.used.contains(&segment.number);
+        let segments = old_segments.iter().copied().chain(new_segments).filter(is_used).collect();
         Ok(Contents { blocks: merge.builder.finish()?, segments, format: Format::Current })
     }
 
-    /// Writes the values that now belong in segments, in revision order, and returns their size.
-    /// These are the layers' large values, and the small ones that the layers supersede. The latest
-    /// one of each key stays in memory, in the cache.
+    /// Writes the values that now belong in segments, in revision order, and returns their count
+    /// and size. These are the layers' large values, and the small ones that the layers supersede.
+    /// A written value that is its key's latest is also put in the cache.
     fn write_values<S: Sink>(
         &self,
         sink: &mut S,
@@ -102,33 +127,35 @@ impl<'a> Build<'a> {
             }
             for (version, next) in with_next(superseded.into_iter().chain(versions(entry)), None) {
                 let Value::Loaded(bytes) = version.value else { continue };
-                if self.settings.is_stored(bytes.len(), stores_old_values && next.is_some())
+                let is_latest = next.is_none();
+                if self.settings.is_stored(bytes.len(), stores_old_values && !is_latest)
                     && !is_garbage(&version, next, self.compacted)
                 {
-                    values.push((version.id(), bytes, next.is_none()));
+                    values.push(PendingValue { version: version.id(), bytes, is_latest });
                 }
             }
         }
         places.reserve(values.len());
-        values.sort_unstable_by_key(|(id, ..)| *id);
-        for &(version, bytes, is_latest) in &values {
+        values.sort_unstable_by_key(|value| value.version);
+        for &PendingValue { version, bytes, is_latest } in &values {
             let place = writer.append(sink, version, bytes)?;
             places.add(version, place);
             if is_latest {
                 self.settings.cache.insert(&StoredValue { place, version }, bytes.into());
             }
         }
-        let bytes = values.iter().map(|(_, bytes, _)| bytes.len() as u64).sum();
+        let bytes = values.iter().map(|value| value.bytes.len() as u64).sum();
         Ok(SegmentUse { values: values.len() as u64, bytes })
     }
 
-    /// The layers' keys, except those whose versions the previous checkpoint has.
+    /// The layers' keys, except those that a partial previous checkpoint has already merged.
     fn new_keys(&self) -> SortedMerge<'a> {
         SortedMerge::new(self.layers, self.previous.map_or(&[], Checkpoint::merged_end))
     }
 
-    /// Moving a small value to a segment saves memory, but takes more disk space, which a build on
-    /// a full disk must not need. The value then stays in its block until it is compacted.
+    /// Whether the build has at least twice the disk space of the old blocks plus the layers. Only
+    /// then does it move small superseded values to segments, which saves memory but takes more
+    /// disk space. Otherwise they stay in their blocks until they are compacted.
     fn has_space_for_old_values(&self) -> bool {
         let layer_bytes: usize = self.layers.iter().map(|layer| layer.bytes()).sum();
         let block_bytes = self.previous.map_or(0, Checkpoint::block_bytes);
@@ -140,38 +167,39 @@ impl<'a> Build<'a> {
 struct BlockMerge<'a, 's, S> {
     build: &'s Build<'a>,
     builder: Builder<'s, S>,
-    layers: SortedMerge<'a>,
-    moves: Moves,
+    /// The layers' keys that have not been added yet.
+    new_keys: SortedMerge<'a>,
+    moves: ValueMoves,
 }
 
 impl<'a, S: Sink> BlockMerge<'a, '_, S> {
-    /// Adds all blocks of `checkpoint`, and moves them out of `emptied_files`.
+    /// Reuses or rewrites each block of `checkpoint`. Those in `emptied_files` are always
+    /// rewritten.
     fn add_checkpoint(
         &mut self,
         checkpoint: &'a Checkpoint,
         emptied_files: &BTreeSet<FileId>,
     ) -> Result<(), S::Error> {
-        let rows = checkpoint.blocks();
-        for (number, row) in rows.iter().enumerate() {
-            let is_outdated = row.garbage_from <= self.build.compacted
-                || emptied_files.contains(&row.file_id())
-                || checkpoint.segments_of(number).any(|id| self.moves.emptied.contains(&id))
-                // The earlier parts of its key were garbage.
-                || checkpoint.continues(number) && !self.builder.has_next_part();
-            if let Some(next) = checkpoint.next_part_from(number) {
-                self.add_new_keys(Some(&row.first_key))?;
+        let blocks = checkpoint.blocks();
+        for (number, block) in blocks.iter().enumerate() {
+            let is_outdated = self.is_outdated(checkpoint, number, emptied_files);
+            if let Some(next_revision) = checkpoint.next_part_from(number) {
+                // The key continues in the next block, and only its last block gets new versions.
+                self.add_new_keys(Some(&block.first_key))?;
                 if is_outdated {
-                    self.add_versions(&row.first_key, checkpoint.part(number), Some(next))?;
-                    self.builder.end_part(next)?;
+                    let versions = checkpoint.part(number);
+                    self.add_versions(&block.first_key, versions, Some(next_revision))?;
+                    self.builder.end_part(next_revision)?;
                 } else {
                     self.reuse(checkpoint, number)?;
                 }
                 continue;
             }
-            let until = rows.get(number + 1).map(|next| &next.first_key[..]);
-            if is_outdated || self.layers.key_before(until).is_some() || self.builder.is_small() {
-                let start = row.first_key.to_vec();
-                self.rewrite(checkpoint, &KeyRange { start, end: until.map(<[u8]>::to_vec) })?;
+            let end = blocks.get(number + 1).map(|next| &next.first_key[..]);
+            let has_new_versions = self.new_keys.key_before(end).is_some();
+            if is_outdated || has_new_versions || self.builder.is_small() {
+                let start = block.first_key.to_vec();
+                self.rewrite(checkpoint, &KeyRange { start, end: end.map(<[u8]>::to_vec) })?;
                 self.builder.end_block()?;
             } else {
                 self.reuse(checkpoint, number)?;
@@ -180,19 +208,36 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
         Ok(())
     }
 
+    /// Whether block `number`, the next to be added, must be rewritten even without new versions.
+    fn is_outdated(
+        &self,
+        checkpoint: &Checkpoint,
+        number: usize,
+        emptied_files: &BTreeSet<FileId>,
+    ) -> bool {
+        let block = &checkpoint.blocks()[number];
+        let has_garbage = block.garbage_from <= self.build.compacted;
+        // The block is marked as a continuation, but all earlier blocks of its key were garbage.
+        let lost_earlier_parts = checkpoint.continues(number) && !self.builder.has_next_part();
+        has_garbage
+            || lost_earlier_parts
+            || emptied_files.contains(&block.file_id())
+            || checkpoint.segments_of(number).any(|segment| self.moves.emptied.contains(&segment))
+    }
+
     fn reuse(&mut self, checkpoint: &Checkpoint, number: usize) -> Result<(), S::Error> {
         self.moves.used.extend(checkpoint.segments_of(number));
         self.builder.reuse(checkpoint.row_with_hash(number))
     }
 
     /// Adds the checkpoint's keys in `range`, merged with the layers' keys up to the end of the
-    /// range. Of a key that spans several blocks, all but the last must have been added.
+    /// range. If a key spans several blocks, all but its last block must have been added.
     fn rewrite(&mut self, checkpoint: &'a Checkpoint, range: &KeyRange) -> Result<(), S::Error> {
         let mut cursor = checkpoint.cursor(range);
         while let Some(old) = cursor.peek() {
             let key = old.key();
             self.add_new_keys(Some(key))?;
-            let new = if self.layers.key() == Some(key) { self.layers.next() } else { None };
+            let new = if self.new_keys.key() == Some(key) { self.new_keys.next() } else { None };
             let new_versions = new.into_iter().flat_map(versions);
             self.add_versions(key, old.last_part().chain(new_versions), None)?;
             self.builder.end_key()?;
@@ -203,8 +248,8 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
 
     /// Adds the layers' keys before `end`. The checkpoint must not have them.
     fn add_new_keys(&mut self, end: Option<&[u8]>) -> Result<(), S::Error> {
-        while let Some(key) = self.layers.key_before(end) {
-            let entry = self.layers.next().expect("it has a key");
+        while let Some(key) = self.new_keys.key_before(end) {
+            let entry = self.new_keys.next().expect("the key was just peeked");
             self.add_versions(key, versions(entry), None)?;
             self.builder.end_key()?;
         }
@@ -212,14 +257,14 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
     }
 
     /// Adds those of a key's `versions` that are not garbage, with their values in their new places.
-    /// `after` is the revision of the version that follows them.
+    /// `after` is the revision of the key's next version after `versions`, if it has one.
     fn add_versions(
         &mut self,
         key: &[u8],
         versions: impl Iterator<Item = VersionRef<'a>>,
         after: Option<Revision>,
     ) -> Result<(), S::Error> {
-        let Moves { emptied, places, used } = &mut self.moves;
+        let ValueMoves { emptied, places, used } = &mut self.moves;
         for (mut version, next) in with_next(versions, after) {
             if is_garbage(&version, next, self.build.compacted) {
                 if let Some(value) = version.stored() {
@@ -234,7 +279,9 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
             if is_moved {
                 places.apply(&mut version);
             }
-            used.extend(version.stored().map(|value| value.place.segment));
+            if let Some(stored) = version.stored() {
+                used.insert(stored.place.segment);
+            }
             self.builder.push(key, &version)?;
         }
         Ok(())
@@ -243,30 +290,39 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
 
 /// The versions of a key in a layer, oldest first.
 fn versions(entry: &KeyEntry) -> impl Iterator<Item = VersionRef<'_>> {
-    (0..).map_while(|at| entry.versions.get(at)).map(|version| version.view(entry.key()))
+    (0..).map_while(|index| entry.versions.get(index)).map(|version| version.view(entry.key()))
 }
 
 /// Merges the keys of all layers.
 struct SortedMerge<'a> {
     cursors: Vec<LayerCursor<'a>>,
-    /// The next key of each cursor.
+    /// A min-heap of each cursor's next key, with the cursor's index.
     next: BinaryHeap<Reverse<(&'a [u8], usize)>>,
 }
 
 impl<'a> SortedMerge<'a> {
     fn new(layers: &[&'a Layer], start: &[u8]) -> SortedMerge<'a> {
         let cursors: Vec<_> = layers.iter().map(|layer| layer.cursor(start, None, false)).collect();
-        let next = cursors.iter().enumerate();
-        let next = next.filter_map(|(number, it)| Some(Reverse((it.peek()?.key(), number))));
-        SortedMerge { next: next.collect(), cursors }
+        let mut next = BinaryHeap::new();
+        for (number, cursor) in cursors.iter().enumerate() {
+            if let Some(entry) = cursor.peek() {
+                next.push(Reverse((entry.key(), number)));
+            }
+        }
+        SortedMerge { cursors, next }
     }
 
     fn key(&self) -> Option<&'a [u8]> {
         self.next.peek().map(|Reverse((key, _))| *key)
     }
 
+    /// The next key, if it is before `end`. An `end` of `None` is unbounded.
     fn key_before(&self, end: Option<&[u8]>) -> Option<&'a [u8]> {
-        self.key().filter(|key| end.is_none_or(|end| *key < end))
+        let key = self.key()?;
+        match end {
+            Some(end) if key >= end => None,
+            _ => Some(key),
+        }
     }
 }
 
@@ -278,7 +334,9 @@ impl<'a> Iterator for SortedMerge<'a> {
         let cursor = &mut self.cursors[number];
         let entry = cursor.peek();
         cursor.advance();
-        self.next.extend(cursor.peek().map(|next| Reverse((next.key(), number))));
+        if let Some(following) = cursor.peek() {
+            self.next.push(Reverse((following.key(), number)));
+        }
         entry
     }
 }

@@ -24,7 +24,7 @@ use super::checkpoint::{
     Block, BlockRef, BlockStats, LongKey, ReadError, VERSION_COST, VersionPlace, push_key,
     push_version, split_key, tops,
 };
-use super::index::{common_prefix_len, hint};
+use super::search::{common_prefix_len, hint};
 use super::value::{PLACE_BYTES, Value};
 use super::version::VersionRef;
 use crate::types::Revision;
@@ -42,7 +42,7 @@ pub trait Sink {
     /// Appends to the segment with this number, and starts it if necessary.
     fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), Self::Error>;
 
-    /// Completes that segment. Returns its file number and offset.
+    /// Completes the current segment. Returns its file number and offset.
     fn end_segment(&mut self) -> Result<(u64, u64), Self::Error>;
 }
 
@@ -59,7 +59,8 @@ pub(super) struct Builder<'s, S> {
     is_key_open: bool,
     rows: Vec<BlockRef>,
     /// The last key added or reused.
-    last: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
+    /// The buffer in which blocks are encoded.
     scratch: Vec<u8>,
 }
 
@@ -74,11 +75,12 @@ struct OpenBlock {
 }
 
 struct OpenKey {
+    /// The index of the key's first version in [`OpenBlock::versions`].
     first: usize,
     /// Encoded size of the key and its versions, in bytes.
     size: usize,
     is_live: bool,
-    tally: BlockStats,
+    stats: BlockStats,
 }
 
 /// Whether a block's only key has older versions in the previous block, or newer ones in the next.
@@ -96,7 +98,7 @@ impl<'s, S: Sink> Builder<'s, S> {
             open: OpenBlock::default(),
             is_key_open: false,
             rows: Vec::new(),
-            last: None,
+            last_key: None,
             scratch: Vec::new(),
         }
     }
@@ -110,14 +112,15 @@ impl<'s, S: Sink> Builder<'s, S> {
             let before = self.open.versions.last().expect("a key has a version");
             let before = (Revision(before.modified), before.sub);
             assert!(before < version.id(), "a key's versions must be ascending");
-            // Each part repeats the key, which must not be most of it.
+            // Each part repeats the key. Allow twice the key's length, so that a very long key
+            // still leaves room for versions.
             let part_bytes = self.block_bytes.max(2 * key.len());
             if self.open.last_key().size + bytes_at_most(version) > part_bytes {
                 self.end_part(version.modified)?;
             }
         }
         if !self.is_key_open {
-            self.step_to(key);
+            self.advance_to_key(key);
             self.open.begin_key();
             self.is_key_open = true;
         }
@@ -127,10 +130,12 @@ impl<'s, S: Sink> Builder<'s, S> {
 
     /// Completes the current key, if it got any versions.
     pub fn end_key(&mut self) -> Result<(), S::Error> {
-        if !std::mem::take(&mut self.is_key_open) {
+        if !self.is_key_open {
             return Ok(());
         }
+        self.is_key_open = false;
         if self.has_next_part() {
+            // The key began in earlier blocks, so its last part also gets a block of its own.
             return self.emit(1, Continuation { continues: true, has_next_part: false });
         }
         while self.open.size >= 2 * self.block_bytes {
@@ -148,21 +153,22 @@ impl<'s, S: Sink> Builder<'s, S> {
         }
         self.flush()?;
         self.is_key_open = false;
-        let tally = &mut self.open.last_key().tally;
-        tally.supersede(next);
-        *tally = tally.part();
+        let stats = &mut self.open.last_key().stats;
+        stats.supersede(next);
+        *stats = stats.part();
         self.emit(1, Continuation { continues: self.has_next_part(), has_next_part: true })
     }
 
     /// Flushes the buffered keys, then adds a block of an older checkpoint by reference.
     ///
     /// # Panics
-    /// If the block's first key is not greater than the last key added.
+    /// If the current key is incomplete, or the block's first key is out of order. It must equal
+    /// the last key if that key awaits its next part, and be greater otherwise.
     pub fn reuse(&mut self, block: BlockRef) -> Result<(), S::Error> {
         assert!(!self.is_key_open, "the last key is incomplete");
         self.flush()?;
-        self.step_to(&block.first_key);
-        // The descriptor must not keep the block in memory.
+        self.advance_to_key(&block.first_key);
+        // A long first key points into its block, and would keep that block in memory.
         let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
         self.rows.push(BlockRef { first_key, ..block });
         Ok(())
@@ -186,24 +192,30 @@ impl<'s, S: Sink> Builder<'s, S> {
         Ok(self.rows)
     }
 
-    /// Whether newer versions of the last key must follow.
+    /// Whether the key of the last block written or reused must continue in the next (`keys == 0`).
     fn has_next_part(&self) -> bool {
         self.rows.last().is_some_and(|row| row.keys == 0)
     }
 
-    fn step_to(&mut self, key: &[u8]) {
+    /// Records `key` as the last key, and asserts that it is in order.
+    fn advance_to_key(&mut self, key: &[u8]) {
         if self.has_next_part() {
-            assert_eq!(self.last.as_deref(), Some(key), "a key's versions must be contiguous");
+            assert_eq!(self.last_key.as_deref(), Some(key), "a key's versions must be contiguous");
             return;
         }
-        let ascends = self.last.as_deref().is_none_or(|last| last < key);
-        assert!(ascends, "{:?} after {:?}: keys must be ascending", key.escape_ascii(), self.last);
-        let last = self.last.get_or_insert_default();
+        let ascends = self.last_key.as_deref().is_none_or(|last| last < key);
+        assert!(
+            ascends,
+            "{:?} after {:?}: keys must be ascending",
+            key.escape_ascii(),
+            self.last_key
+        );
+        let last = self.last_key.get_or_insert_default();
         last.clear();
         last.extend_from_slice(key);
     }
 
-    /// Writes all complete keys.
+    /// Writes all buffered keys, except one that can still get more versions.
     fn flush(&mut self) -> Result<(), S::Error> {
         let block = self.block_bytes;
         let open_bytes = if self.is_key_open { self.open.last_key().size } else { 0 };
@@ -222,8 +234,10 @@ impl<'s, S: Sink> Builder<'s, S> {
     /// Writes a block with the first `count` keys.
     fn emit(&mut self, count: usize, continuation: Continuation) -> Result<(), S::Error> {
         let block = self.open.block(count, continuation);
-        let mut tally = BlockStats::default();
-        self.open.keys[..count].iter().for_each(|key| tally.merge(&key.tally));
+        let mut stats = BlockStats::default();
+        for key in &self.open.keys[..count] {
+            stats.merge(&key.stats);
+        }
         let long_key = LongKey::of(self.open.key(0));
         let first_key = match long_key {
             Some(_) => Bytes::new(),
@@ -241,14 +255,14 @@ impl<'s, S: Sink> Builder<'s, S> {
             hash: Some(BlockRef::hash_of(&bytes)),
             first_key,
             long_key,
-            keys: tally.keys,
-            live: tally.live,
-            versions: tally.versions,
-            leased: tally.leased,
-            bytes: tally.bytes,
-            oldest: tally.oldest,
-            latest: tally.latest,
-            garbage_from: tally.garbage_from,
+            keys: stats.keys,
+            live: stats.live,
+            versions: stats.versions,
+            leased: stats.leased,
+            bytes: stats.bytes,
+            oldest: stats.oldest,
+            latest: stats.latest,
+            garbage_from: stats.garbage_from,
         });
         self.scratch = bytes;
         Ok(())
@@ -286,7 +300,7 @@ fn with_next<'a>(
 impl OpenBlock {
     fn begin_key(&mut self) {
         let first = self.versions.len();
-        self.keys.push(OpenKey { first, size: 0, is_live: false, tally: BlockStats::default() });
+        self.keys.push(OpenKey { first, size: 0, is_live: false, stats: BlockStats::default() });
     }
 
     fn last_key(&mut self) -> &mut OpenKey {
@@ -311,7 +325,7 @@ impl OpenBlock {
         let open = self.last_key();
         open.size += size;
         open.is_live = !version.is_tombstone();
-        open.tally.push(key, version);
+        open.stats.push(key, version);
     }
 
     fn key(&self, k: usize) -> &[u8] {
@@ -320,11 +334,12 @@ impl OpenBlock {
     }
 
     /// How many keys go into the next block so that it has at most `limit` bytes. The limit is
-    /// exceeded if the block would otherwise be smaller than `least`.
-    fn keys_for_block(&self, limit: usize, least: usize) -> usize {
-        let (mut count, mut size) = (0, 0);
+    /// exceeded if the block would otherwise be smaller than `bytes_min`.
+    fn keys_for_block(&self, limit: usize, bytes_min: usize) -> usize {
+        let mut count = 0;
+        let mut size = 0;
         for key in &self.keys {
-            if count > 0 && size >= least && size + key.size > limit {
+            if count > 0 && size >= bytes_min && size + key.size > limit {
                 break;
             }
             count += 1;
@@ -344,7 +359,8 @@ impl OpenBlock {
     /// A block of the first `count` keys.
     fn block(&self, count: usize, continuation: Continuation) -> Block {
         let (versions, heap) = self.ends(count);
-        let (keys, places) = (&self.keys[..count], &self.versions[..versions]);
+        let keys = &self.keys[..count];
+        let places = &self.versions[..versions];
         let skip = common_prefix_len(self.key(0), self.key(count - 1));
         let hints: Vec<u32> = (0..count).map(|k| hint(self.key(k), skip)).collect();
         let mut live = vec![0; count.div_ceil(64)];
@@ -372,12 +388,17 @@ impl OpenBlock {
         }
     }
 
+    /// Removes the first `count` keys.
     fn drain(&mut self, count: usize) {
         let (versions, heap) = self.ends(count);
         self.size -= self.keys.drain(..count).map(|key| key.size).sum::<usize>();
         self.versions.drain(..versions);
         self.heap.drain(..heap);
-        self.keys.iter_mut().for_each(|key| key.first -= versions);
-        self.versions.iter_mut().for_each(|version| version.at -= heap as u32);
+        for key in &mut self.keys {
+            key.first -= versions;
+        }
+        for version in &mut self.versions {
+            version.at -= heap as u32;
+        }
     }
 }

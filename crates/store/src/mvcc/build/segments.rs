@@ -9,7 +9,7 @@ use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
 use crate::types::Revision;
 
-/// A segment also ends with this many values, because cleaning it takes 80 bytes of memory for each.
+/// The maximum number of values in a segment. Cleaning takes 80 bytes of memory for each.
 pub(super) const SEGMENT_VALUES_MAX: u64 = 1 << 16;
 
 /// Appends values to new segments.
@@ -23,7 +23,7 @@ pub(super) struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// A writer whose segments follow those of `previous`.
+    /// A writer that numbers its segments after the highest of `previous`, or from 1.
     pub(super) fn new(settings: &ValueSettings, previous: Option<&Checkpoint>) -> SegmentWriter {
         let last = previous.and_then(|checkpoint| checkpoint.segments().keys().next_back());
         let number = last.map_or(1, |last| last + 1);
@@ -72,8 +72,8 @@ impl SegmentWriter {
     }
 
     /// Copies the values that survive `compacted` out of the segments of `checkpoint` that
-    /// `is_emptied` selects. A corrupt value keeps its place, so that it cannot keep a member from
-    /// creating checkpoints.
+    /// `is_emptied` selects. A corrupt value is skipped and stays in its old segment, so that it
+    /// cannot prevent a member from creating checkpoints.
     pub(super) fn move_values<S: Sink>(
         &mut self,
         sink: &mut S,
@@ -90,14 +90,18 @@ impl SegmentWriter {
         });
         values.sort_unstable();
         places.reserve(values.len());
-        // Values that have survived this long tend to outlive new ones.
+        // Values that have survived this long tend to outlive new ones, so they start a segment of
+        // their own, unless the current segment is less than a quarter full.
         if !values.is_empty() && self.open.len >= self.full_bytes / 4 {
             self.end_segment(sink)?;
         }
         let mut reader = checkpoint.reader();
         for value in values {
             match reader.read(&value) {
-                Ok(bytes) => places.add(value.version, self.append(sink, value.version, &bytes)?),
+                Ok(bytes) => {
+                    let place = self.append(sink, value.version, &bytes)?;
+                    places.add(value.version, place);
+                }
                 Err(ReadError::Corrupt(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -140,10 +144,11 @@ impl NewPlaces {
         self.0.sort_unstable_by_key(|(id, _)| *id);
     }
 
-    /// Gives `version` the place to which its value was written, if it was.
+    /// If this build wrote the value of `version` to a segment, points `version` at that place.
     pub(super) fn apply(&self, version: &mut VersionRef<'_>) {
-        if let Ok(at) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
-            version.value = Value::Stored(self.0[at].1);
+        if let Ok(index) = self.0.binary_search_by_key(&version.id(), |(id, _)| *id) {
+            let (_, place) = self.0[index];
+            version.value = Value::Stored(place);
         }
     }
 }

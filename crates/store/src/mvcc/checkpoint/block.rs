@@ -11,11 +11,10 @@ use rkyv::primitive::ArchivedU32;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Serialize};
 
-use super::super::index::{common_prefix_len, hint};
+use super::super::search::{common_prefix_len, hint};
 use super::super::value::Value;
 use super::super::version::{VersionId, VersionRef};
 use super::files::CorruptionKind;
-use super::loaded::LoadedBlock;
 use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
 
@@ -25,8 +24,8 @@ const FIRST: u8 = 2;
 const LEASED: u8 = 4;
 const STORED: u8 = 8;
 
-/// Upper bound on a version's size in a block, excluding its value: `places`, `order`, flags and
-/// three i64 fields.
+/// Upper bound on a version's size in a block, excluding its key and value: its elements of
+/// `places` (16) and `order` (4), the flags (1), and create revision, version and lease (24).
 pub(in crate::mvcc) const VERSION_COST: usize = 16 + 4 + 1 + 24;
 
 /// `tops` holds the last hint of each group of this many hints. A group fills two cache lines.
@@ -43,7 +42,7 @@ const GROUP: usize = 32;
 /// hints      K × u32        four bytes of the key after the common prefix, big-endian
 /// tops       ⌊K/32⌋ × u32   the last hint of each group of 32
 /// skip       u32            length of the common prefix of all keys
-/// has_next_part    bool           the next block has newer versions of the only key
+/// has_next_part  bool       the next block has newer versions of the only key
 /// continues  bool           the previous block has older versions of the only key
 /// ```
 ///
@@ -136,64 +135,78 @@ pub(in crate::mvcc) struct BlockView<'a> {
     first_key: &'a [u8],
 }
 
-/// Some values in segments, such as those of one segment that a block refers to.
+/// The count and total size of stored values, such as those of one segment that a block refers to.
 #[derive(Clone, Copy, Default)]
 pub(in crate::mvcc) struct SegmentUse {
     pub(in crate::mvcc) values: u64,
     pub(in crate::mvcc) bytes: u64,
 }
 
-/// By segment number.
+/// The values that a block refers to, by segment number.
 type SegmentUses = BTreeMap<u32, SegmentUse>;
 
-impl<'a> BlockView<'a> {
-    #[inline]
-    pub(super) fn trusted(loaded: &'a LoadedBlock, first_key: &'a [u8]) -> BlockView<'a> {
-        // SAFETY: a `LoadedBlock` owns immutable bytes that `BlockView::check` has validated, or
-        // that `BlockView::without_history` has encoded.
-        #[allow(unsafe_code)]
-        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(loaded.bytes()) };
-        BlockView { block, first_key }
-    }
+/// Bytes that are known to be a valid archive of a [`Block`], so reading them needs no validation.
+#[derive(Clone, PartialEq)]
+pub(super) struct ValidArchive(Bytes);
 
+impl ValidArchive {
     /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that the
     /// contents match the descriptor `row`. All revisions must be at most `at`.
     pub(super) fn check(
-        bytes: &'a [u8],
+        bytes: Bytes,
         row: &BlockRef,
         at: Revision,
-    ) -> Result<(BlockView<'a>, SegmentUses), CorruptionKind> {
-        if !row.matches(bytes) {
+    ) -> Result<(ValidArchive, SegmentUses), CorruptionKind> {
+        if !row.matches(&bytes) {
             return Err(CorruptionKind::Checksum);
         }
-        let block = rkyv::access::<ArchivedBlock, Failure>(bytes)
+        let block = rkyv::access::<ArchivedBlock, Failure>(&bytes)
             .map_err(|Failure| CorruptionKind::Archive)?;
         let first_key = BlockView { block, first_key: &[] }.key(0);
-        let (view, mut stored) = (BlockView { block, first_key }, SegmentUses::new());
-        let tally = view.tally(&mut stored).ok_or(CorruptionKind::Content)?;
-        // `LongKey::of_verified` relies on this.
-        let starts_with_key = block.heap.as_ptr() == bytes.as_ptr();
-        if !(starts_with_key && row.starts_with(first_key))
-            || tally.latest > at
-            || !tally.matches_descriptor(row, block.has_next_part || block.continues)
+        let view = BlockView { block, first_key };
+        let mut stored = SegmentUses::new();
+        let stats = view.check_contents(&mut stored).ok_or(CorruptionKind::Content)?;
+        // `LongKey::of_verified` expects the first key at the start of the block.
+        let starts_with_heap = block.heap.as_ptr() == bytes.as_ptr();
+        if !starts_with_heap
+            || !row.starts_with(first_key)
+            || stats.latest > at
+            || !stats.matches_descriptor(row, block.has_next_part || block.continues)
         {
             return Err(CorruptionKind::Row);
         }
-        Ok((view, stored))
+        Ok((ValidArchive(bytes), stored))
     }
 
+    #[inline]
+    pub(super) fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// Only searches and comparisons use `first_key`. Other callers may pass an empty one.
+    #[inline]
+    pub(super) fn view<'a>(&'a self, first_key: &'a [u8]) -> BlockView<'a> {
+        // SAFETY: the bytes are immutable, and either `ValidArchive::check` has validated them or
+        // `BlockView::without_history` has encoded them.
+        #[allow(unsafe_code)]
+        let block = unsafe { rkyv::access_unchecked::<ArchivedBlock>(&self.0) };
+        BlockView { block, first_key }
+    }
+}
+
+impl<'a> BlockView<'a> {
     /// An archive of the same keys with only their latest versions. Its `order` is empty.
-    pub(super) fn without_history(&self) -> Bytes {
+    pub(super) fn without_history(&self) -> ValidArchive {
         let mut heap = Vec::new();
         let mut places = Vec::with_capacity(self.keys());
         for k in 0..self.keys() {
-            let latest = self.version(k, self.first(k + 1) - 1).expect("verified");
+            let latest = self.version(k, self.first_version(k + 1) - 1).expect("verified");
             let at = heap.len() as u32;
             places.push(VersionPlace { modified: latest.modified.0, sub: latest.sub, at });
             push_key(latest.key, &mut heap);
             push_version(&latest, &mut heap);
         }
-        let column = |column: &[ArchivedU32]| column.iter().map(|it| it.to_native()).collect();
+        let column = |column: &[ArchivedU32]| column.iter().map(|n| n.to_native()).collect();
         let block = Block {
             heap,
             order: Vec::new(),
@@ -206,8 +219,8 @@ impl<'a> BlockView<'a> {
             has_next_part: self.block.has_next_part,
             continues: self.block.continues,
         };
-        // The copy has no spare capacity.
-        Bytes::copy_from_slice(&block.encode(Vec::new()))
+        // Copy the bytes, so that the encoder's spare capacity does not stay in memory.
+        ValidArchive(Bytes::copy_from_slice(&block.encode(Vec::new())))
     }
 
     pub(in crate::mvcc) fn keys(&self) -> usize {
@@ -220,24 +233,25 @@ impl<'a> BlockView<'a> {
 
     #[inline]
     pub(super) fn key(&self, k: usize) -> &'a [u8] {
-        self.entry(self.first(k)).and_then(split_key).unwrap_or_default().0
+        self.entry(self.first_version(k)).and_then(split_key).unwrap_or_default().0
     }
 
     /// Compares key `k` with `key`, reading it only if the hints are equal.
     ///
     /// With `is_ahead`, the caller promises that `key` is in the checkpoint at index `k` or later.
-    /// If key `k` has the hint of `key` and key `k + 1` does not, they are equal, so no read is
-    /// needed.
+    /// If key `k` has the hint of `key` and key `k + 1` does not, key `k` must then be `key`, and
+    /// is not read.
     #[inline]
     pub(super) fn compare(&self, k: usize, key: &[u8], is_ahead: bool) -> Ordering {
         let skip = match self.compare_shared(key) {
             Ok(skip) => skip,
-            Err(all) => return all,
+            Err(ordering) => return ordering,
         };
         let hints = self.block.hints.as_slice();
-        let (wanted, of) = (hint(key, skip), |k: usize| hints.get(k).map(|h| h.to_native()));
-        match of(k).cmp(&Some(wanted)) {
-            Ordering::Equal if is_ahead && of(k + 1).is_some_and(|next| next != wanted) => {
+        let wanted = hint(key, skip);
+        let hint_of = |k: usize| hints.get(k).map(|h| h.to_native());
+        match hint_of(k).cmp(&Some(wanted)) {
+            Ordering::Equal if is_ahead && hint_of(k + 1).is_some_and(|next| next != wanted) => {
                 Ordering::Equal
             }
             Ordering::Equal => self.key(k).cmp(key),
@@ -276,9 +290,10 @@ impl<'a> BlockView<'a> {
         let hints = self.block.hints.as_slice();
         let group = (GROUP * below(self.block.tops.as_slice())).min(hints.len());
         let mut low = group + below(&hints[group..hints.len().min(group + GROUP)]);
-        let same = |at: usize| hints.get(at).is_some_and(|h| h.to_native() == wanted);
-        let mut high = low + usize::from(same(low));
-        if high > low && same(high) {
+        // The keys in `low..high` have the wanted hint. Usually there is at most one.
+        let has_hint = |k: usize| hints.get(k).is_some_and(|h| h.to_native() == wanted);
+        let mut high = low + usize::from(has_hint(low));
+        if high > low && has_hint(high) {
             high += hints[high..].partition_point(|h| h.to_native() == wanted);
         }
         while low < high {
@@ -300,7 +315,7 @@ impl<'a> BlockView<'a> {
     /// The indexes of key `k`'s versions.
     #[inline]
     pub(super) fn versions_of(&self, k: usize) -> Range<usize> {
-        self.first(k)..self.first(k + 1)
+        self.first_version(k)..self.first_version(k + 1)
     }
 
     /// Version `v`, which must belong to key `k`.
@@ -308,7 +323,8 @@ impl<'a> BlockView<'a> {
     pub(super) fn version(&self, k: usize, v: usize) -> Option<VersionRef<'a>> {
         let (modified, sub) = self.id(v)?;
         let entry = self.entry(v)?;
-        let first = self.first(k);
+        let first = self.first_version(k);
+        // Only the entry of a key's first version starts with the key.
         let (key, rest) = split_key(if v == first { entry } else { self.entry(first)? })?;
         let rest = if v == first { rest } else { entry };
         let (&flags, rest) = rest.split_first()?;
@@ -343,7 +359,7 @@ impl<'a> BlockView<'a> {
 
     /// The index of the `place`-th version in revision order.
     pub(super) fn ordered(&self, place: usize) -> Option<usize> {
-        number(&self.block.order, place)
+        index_at(&self.block.order, place)
     }
 
     /// Whether the latest version of key `k` is not a tombstone.
@@ -379,78 +395,96 @@ impl<'a> BlockView<'a> {
 
     /// The index of key `k`'s first version, or the version count if `k` is one past the last key.
     #[inline]
-    fn first(&self, k: usize) -> usize {
+    fn first_version(&self, k: usize) -> usize {
         if self.block.firsts.is_empty() {
             return k;
         }
-        number(&self.block.firsts, k).unwrap_or(self.versions())
+        index_at(&self.block.firsts, k).unwrap_or(self.versions())
     }
 
-    /// Validates the contents and returns their summary, or `None` if an order or offset is
-    /// invalid.
-    fn tally(&self, stored: &mut SegmentUses) -> Option<BlockStats> {
-        let (block, keys, versions) = (self.block, self.keys(), self.versions());
-        let sized = keys > 0
+    /// Validates the contents and returns their summary, or `None` if they are invalid. Adds the
+    /// block's stored values to `stored`.
+    fn check_contents(&self, stored: &mut SegmentUses) -> Option<BlockStats> {
+        let block = self.block;
+        let keys = self.keys();
+        let versions = self.versions();
+        let has_valid_shape = keys > 0
             && (block.firsts.len() == keys || block.firsts.is_empty() && versions == keys)
             && block.order.len() == versions
             && block.live.len() == keys.div_ceil(64)
             && (keys == 1 || !block.has_next_part && !block.continues)
             && block.places.first()?.at.to_native() == 0
-            && self.first(0) == 0;
+            && self.first_version(0) == 0;
         let hints = block.hints.as_slice();
         let tops = hints.chunks_exact(GROUP).map(|group| group[GROUP - 1]);
-        if !sized || !tops.eq(block.tops.iter().copied()) {
+        if !has_valid_shape || !tops.eq(block.tops.iter().copied()) {
             return None;
         }
-        let (first, last) = (self.key(0), self.last_key());
+        let first = self.key(0);
+        let last = self.last_key();
         let skip = block.skip.to_native() as usize;
         if skip != common_prefix_len(first, last) {
             return None;
         }
-        let mut tally = BlockStats::default();
+        let mut stats = BlockStats::default();
         let mut before: Option<&[u8]> = None;
         for k in 0..keys {
-            let (key, numbers) = (self.key(k), self.versions_of(k));
+            let key = self.key(k);
+            let numbers = self.versions_of(k);
             let ascends =
                 before.is_none_or(|before| before < key) && key.starts_with(&first[..skip]);
             if !ascends
                 || numbers.is_empty()
-                || number(&block.hints, k)? != hint(key, skip) as usize
+                || index_at(&block.hints, k)? != hint(key, skip) as usize
             {
                 return None;
             }
             before = Some(key);
-            let whole = self.check_versions(k, stored)?;
-            if self.is_live(k) != (whole.live == 1) {
+            let key_stats = self.check_versions(k, stored)?;
+            if self.is_live(k) != (key_stats.live == 1) {
                 return None;
             }
-            tally.merge(&if block.has_next_part { whole.part() } else { whole });
+            stats.merge(&if block.has_next_part { key_stats.part() } else { key_stats });
         }
-        let spare = block.live.last()?.to_native().checked_shr((keys - 1) as u32 % 64 + 1);
-        (spare.unwrap_or(0) == 0 && self.order_ascends()?).then_some(tally)
+        // The bits of `live` after the last key must be zero.
+        let used_bits = (keys - 1) as u32 % 64 + 1;
+        let padding = block.live.last()?.to_native().checked_shr(used_bits).unwrap_or(0);
+        if padding != 0 || !self.order_ascends()? {
+            return None;
+        }
+        Some(stats)
     }
 
     /// Validates key `k`'s versions and returns their summary.
     fn check_versions(&self, k: usize, stored: &mut SegmentUses) -> Option<BlockStats> {
-        let (first, numbers) = (self.first(k), self.versions_of(k));
+        let first = self.first_version(k);
+        let numbers = self.versions_of(k);
         let mut before: Option<VersionId> = None;
         for v in numbers.clone() {
-            let (id, version, entry) = (self.id(v)?, self.version(k, v)?, self.entry(v)?);
+            let id = self.id(v)?;
+            let version = self.version(k, v)?;
+            let entry = self.entry(v)?;
             let rest = if v == first { split_key(entry)?.1 } else { entry };
             let flags = *rest.first()?;
             let is_valid = match flags & TOMBSTONE {
                 0 => version.version > 0 && version.create.0 > 0,
                 _ => flags == TOMBSTONE && version.value.is_empty(),
             };
-            let known = flags & !(TOMBSTONE | FIRST | LEASED | STORED) == 0;
+            let has_known_flags = flags & !(TOMBSTONE | FIRST | LEASED | STORED) == 0;
             if let Some(value) = version.stored() {
-                let len = Some(value.place.len).filter(|len| *len > 0)?;
+                let len = value.place.len;
+                if len == 0 {
+                    return None;
+                }
                 let used = stored.entry(value.place.segment).or_default();
                 used.values += 1;
                 used.bytes += u64::from(len);
             }
-            let leased = flags & LEASED == 0 || version.lease.is_some();
-            if !(is_valid && known && leased) || id.0.0 <= 0 || before >= Some(id) {
+            let has_valid_lease = flags & LEASED == 0 || version.lease.is_some();
+            if !is_valid || !has_known_flags || !has_valid_lease {
+                return None;
+            }
+            if version.modified <= Revision::ZERO || before >= Some(id) {
                 return None;
             }
             before = Some(id);
@@ -480,6 +514,6 @@ pub(in crate::mvcc) fn split_key(entry: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 #[inline]
-fn number(column: &[ArchivedU32], at: usize) -> Option<usize> {
+fn index_at(column: &[ArchivedU32], at: usize) -> Option<usize> {
     column.get(at).map(|n| n.to_native() as usize)
 }

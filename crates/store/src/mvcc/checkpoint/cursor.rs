@@ -15,6 +15,7 @@ pub struct Cursor<'a> {
     /// The block of the next key.
     block: usize,
     open: Option<CurrentBlock<'a>>,
+    /// Whether the first block of the range has been opened.
     started: bool,
     /// The first block after the range.
     end: usize,
@@ -35,6 +36,7 @@ pub struct KeyRef<'a> {
     /// The block that holds its latest versions.
     block: usize,
     view: LoadedView<'a>,
+    /// The key's index in that block.
     number: usize,
 }
 
@@ -52,8 +54,8 @@ impl<'a> Cursor<'a> {
 
     /// Compares the next key with `key`. Returns `None` at the end.
     ///
-    /// Avoids reading the next key where possible. That is almost always the case if `is_ahead` is
-    /// set, by which the caller promises that `key` is among the checkpoint's remaining keys.
+    /// Compares only hints where they suffice. They almost always do if `is_ahead` is set, by which
+    /// the caller promises that `key` is among the checkpoint's remaining keys.
     #[inline]
     pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
         self.settle().map(|open| open.view.keys.compare(open.next, key, is_ahead))
@@ -71,7 +73,10 @@ impl<'a> Cursor<'a> {
     #[inline]
     fn settle(&mut self) -> Option<&CurrentBlock<'a>> {
         while self.open.as_ref().is_none_or(|open| open.next >= open.end) {
-            self.block += usize::from(self.open.take().is_some());
+            if self.open.is_some() {
+                self.open = None;
+                self.block += 1;
+            }
             if self.block >= self.end {
                 return None;
             }

@@ -14,8 +14,8 @@ use super::super::version::VersionId;
 pub trait CheckpointFile: Send + Sync {
     fn len_bytes(&self) -> u64;
 
-    /// Reads `part`, and blocks meanwhile. Fails with [`io::ErrorKind::InvalidData`] if the disk
-    /// has lost the data. Other errors say nothing about it.
+    /// Reads the byte range `part` with blocking I/O. Fails with [`io::ErrorKind::InvalidData`] if
+    /// the disk has lost the data. After any other error, the data may still be intact.
     fn read(&self, part: Range<u64>) -> io::Result<Bytes>;
 }
 
@@ -49,7 +49,7 @@ impl CheckpointFile for MissingFile {
 pub struct FileId {
     /// The number of the checkpoint that wrote it.
     pub checkpoint: u64,
-    /// The number of the segment in it. `None` for that checkpoint's blocks.
+    /// The number of the segment that the file holds. `None` for the checkpoint's file of blocks.
     pub segment: Option<u32>,
 }
 
@@ -62,8 +62,9 @@ impl fmt::Display for FileId {
     }
 }
 
-/// Identifies a segment on all members. It is random, and copies of the segment keep it. Nothing
-/// that is computed from the content could serve, because clients choose the values.
+/// Identifies a segment on all members. It is random, and copies of the segment keep it. A checksum
+/// of the content would not do, because clients choose the values and could cause collisions. A
+/// segment starts with its ID:
 ///
 /// ```text
 /// offset  size  field, little-endian
@@ -91,7 +92,7 @@ impl SegmentId {
     }
 
     /// The checksum of `value` as the value of `version` in this segment. It cannot be a CRC, even a
-    /// seeded one: values that end in their own CRC would all pass for each other.
+    /// seeded one: values that end in their own CRC all have the same CRC if their lengths match.
     pub(in crate::mvcc) fn tag(self, version: VersionId, value: &[u8]) -> [u8; Self::TAG_BYTES] {
         let (revision, sub) = version;
         let place = [self.0.get(), revision.0 as u64, sub.into()].map(u64::to_le_bytes);
@@ -100,17 +101,18 @@ impl SegmentId {
     }
 }
 
-/// A segment descriptor. A *segment* is a run of values. Stored as a manifest row.
+/// A segment descriptor, stored as a manifest row. A *segment* is a file of concatenated values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRef {
-    /// By this number the blocks refer to it. Other members use it for other segments.
+    /// The number by which blocks refer to the segment. It is local to this member.
     pub number: u32,
-    /// `None` if the segment has been in a checkpoint for release 0.4. It is then never taken for
-    /// another member's, and its values are verified only by their CRC.
+    /// `None` if the segment has been in a checkpoint for release 0.4. It then never counts as a
+    /// copy of another member's segment, and its values are verified by their CRC, but not their
+    /// tag.
     pub id: Option<SegmentId>,
     /// The number of the checkpoint that wrote it.
     pub file: u64,
-    /// 0, except in a backup, which is a single file.
+    /// The segment's offset in its file: 0, except in a backup, which is a single file.
     pub offset: u64,
     pub len: u32,
     /// CRC-32C of the whole segment, including values that are garbage by now.
@@ -177,14 +179,14 @@ impl From<ReadError> for io::Error {
     }
 }
 
-/// Reads `part` of the file named `file`.
+/// Reads the byte range `part` from `handle`. `file` names the file in errors.
 pub(super) fn read(
-    source: &dyn CheckpointFile,
+    handle: &dyn CheckpointFile,
     file: FileId,
     part: Range<u64>,
 ) -> Result<Bytes, ReadError> {
     let offset = part.start;
-    source.read(part).map_err(|source| match source.kind() {
+    handle.read(part).map_err(|source| match source.kind() {
         io::ErrorKind::InvalidData => {
             Corruption { file, offset, why: CorruptionKind::Unreadable }.into()
         }

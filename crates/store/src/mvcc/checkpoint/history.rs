@@ -31,13 +31,14 @@ pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
     from: VersionId,
     through: Revision,
-    /// The ID of each source's next version, or a lower bound if its block is not open yet.
+    /// A min-heap of the ID of each block's next version, with the block's index in `walks`. For a
+    /// block that is not open yet, the ID is a lower bound.
     next: BinaryHeap<Reverse<(VersionId, usize)>>,
-    sources: Vec<BlockSource>,
+    walks: Vec<BlockWalk>,
 }
 
 #[derive(Debug)]
-struct BlockSource {
+struct BlockWalk {
     block: usize,
     /// `None` until the block is opened.
     walk: Option<Walk>,
@@ -48,7 +49,7 @@ enum Walk {
     /// Scans the block's revision order from `place`, skipping versions whose index is not in
     /// `wanted`.
     Order { place: usize, wanted: Vec<Range<usize>> },
-    /// The indexes of the remaining versions, in reverse order.
+    /// The indexes of the remaining versions, by descending version ID, so the next one is last.
     Picked(Vec<usize>),
 }
 
@@ -67,13 +68,19 @@ impl HistoryMerge {
             let row = &checkpoint.blocks()[*number];
             row.oldest <= through && row.latest >= from.0
         });
-        let next = blocks.iter().enumerate();
-        let next = next.map(|(at, n)| Reverse((from.max((checkpoint.blocks()[*n].oldest, 0)), at)));
+        let mut next = Vec::new();
+        if from.0 <= through {
+            next.reserve_exact(blocks.len());
+            for (index, block) in blocks.iter().enumerate() {
+                let oldest = checkpoint.blocks()[*block].oldest;
+                next.push(Reverse((from.max((oldest, 0)), index)));
+            }
+        }
         HistoryMerge {
             from,
             through,
-            next: if from.0 > through { BinaryHeap::new() } else { next.collect() },
-            sources: blocks.iter().map(|block| BlockSource { block: *block, walk: None }).collect(),
+            next: next.into(),
+            walks: blocks.iter().map(|block| BlockWalk { block: *block, walk: None }).collect(),
             ranges,
         }
     }
@@ -83,8 +90,10 @@ impl HistoryMerge {
         let mut wanted: Vec<Range<usize>> = Vec::with_capacity(self.ranges.len());
         for range in &self.ranges {
             let first = view.keys.lower_bound(&range.start);
-            let end =
-                range.end.as_deref().map_or(view.keys.keys(), |end| view.keys.lower_bound(end));
+            let end = match &range.end {
+                Some(end) => view.keys.lower_bound(end),
+                None => view.keys.keys(),
+            };
             let versions = view.first(first)..view.first(end);
             if !versions.is_empty() {
                 wanted.push(versions);
@@ -102,19 +111,19 @@ impl HistoryMerge {
             picked.sort_unstable_by(|a, b| b.cmp(a));
             Walk::Picked(picked.into_iter().map(|(_, v)| v).collect())
         } else {
-            Walk::Order { place: view.older(self.from), wanted }
+            Walk::Order { place: view.versions_before(self.from), wanted }
         }
     }
 
-    /// Restores the heap after its top source has moved.
+    /// Restores the heap after the walk of its top block has started or advanced.
     fn settle(&mut self, view: LoadedView<'_>) {
-        let Some(Reverse((_, at))) = self.next.pop() else { return };
-        let walk = self.sources[at].walk.as_mut();
-        if let Some(v) = walk.and_then(|walk| walk.settle(view))
+        let Some(Reverse((_, index))) = self.next.pop() else { return };
+        let Some(walk) = &mut self.walks[index].walk else { return };
+        if let Some(v) = walk.settle(view)
             && let Some(id) = view.id(v)
             && id.0 <= self.through
         {
-            self.next.push(Reverse((id, at)));
+            self.next.push(Reverse((id, index)));
         }
     }
 }
@@ -132,9 +141,9 @@ impl<'a> History<'a> {
     /// Returns the next version without advancing.
     pub fn peek(&mut self) -> Option<VersionRef<'a>> {
         loop {
-            let Reverse((_, at)) = *self.merge.next.peek()?;
-            let view = self.checkpoint.view(self.merge.sources[at].block);
-            match &self.merge.sources[at].walk {
+            let Reverse((_, index)) = *self.merge.next.peek()?;
+            let view = self.checkpoint.view(self.merge.walks[index].block);
+            match &self.merge.walks[index].walk {
                 Some(walk) => {
                     match walk.current(view).and_then(|v| view.version(view.key_of(v), v)) {
                         Some(found) => return Some(found),
@@ -142,7 +151,7 @@ impl<'a> History<'a> {
                     }
                 }
                 None => {
-                    self.merge.sources[at].walk = Some(self.merge.walk(view));
+                    self.merge.walks[index].walk = Some(self.merge.walk(view));
                     self.merge.settle(view);
                 }
             }
@@ -151,10 +160,10 @@ impl<'a> History<'a> {
 
     /// Moves past the version that [`History::peek`] returned.
     pub fn advance(&mut self) {
-        let Some(Reverse((_, at))) = self.merge.next.peek() else { return };
-        let source = &mut self.merge.sources[*at];
-        let view = self.checkpoint.view(source.block);
-        let Some(walk) = &mut source.walk else { return };
+        let Some(Reverse((_, index))) = self.merge.next.peek() else { return };
+        let top = &mut self.merge.walks[*index];
+        let view = self.checkpoint.view(top.block);
+        let Some(walk) = &mut top.walk else { return };
         walk.advance();
         self.merge.settle(view);
     }

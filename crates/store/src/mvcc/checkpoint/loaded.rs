@@ -1,25 +1,27 @@
 //! A block in memory, and how its versions are found.
 //!
-//! The latest version of each key is in an archive, which is read in place. If no key has another
-//! version, that is the block as it is on disk. Otherwise the old ones are [packed](PackedHistory).
+//! The latest version of each key is in an rkyv archive, which is read in place. If every key has
+//! one version, the archive is the block as it is on disk. Otherwise it is encoded again without
+//! the older versions, which are [packed](PackedHistory).
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::super::search::partition_point;
 use super::super::version::{VersionId, VersionRef};
-use super::block::{BlockView, SegmentUse};
+use super::block::{BlockView, SegmentUse, ValidArchive};
 use super::files::CorruptionKind;
-use super::packed::{PackedHistory, partition_point};
+use super::packed::PackedHistory;
 use super::row::BlockRef;
 use crate::types::Revision;
 
 /// A verified block.
 #[derive(Clone)]
 pub(super) struct LoadedBlock {
-    /// A valid archive with one version for each key.
-    latest: Bytes,
+    /// The latest version of each key.
+    latest: ValidArchive,
     history: Option<Arc<PackedHistory>>,
     /// The values that it refers to, by segment number.
     pub(super) stored: Arc<[(u32, SegmentUse)]>,
@@ -29,20 +31,21 @@ pub(super) struct LoadedBlock {
 }
 
 impl LoadedBlock {
-    /// Verifies `bytes` as [`BlockView::check`] does.
+    /// Verifies `bytes` as [`ValidArchive::check`] does.
     pub(super) fn new(
         bytes: Bytes,
         row: &BlockRef,
         at: Revision,
     ) -> Result<LoadedBlock, CorruptionKind> {
-        let (block, stored) = BlockView::check(&bytes, row, at)?;
+        let (archive, stored) = ValidArchive::check(bytes, row, at)?;
+        let block = archive.view(&[]);
         let has_history = block.versions() > block.keys();
         Ok(LoadedBlock {
-            history: has_history.then(|| Arc::new(PackedHistory::of(block))),
+            history: if has_history { Some(Arc::new(PackedHistory::of(block))) } else { None },
             stored: stored.into_iter().collect(),
             live_key_bytes: block.live_key_bytes(),
-            hash: row.hash.unwrap_or_else(|| BlockRef::hash_of(&bytes)),
-            latest: if has_history { block.without_history() } else { bytes },
+            hash: row.hash.unwrap_or_else(|| BlockRef::hash_of(archive.bytes())),
+            latest: if has_history { block.without_history() } else { archive },
         })
     }
 
@@ -53,20 +56,21 @@ impl LoadedBlock {
     /// The archive, which has the keys.
     #[inline]
     pub(super) fn bytes(&self) -> &Bytes {
-        &self.latest
+        self.latest.bytes()
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        (self.latest.len() + self.history.as_deref().map_or(0, PackedHistory::memory_bytes)) as u64
+        let history_bytes = self.history.as_deref().map_or(0, PackedHistory::memory_bytes);
+        (self.bytes().len() + history_bytes) as u64
     }
 
     #[inline]
     pub(super) fn view<'a>(&'a self, first_key: &'a [u8]) -> LoadedView<'a> {
-        LoadedView { keys: BlockView::trusted(self, first_key), history: self.history.as_deref() }
+        LoadedView { keys: self.latest.view(first_key), history: self.history.as_deref() }
     }
 }
 
-/// Keys have the indexes `k` and versions the indexes `v`, both as on disk.
+/// Reads a loaded block. `k` is the index of a key and `v` that of a version, both as on disk.
 #[derive(Clone, Copy)]
 pub(super) struct LoadedView<'a> {
     /// The keys with their latest versions.
@@ -88,16 +92,23 @@ impl<'a> LoadedView<'a> {
     /// The index of key `k`'s first version, or the version count if `k` is one past the last key.
     #[inline]
     pub(super) fn first(&self, k: usize) -> usize {
-        self.history.map_or(k, |history| history.first(k))
+        match self.history {
+            Some(history) => history.first(k),
+            None => k,
+        }
     }
 
     /// The index of the key that version `v` belongs to.
     pub(super) fn key_of(&self, v: usize) -> usize {
-        self.history.map_or(v, |history| history.key_of(v))
+        match self.history {
+            Some(history) => history.key_of(v),
+            None => v,
+        }
     }
 
     #[inline]
     pub(super) fn latest(&self, k: usize) -> Option<VersionRef<'a>> {
+        // The archive has one version per key, so the version's index there is also `k`.
         self.keys.version(k, k)
     }
 
@@ -123,7 +134,8 @@ impl<'a> LoadedView<'a> {
         self.last_version(k, |other| other <= id).filter(|version| version.id() == id)
     }
 
-    /// The last version of key `k` among those whose ID `is_early`, which must come first.
+    /// The last version of key `k` whose ID satisfies `is_early`. Such versions must precede all
+    /// others.
     fn last_version(
         &self,
         k: usize,
@@ -152,21 +164,26 @@ impl<'a> LoadedView<'a> {
     }
 
     /// The number of versions before `from`.
-    pub(super) fn older(&self, from: VersionId) -> usize {
+    pub(super) fn versions_before(&self, from: VersionId) -> usize {
         let id = |place| self.id(self.ordered(place)?);
         partition_point(0..self.versions(), |place| id(place).is_some_and(|id| id < from))
     }
 
-    /// The keys among `keys` that have a version above `at`, each once. Reads only index columns.
+    /// The indexes in `keys` of the keys with a version above `at`, each once. Reads no key or
+    /// value.
     pub(super) fn keys_changed_since(
         self,
         keys: Range<usize>,
         at: Revision,
     ) -> impl Iterator<Item = usize> {
         let versions = self.first(keys.start)..self.first(keys.end);
-        (self.older((at.next(), 0))..self.versions())
+        (self.versions_before((at.next(), 0))..self.versions())
             .filter_map(move |place| self.ordered(place))
             .filter(move |v| versions.contains(v))
-            .filter_map(move |v| Some(self.key_of(v)).filter(|k| self.first(k + 1) == v + 1))
+            .filter_map(move |v| {
+                let k = self.key_of(v);
+                let is_latest = v + 1 == self.first(k + 1);
+                is_latest.then_some(k)
+            })
     }
 }

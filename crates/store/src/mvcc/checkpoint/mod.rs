@@ -2,7 +2,8 @@
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
 //! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and summarizes
-//! each one. A block holds the latest small values, and the places of the others in *segments*.
+//! each one. A block holds the latest small values. The other values are *stored*: they are in
+//! files called *segments*, and the block holds their *places* (segment, offset, length and CRC).
 //!
 //! The blocks are verified when they are [loaded](CheckpointLoader), and a checkpoint with a corrupt
 //! one does not exist in memory. No method here reads from the disk, except those in `values`.
@@ -33,7 +34,6 @@ pub use values::ValueReader;
 pub(super) use block::{
     Block, SegmentUse, VERSION_COST, VersionPlace, push_key, push_version, split_key, tops,
 };
-pub(super) use packed::partition_point;
 pub(super) use row::BlockStats;
 
 use std::collections::BTreeMap;
@@ -43,24 +43,37 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 
-use super::count::{COMPARISONS_PER_STEP, spend};
-use super::index::{common_prefix_len, hint};
+use super::search::{common_prefix_len, hint, partition_point};
+use super::step_budget::{COMPARISONS_PER_STEP, spend};
 use super::version::{VersionId, VersionRef};
 use crate::types::{KeyRange, LeaseId, Revision};
 use loaded::{LoadedBlock, LoadedView};
 use steps::Partial;
 use values::{Faults, Segment};
 
-/// What opening a block costs in the steps of a count.
+/// The steps that `change_since` charges to its budget (see `step_budget`) for opening a block.
 const BLOCK_STEPS: usize = 4;
 
 /// An immutable copy of all keys with their versions up to one revision.
 ///
 /// Methods are O(log blocks + log keys per block) unless stated otherwise.
+///
+/// # Invariants
+/// The first four depend on the bytes on disk, so [`CheckpointLoader`] reports a violation as
+/// corruption. It asserts the others.
+///
+/// - Every block matches its descriptor, and has no version above `latest`.
+/// - The blocks are in key order and do not overlap, except that a key with many versions spans
+///   consecutive blocks, its *parts*. A part has no other key.
+/// - The descriptor of each part but the last has `keys == 0`, so the final block has `keys > 0`.
+/// - Every segment that a block refers to is in `segments`.
+/// - `loaded` has one element per descriptor, and `files` has the file of every block and segment.
+/// - `at <= latest`. They differ only in a partial checkpoint.
 pub struct Checkpoint {
     at: Revision,
-    /// No version is newer. The same as `at`, unless the checkpoint is partial.
+    /// No version has a higher revision. Equal to `at`, unless the checkpoint is partial.
     latest: Revision,
+    /// Set if this mixes the blocks of a new checkpoint with those of the old one. See `steps`.
     partial: Option<Partial>,
     contents: Contents,
     first_keys: FirstKeys,
@@ -73,7 +86,7 @@ pub struct Checkpoint {
     live_before: Vec<u64>,
     keys: u64,
     versions: u64,
-    bytes: u64,
+    logical_bytes: u64,
     block_bytes: u64,
     written_block_bytes: u64,
     index_bytes: u64,
@@ -166,7 +179,7 @@ impl Checkpoint {
 
     /// Key and value bytes of all versions. A key is counted once for each version.
     pub fn logical_bytes(&self) -> u64 {
-        self.bytes
+        self.logical_bytes
     }
 
     /// The size of all blocks on disk. A checkpoint rewrites up to this much.
@@ -174,7 +187,7 @@ impl Checkpoint {
         self.block_bytes
     }
 
-    /// The part of [`Checkpoint::block_bytes`] that was written last, and not reused.
+    /// The size of the blocks in the latest block file, as opposed to those reused from older ones.
     pub fn written_block_bytes(&self) -> u64 {
         self.written_block_bytes
     }
@@ -184,22 +197,22 @@ impl Checkpoint {
         self.index_bytes
     }
 
-    /// Roughly the part of the index with tombstones at the checkpoint's own revision, once all
-    /// older history is gone. No compaction can remove these before another write.
+    /// The estimated size of the tombstones at the checkpoint's own revision, in the blocks that
+    /// have no older history. No compaction can remove these tombstones before another write.
     pub fn last_deleted_bytes(&self) -> u64 {
         self.last_deleted_bytes
     }
 
     /// The free disk space that a deletion and a compaction can need before they free any.
     ///
-    /// The next checkpoint may rewrite every block. A deletion also logs each of its keys, and their
-    /// tombstones survive a compaction at its own revision, which takes more if values are small.
+    /// It is the larger of two costs: rewriting every block, and deleting every key. A deletion logs
+    /// its keys, and its tombstones survive a compaction at its own revision.
     pub fn recovery_bytes(&self) -> u64 {
         let rewritten_bytes = self.block_bytes.saturating_sub(self.last_deleted_bytes);
         rewritten_bytes.max(deletion_bytes(self.live(), self.live_key_bytes))
     }
 
-    /// The first value that was found to be lost.
+    /// The first corruption that made a stored value unreadable, if any.
     pub fn fault(&self) -> Option<Corruption> {
         self.faults.bad_value.get().copied()
     }
@@ -221,8 +234,8 @@ impl Checkpoint {
         view.latest(view.keys.find(key).ok()?)
     }
 
-    /// The block's own bytes of `key`, which keep the block in memory. `None` if the checkpoint
-    /// lacks the key.
+    /// Returns `key` as a slice of its block, without copying. The slice keeps the block in memory.
+    /// `None` if the checkpoint lacks the key.
     pub fn held_key(&self, key: &[u8]) -> Option<Bytes> {
         let number = self.block_of(key)?;
         let view = self.view(number);
@@ -242,7 +255,8 @@ impl Checkpoint {
         loop {
             let view = self.view(number);
             let found = view.version_at(view.keys.find(key).ok()?, id);
-            // The versions of one revision can be in several parts.
+            // One revision can write a key several times, and those versions can span blocks. Try
+            // the previous block if it has the same key and may also hold this revision.
             if found.is_some() || !self.continues(number) || self.blocks()[number].oldest < id.0 {
                 return found;
             }
@@ -270,24 +284,31 @@ impl Checkpoint {
         steps: &mut usize,
     ) -> Option<i64> {
         let is_live = |version: Option<VersionRef<'_>>| version.is_some_and(|v| !v.is_tombstone());
-        let (mut change, blocks) = (0, self.blocks_of(range));
+        let mut change = 0;
+        let blocks = self.blocks_of(range);
         for number in blocks.clone() {
-            // A key is counted once, at its latest version.
-            if self.contents.blocks[number].latest <= at || self.contents.blocks[number].keys == 0 {
+            // Skip a block with nothing above `at`, or whose only key continues in the next block
+            // (`keys == 0`). That key is counted in its last block.
+            let row = &self.contents.blocks[number];
+            if row.latest <= at || row.keys == 0 {
                 continue;
             }
             spend(steps, BLOCK_STEPS)?;
             let view = self.view(number);
-            spend(steps, (view.versions() - view.older((at.next(), 0))) / COMPARISONS_PER_STEP)?;
+            let newer_versions = view.versions() - view.versions_before((at.next(), 0));
+            spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
             let is_first = number == blocks.start || self.continues(number);
             let first = if is_first { view.keys.lower_bound(&range.start) } else { 0 };
-            let end = range.end.as_deref().filter(|_| number + 1 == blocks.end);
-            let keys = first..end.map_or(view.keys.keys(), |end| view.keys.lower_bound(end));
-            for k in view.keys_changed_since(keys, at) {
+            let end = match &range.end {
+                Some(end) if number + 1 == blocks.end => view.keys.lower_bound(end),
+                _ => view.keys.keys(),
+            };
+            for k in view.keys_changed_since(first..end, at) {
                 spend(steps, 1)?;
-                let before = match self.continues(number) {
-                    true => self.get_at(view.keys.key(k), at),
-                    false => view.at(k, at),
+                let before = if self.continues(number) {
+                    self.get_at(view.keys.key(k), at)
+                } else {
+                    view.at(k, at)
                 };
                 change += i64::from(view.keys.is_live(k)) - i64::from(is_live(before));
             }
@@ -295,8 +316,9 @@ impl Checkpoint {
         Some(change)
     }
 
-    /// Calls `is_early` for O(log n) keys, including the last one for which it is true. The keys
-    /// for which it is true must come first.
+    /// Binary-searches the keys. Calls `is_early` for O(log n) of them, including the last one for
+    /// which it is true, so the callback can record the result. The keys for which it is true must
+    /// come first.
     pub(super) fn bisect<'a>(&'a self, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
         let blocks = self.blocks();
         let early = partition_point(0..blocks.len(), |number| is_early(&blocks[number].first_key));
@@ -369,16 +391,20 @@ impl Checkpoint {
         if range.is_empty() {
             return 0..0;
         }
-        let first = self.block_of(&range.start).map_or(0, |last| self.first_part(last));
-        let end = range.end.as_deref();
-        first..end.map_or(self.contents.blocks.len(), |end| {
-            self.contents.blocks.partition_point(|row| &row.first_key[..] < end)
-        })
+        let first = match self.block_of(&range.start) {
+            Some(last_part) => self.first_part(last_part),
+            None => 0,
+        };
+        let end = match range.end.as_deref() {
+            Some(end) => self.blocks().partition_point(|row| &row.first_key[..] < end),
+            None => self.blocks().len(),
+        };
+        first..end
     }
 
-    /// Whether the block holds newer versions of the key in the previous block.
+    /// Whether block `number` continues the previous block's only key, with newer versions of it.
     pub(super) fn continues(&self, number: usize) -> bool {
-        number.checked_sub(1).is_some_and(|before| self.contents.blocks[before].keys == 0)
+        number > 0 && self.contents.blocks[number - 1].keys == 0
     }
 
     /// The revision at which the block's key continues in the next block, if it does.
@@ -406,8 +432,8 @@ impl Checkpoint {
         number + rest.partition_point(|row| row.first_key == rest[0].first_key) - 1
     }
 
-    /// Of block `last` and the earlier parts of its key, the only one that can hold the latest
-    /// version at or before `at`.
+    /// Among block `last` and the earlier blocks of the same key, returns the only one that can
+    /// hold the key's latest version at or before `at`.
     #[inline]
     fn part_at(&self, last: usize, at: Revision) -> usize {
         if self.blocks()[last].oldest <= at {
@@ -425,8 +451,8 @@ impl Checkpoint {
     }
 }
 
-/// The disk space that the deletion of `keys` keys takes in the log and as tombstones. `key_bytes` is
-/// their total length.
+/// The disk space that deleting `keys` keys takes. `key_bytes` is their total length, and counts
+/// twice: once in the log, and once in the tombstones.
 pub(super) fn deletion_bytes(keys: u64, key_bytes: u64) -> u64 {
     2 * key_bytes + keys * VERSION_COST as u64
 }

@@ -43,8 +43,12 @@ impl Contents {
     pub fn omit_ids(&mut self) {
         assert_eq!(self.format, Format::Current);
         self.format = Format::Anonymous;
-        self.blocks.iter_mut().for_each(|row| row.hash = None);
-        self.segments.iter_mut().for_each(|row| row.id = None);
+        for block in &mut self.blocks {
+            block.hash = None;
+        }
+        for segment in &mut self.segments {
+            segment.id = None;
+        }
     }
 }
 
@@ -52,15 +56,15 @@ impl Contents {
 #[derive(Clone, Debug)]
 pub struct ValueSettings {
     pub cache: Arc<ValueCache>,
-    /// A key's latest value stays in its block up to this size, and so in memory. A place and a
-    /// cache entry would need as much.
+    /// A key's latest value stays in its block, and so in memory, if it has at most this many
+    /// bytes. In a segment, its place and its cache entry would take about that much memory anyway.
     pub inline_bytes: usize,
-    /// A segment ends with the value that reaches this size.
+    /// The target size of a segment. It is closed after the value that brings it to this size.
     pub segment_bytes: u32,
     /// The target size of a block on disk.
     pub block_bytes: usize,
-    /// The memory of the blocks that one [step](CheckpointLoader::step) loads, unless the index is
-    /// large.
+    /// One [step](CheckpointLoader::step) loads blocks until they take this much memory, or 1/32 of
+    /// the previous index's size if that is more.
     pub step_bytes: u64,
 }
 
@@ -83,14 +87,16 @@ impl ValueSettings {
         }
     }
 
-    /// Whether a value belongs in a segment. An old one is rarely read and needs no cache entry, so
-    /// it stays in its block only if it is no larger than a packed place: 8 bytes by default.
+    /// Whether a value belongs in a segment. `is_old` means that its key has a later version. Such
+    /// a value is rarely read and needs no cache entry, so it stays in its block only up to
+    /// `inline_bytes / 16`. By default that is 8 bytes, about the size of a packed place.
     pub(in crate::mvcc) fn is_stored(&self, value_bytes: usize, is_old: bool) -> bool {
-        value_bytes > if is_old { self.inline_bytes / 16 } else { self.inline_bytes }
+        let inline_bytes_max = if is_old { self.inline_bytes / 16 } else { self.inline_bytes };
+        value_bytes > inline_bytes_max
     }
 }
 
-/// Without a cache.
+/// The default sizes, and a cache with no capacity.
 impl Default for ValueSettings {
     fn default() -> ValueSettings {
         ValueSettings::new(0)
@@ -116,8 +122,8 @@ impl<'a> CheckpointLoader<'a> {
     /// their common files and blocks are not opened again.
     ///
     /// # Errors
-    /// If `open` fails, or a file of blocks is missing or too short. If that is true of a segment,
-    /// its values are lost, which becomes the checkpoint's [fault](Checkpoint::fault).
+    /// If `open` fails, or a file of blocks is missing or too short. A missing or short segment is
+    /// not an error: it is recorded as the checkpoint's [fault](Checkpoint::fault).
     pub fn new(
         at: Revision,
         contents: Contents,
@@ -136,7 +142,7 @@ impl<'a> CheckpointLoader<'a> {
             let mut why = CorruptionKind::Truncated;
             if let btree_map::Entry::Vacant(entry) = files.entry(file) {
                 entry.insert(match open(file) {
-                    Ok(source) => source,
+                    Ok(handle) => handle,
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
                         why = CorruptionKind::Missing;
                         Arc::new(MissingFile)
@@ -152,10 +158,14 @@ impl<'a> CheckpointLoader<'a> {
                 lost.push(corruption);
             }
         }
-        let known = previous
-            .into_iter()
-            .flat_map(|checkpoint| checkpoint.contents.blocks.iter().zip(&checkpoint.loaded));
-        let known: HashMap<_, _> = known.map(|(row, it)| ((row.file, row.offset), it)).collect();
+        // The blocks that are already in memory, by their location on disk.
+        let mut known = HashMap::new();
+        if let Some(previous) = previous {
+            known.reserve(previous.loaded.len());
+            for (row, block) in previous.blocks().iter().zip(&previous.loaded) {
+                known.insert((row.file, row.offset), block);
+            }
+        }
         let share = |row: &BlockRef| match known.get(&(row.file, row.offset)) {
             Some(loaded) => OnceLock::from((*loaded).clone()),
             None => OnceLock::new(),
@@ -170,7 +180,7 @@ impl<'a> CheckpointLoader<'a> {
         (0..self.loaded.len()).filter(|number| self.loaded[*number].get().is_none()).collect()
     }
 
-    /// Reads and verifies a block, and returns the memory that it adds. Blocks.
+    /// Reads and verifies a block, and returns the memory that it adds. Performs blocking I/O.
     pub fn load(&self, number: usize) -> Result<u64, ReadError> {
         let row = &self.contents.blocks[number];
         let bytes = files::read(&*self.files[&row.file_id()], row.file_id(), row.part())?;
@@ -187,13 +197,15 @@ impl<'a> CheckpointLoader<'a> {
     /// Loads the remaining blocks.
     ///
     /// # Errors
-    /// If a block is corrupt or cannot be read, or the blocks do not fit together.
+    /// If a block is corrupt, cannot be read or refers to an unknown segment, or if the blocks
+    /// overlap or are out of order.
     pub fn finish(mut self) -> Result<Checkpoint, ReadError> {
         for number in self.unloaded() {
             self.load(number)?;
         }
         let loaded = std::mem::take(&mut self.loaded).into_iter();
-        let loaded: Vec<_> = loaded.map(|it| it.into_inner().expect("all are loaded")).collect();
+        let loaded: Vec<_> =
+            loaded.map(|cell| cell.into_inner().expect("all are loaded")).collect();
         for (row, block) in self.contents.blocks.iter_mut().zip(&loaded) {
             if let Some(long_key) = row.long_key {
                 row.first_key = long_key.of_verified(block.bytes());
@@ -202,10 +214,12 @@ impl<'a> CheckpointLoader<'a> {
         let rows = &self.contents.blocks;
         check_order(rows)?;
         let mut segments = self.segments();
-        for (at, (row, block)) in rows.iter().zip(&loaded).enumerate() {
+        for (index, (row, block)) in rows.iter().zip(&loaded).enumerate() {
             let mismatch = row.corruption(CorruptionKind::Row);
             let last_key = block.view(&row.first_key).keys.last_key();
-            if row.keys > 0 && rows.get(at + 1).is_some_and(|next| last_key >= &next.first_key[..])
+            if row.keys > 0
+                && let Some(next) = rows.get(index + 1)
+                && last_key >= &next.first_key[..]
             {
                 return Err(mismatch.into());
             }
@@ -223,15 +237,27 @@ impl<'a> CheckpointLoader<'a> {
     fn assemble(self, loaded: Vec<LoadedBlock>, segments: BTreeMap<u32, Segment>) -> Checkpoint {
         let CheckpointLoader { at, contents, settings, previous, files, lost, .. } = self;
         let rows = &contents.blocks;
+        assert_eq!(loaded.len(), rows.len(), "each descriptor must have a loaded block");
+        debug_assert!(
+            rows.iter().all(|row| files.contains_key(&row.file_id())),
+            "the file of a block is not open"
+        );
+        debug_assert!(
+            segments.values().all(|segment| files.contains_key(&segment.file)),
+            "the file of a segment is not open"
+        );
         let sum = |field: fn(&BlockRef) -> u64| rows.iter().map(field).sum();
         let mut live_before = vec![0];
+        let mut live = 0;
         for row in rows {
-            live_before.push(live_before[live_before.len() - 1] + u64::from(row.live));
+            live += u64::from(row.live);
+            live_before.push(live);
         }
         let faults = Faults::inherit(previous, &files);
         for corruption in lost {
             faults.add_lost(corruption);
         }
+        // A compaction at `at` removes nothing from these blocks, so their tombstones are at `at`.
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
         let latest_file = rows.iter().map(|row| row.file).max();
         let written = rows.iter().filter(|row| Some(row.file) == latest_file);
@@ -243,7 +269,7 @@ impl<'a> CheckpointLoader<'a> {
             live_before,
             keys: sum(|row| row.keys.into()),
             versions: sum(|row| row.versions.into()),
-            bytes: sum(|row| row.bytes),
+            logical_bytes: sum(|row| row.bytes),
             block_bytes: sum(|row| row.len.into()),
             written_block_bytes: written.map(|row| u64::from(row.len)).sum(),
             index_bytes: loaded.iter().map(LoadedBlock::memory_bytes).sum(),
@@ -260,12 +286,24 @@ impl<'a> CheckpointLoader<'a> {
     }
 }
 
+/// Checks that the first keys ascend, except that a block whose key continues (`keys == 0`) must be
+/// followed by a block with the same key.
 fn check_order(rows: &[BlockRef]) -> Result<(), Corruption> {
-    let is_misplaced = |two: &&[BlockRef]| match two[0].keys {
-        0 => two[0].first_key != two[1].first_key,
-        _ => two[0].first_key >= two[1].first_key,
-    };
-    let misplaced = rows.windows(2).find(is_misplaced).map(|two| &two[1]);
-    let misplaced = misplaced.or(rows.last().filter(|last| last.keys == 0));
-    misplaced.map_or(Ok(()), |row| Err(row.corruption(CorruptionKind::OutOfOrder)))
+    for (row, next) in rows.iter().zip(rows.iter().skip(1)) {
+        let has_next_part = row.keys == 0;
+        let is_in_order = if has_next_part {
+            row.first_key == next.first_key
+        } else {
+            row.first_key < next.first_key
+        };
+        if !is_in_order {
+            return Err(next.corruption(CorruptionKind::OutOfOrder));
+        }
+    }
+    if let Some(last) = rows.last()
+        && last.keys == 0
+    {
+        return Err(last.corruption(CorruptionKind::OutOfOrder));
+    }
+    Ok(())
 }

@@ -1,8 +1,7 @@
 //! The history of a block in memory. On disk, an old version whose value is in a segment takes 57
 //! bytes. Here it takes 8 to 15, because the versions of a block differ in few bits.
 
-use std::ops::Range;
-
+use super::super::search::partition_point;
 use super::super::value::{Place, Value};
 use super::super::version::{VersionId, VersionRef};
 use super::block::BlockView;
@@ -11,19 +10,31 @@ use crate::types::{LeaseId, Revision};
 
 /// The order of a block's V versions, and the contents of all but the latest of each of its K keys.
 /// Keys and versions have the same indexes as on disk.
+/// A version is *old* if it is not the latest of its key in this block.
 #[derive(PartialEq)]
 pub(super) struct PackedHistory {
     /// For each key the index of its first version, and then V.
     firsts: Table<1>,
     /// For each version: revision, sub-revision.
     ids: Table<2>,
-    /// For each position in revision order, the index of its version minus that position.
+    /// For each position in revision order, the index of its version minus that position. The
+    /// difference needs no bits if the versions are already in revision order, as with a single
+    /// key.
     order: Table<1>,
-    /// For each old version: its run, and then its value as 1, segment, offset, length and CRC, or
-    /// as 0, 0, offset in `heap`, length and 0. Version v of key k has row v - k.
+    /// For each old version: its index in `runs`, whether its value is stored, and where the value
+    /// is. Version v of key k has row v - k, because the latest versions of the k earlier keys have
+    /// no row.
+    ///
+    /// ```text
+    /// value in a segment   run  1  segment  offset  length  CRC
+    /// value in `heap`      run  0  0        offset  length  0
+    /// ```
     old: Table<6>,
-    /// For each *run* of successive updates: create revision, version number minus index, lease.
+    /// For each run: create revision, etcd's `version` field minus the version's index v, lease. A
+    /// *run* is a sequence of consecutive old versions in which all three are equal. An update of a
+    /// key increments both `version` and v, so updates with the same lease share one row.
     runs: Table<3>,
+    /// The old values that are not in segments.
     heap: Box<[u8]>,
 }
 
@@ -132,21 +143,4 @@ impl PackedHistory {
             lease: LeaseId(lease),
         })
     }
-}
-
-/// Like [`slice::partition_point`], for a range of indexes.
-#[inline]
-pub(in crate::mvcc) fn partition_point(
-    mut range: Range<usize>,
-    mut is_before: impl FnMut(usize) -> bool,
-) -> usize {
-    while range.start < range.end {
-        let middle = range.start.midpoint(range.end);
-        if is_before(middle) {
-            range.start = middle + 1;
-        } else {
-            range.end = middle;
-        }
-    }
-    range.start
 }

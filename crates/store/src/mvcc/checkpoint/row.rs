@@ -9,24 +9,26 @@ use super::super::version::VersionRef;
 use super::files::{Corruption, CorruptionKind, FileId};
 use crate::types::Revision;
 
-/// A descriptor does not hold a longer first key, so that the manifest and the memory for it do not
-/// grow with the length of keys.
+/// The longest first key that the manifest stores. A longer one is described by a `LongKey`, so
+/// that the manifest and the memory for it do not grow with the length of keys.
 pub(super) const FIRST_KEY_BYTES_MAX: usize = 1024;
 
-/// A block starts with the length of its first key, followed by that key.
+/// The offset of the first key in a block. Only the key's length (u32) precedes it.
 const FIRST_KEY_AT: usize = size_of::<u32>();
 
 /// A block descriptor: the block's location and a summary of its contents. Stored as a manifest
 /// row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRef {
+    /// The number of the checkpoint that wrote the block.
     pub file: u64,
     pub offset: u64,
     pub len: u32,
     /// CRC-32C of the block.
     pub crc: u32,
-    /// [`BlockRef::hash_of`] the block. Unlike the CRC, it notices values that end in their own CRC
-    /// and have changed places. `None` in a checkpoint for release 0.4.
+    /// [`BlockRef::hash_of`] the block. The CRC alone cannot distinguish values of equal length
+    /// that end in their own CRC, so it misses a swap of two. `None` in a checkpoint for release
+    /// 0.4.
     pub hash: Option<u64>,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     ///
@@ -62,10 +64,13 @@ pub struct LongKey {
 impl LongKey {
     /// Returns `None` if a descriptor can hold `key` itself.
     pub(in crate::mvcc) fn of(key: &[u8]) -> Option<LongKey> {
-        (key.len() > FIRST_KEY_BYTES_MAX)
-            .then(|| LongKey { len: key.len() as u32, crc: crc32c::crc32c(key) })
+        if key.len() <= FIRST_KEY_BYTES_MAX {
+            return None;
+        }
+        Some(LongKey { len: key.len() as u32, crc: crc32c::crc32c(key) })
     }
 
+    /// The key itself, as a slice of its verified `block`.
     pub(super) fn of_verified(self, block: &Bytes) -> Bytes {
         block.slice(FIRST_KEY_AT..FIRST_KEY_AT + self.len as usize)
     }
@@ -78,10 +83,11 @@ impl BlockRef {
 
     /// Whether `block` has the checksums of this descriptor.
     pub fn matches(&self, block: &[u8]) -> bool {
-        crc32c::crc32c(block) == self.crc && self.hash.is_none_or(|it| it == Self::hash_of(block))
+        crc32c::crc32c(block) == self.crc
+            && self.hash.is_none_or(|hash| hash == Self::hash_of(block))
     }
 
-    /// The share of the block that belongs to deleted keys, if all keys have the same size.
+    /// Estimates the bytes of the block that belong to deleted keys, assuming keys of equal size.
     pub(super) fn deleted_bytes(&self) -> u64 {
         let deleted = u64::from(self.keys.saturating_sub(self.live));
         u64::from(self.len) * deleted / u64::from(self.keys.max(1))
@@ -109,7 +115,7 @@ impl BlockRef {
     }
 }
 
-/// Statistics over a run of keys, used to fill in or verify a block descriptor.
+/// Statistics over consecutive keys, used to fill in or verify the same fields of a `BlockRef`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::mvcc) struct BlockStats {
     pub(in crate::mvcc) keys: u32,
@@ -124,16 +130,15 @@ pub(in crate::mvcc) struct BlockStats {
 
 impl Default for BlockStats {
     fn default() -> BlockStats {
-        let (oldest, latest, garbage_from) = (Revision::MAX, Revision::ZERO, Revision::MAX);
         BlockStats {
             keys: 0,
             live: 0,
             versions: 0,
             leased: 0,
             bytes: 0,
-            oldest,
-            latest,
-            garbage_from,
+            oldest: Revision::MAX,
+            latest: Revision::ZERO,
+            garbage_from: Revision::MAX,
         }
     }
 }
@@ -144,11 +149,11 @@ impl BlockStats {
         key: &[u8],
         versions: impl Iterator<Item = VersionRef<'a>>,
     ) -> BlockStats {
-        let mut tally = BlockStats::default();
+        let mut stats = BlockStats::default();
         for version in versions {
-            tally.push(key, &version);
+            stats.push(key, &version);
         }
-        tally
+        stats
     }
 
     /// Adds the next version to the statistics of a single key.
@@ -193,10 +198,10 @@ impl BlockStats {
         self.garbage_from = self.garbage_from.min(other.garbage_from);
     }
 
-    /// Whether this matches the descriptor `row`. If a key spans `several` blocks, `garbage_from`
-    /// can depend on the others and is not compared.
-    pub(super) fn matches_descriptor(&self, row: &BlockRef, several: bool) -> bool {
-        let garbage_from = if several { row.garbage_from } else { self.garbage_from };
+    /// Whether this matches the descriptor `row`. If the block's key spans several blocks
+    /// (`is_part`), `garbage_from` can depend on the other blocks and is not compared.
+    pub(super) fn matches_descriptor(&self, row: &BlockRef, is_part: bool) -> bool {
+        let garbage_from = if is_part { row.garbage_from } else { self.garbage_from };
         let expected = BlockStats {
             keys: row.keys,
             live: row.live,

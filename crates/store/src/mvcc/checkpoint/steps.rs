@@ -23,12 +23,12 @@ use bytes::Bytes;
 use super::row::FIRST_KEY_BYTES_MAX;
 use super::{BlockRef, Checkpoint, CheckpointLoader, ReadError};
 
-/// A step loads at least this fraction (1/n) of the index, because it takes O(blocks).
+/// A step loads at least this fraction (1/n) of the index, because each step costs O(blocks).
 const STEPS_MAX: u64 = 32;
 
 /// What distinguishes a partial checkpoint.
 pub(super) struct Partial {
-    /// The keys before this one have their frozen versions.
+    /// The keys before this one have been merged with their frozen versions.
     end: Bytes,
     /// The descriptors of the last complete checkpoint, with long first keys truncated.
     complete_blocks: Arc<[BlockRef]>,
@@ -38,7 +38,7 @@ pub(super) struct Partial {
 struct Boundary {
     /// The number of new blocks before it.
     new_blocks: usize,
-    /// The number of old blocks before it. It is the first key of the next one.
+    /// The number of old blocks before it. The boundary is the first key of the next old block.
     old_blocks: usize,
 }
 
@@ -47,15 +47,15 @@ impl Checkpoint {
         self.partial.is_some()
     }
 
-    /// The keys before this one have their frozen versions. It is empty unless the checkpoint is
-    /// partial.
+    /// The keys before this one have been merged with their frozen versions. Empty unless the
+    /// checkpoint is partial.
     #[inline]
     pub fn merged_end(&self) -> &[u8] {
         self.partial.as_ref().map_or(&[], |partial| &partial.end)
     }
 
-    /// Descriptors of the versions up to [`Checkpoint::at`], for sizes that must not count a frozen
-    /// version twice.
+    /// The descriptors of the last complete checkpoint, which end at [`Checkpoint::at`]. Sizes use
+    /// these, because a partial checkpoint's new blocks repeat versions of the frozen layers.
     pub(in crate::mvcc) fn complete_blocks(&self) -> &[BlockRef] {
         self.partial.as_ref().map_or(self.blocks(), |partial| &partial.complete_blocks)
     }
@@ -66,7 +66,8 @@ impl CheckpointLoader<'_> {
     /// checkpoint if more remain, which is the `previous` one of the next step. Calls `pause` after
     /// each block, with the progress of all steps in percent.
     ///
-    /// A step does not end inside a key. Few blocks of a long history change in one build.
+    /// A step does not end between the blocks of one key. That makes it only slightly larger,
+    /// because one build rewrites only a few of those blocks.
     pub fn step(self, pause: &mut dyn FnMut(usize)) -> Result<Checkpoint, ReadError> {
         let index_bytes = self.previous.map_or(0, Checkpoint::index_bytes);
         let step_bytes = self.settings.step_bytes.max(index_bytes / STEPS_MAX);
@@ -84,33 +85,37 @@ impl CheckpointLoader<'_> {
         self.finish()
     }
 
-    /// The boundary between block `number` and the one before it, if no old block spans that gap.
-    /// Both must be loaded.
+    /// The boundary between the new blocks `number - 1` and `number`, which must be loaded. `None`
+    /// unless an old block starts after the former's last key, and at or before the latter's first.
     fn boundary_before(&self, number: usize) -> Option<Boundary> {
         let keys = |number: usize| Some(self.loaded[number].get()?.view(&[]).keys);
         let last_key = keys(number.checked_sub(1)?)?.last_key();
         let old = self.previous?.blocks();
         let old_blocks = old.partition_point(|row| &row.first_key[..] <= last_key);
-        if &old.get(old_blocks)?.first_key[..] > keys(number)?.key(0) {
+        let next_old_key = &old.get(old_blocks)?.first_key[..];
+        if next_old_key > keys(number)?.key(0) {
             return None;
         }
         Some(Boundary { new_blocks: number, old_blocks })
     }
 
+    /// Combines the new blocks before `boundary` with the old blocks after it.
     fn finish_partial(mut self, boundary: &Boundary) -> Result<Checkpoint, ReadError> {
-        let previous = self.previous.expect("it has a boundary");
+        let previous = self.previous.expect("a boundary implies a previous checkpoint");
         let old_rows = &previous.blocks()[boundary.old_blocks..];
         self.contents.blocks.truncate(boundary.new_blocks);
         self.contents.blocks.extend_from_slice(old_rows);
         self.loaded.truncate(boundary.new_blocks);
-        self.loaded
-            .extend(previous.loaded[boundary.old_blocks..].iter().map(|it| it.clone().into()));
+        self.loaded.extend(
+            previous.loaded[boundary.old_blocks..].iter().map(|block| block.clone().into()),
+        );
         let segments = previous.contents.segments.iter().chain(&self.contents.segments);
         let segments: BTreeMap<_, _> = segments.map(|row| (row.number, *row)).collect();
         self.contents.segments = segments.into_values().collect();
         self.files.extend(previous.files.clone());
         let mut checkpoint = self.finish()?;
-        // After a failure, the steps of the next build start over.
+        // After a failure, the steps of the next build start over at the first key. The keys that
+        // were merged before stay merged, so the end must not move back.
         let end = Bytes::copy_from_slice(previous.merged_end().max(&old_rows[0].first_key));
         let complete_blocks = match &previous.partial {
             Some(partial) => Arc::clone(&partial.complete_blocks),
@@ -118,6 +123,7 @@ impl CheckpointLoader<'_> {
         };
         checkpoint.partial = Some(Partial { end, complete_blocks });
         checkpoint.at = previous.at;
+        debug_assert!(checkpoint.at <= checkpoint.latest, "the previous checkpoint is newer");
         Ok(checkpoint)
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct Table<const N: usize> {
 #[derive(Clone, Copy, PartialEq)]
 struct Column {
     lowest: i64,
-    /// Has as many low bits as the column.
+    /// The lowest n bits are set, where n is the column's width.
     mask: u64,
     /// The column's first bit in a row.
     start_bit: usize,

@@ -1,8 +1,8 @@
 //! Reads a checkpoint's stored values from its files, and tracks which of those are corrupt.
 //!
-//! A file never changes, not even to repair it. A file with a corrupt part is marked *faulty*, and
-//! the next checkpoint moves everything out of it. It takes a value that it cannot read from the
-//! cache, or from those that a peer has [supplied](Checkpoint::supply).
+//! A file never changes, not even to repair it. A file with any corruption is marked *faulty*, and
+//! the next checkpoint moves everything out of it. If a value is *lost* (unreadable on disk), that
+//! checkpoint uses the cached copy, or one that a peer has [supplied](Checkpoint::supply).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 
 use super::super::cache::ValueCache;
-use super::super::value::{Place, StoredValue, ValueId};
+use super::super::stored_value::{StoredValue, ValueId};
+use super::super::value::Place;
 use super::super::version::VersionRef;
 use super::block::SegmentUse;
 use super::files::{
@@ -21,20 +22,22 @@ use super::files::{
 use super::{BlockRef, Checkpoint};
 use crate::types::Revision;
 
-/// A reader recognizes this many interleaved sequential runs.
+/// A reader tracks this many interleaved runs. A *run* is a series of reads at nearby, ascending
+/// offsets of one segment.
 const WINDOWS_MAX: usize = 32;
 
-/// A read continues a run if it starts at most this far after it.
+/// A read continues a run if it starts in the run's `Window`, or less than this far past its end.
 const GAP_BYTES_MAX: u64 = 64 << 10;
 
 /// Readahead doubles with each read of a run, up to this size. A write to the log may have to wait
 /// behind such a read.
 const READAHEAD_BYTES_MAX: u64 = 512 << 10;
 
-/// Where the values with one segment number are.
+/// A segment's location, and how much of it is still in use.
 pub(in crate::mvcc) struct Segment {
     pub(in crate::mvcc) id: Option<SegmentId>,
     pub(in crate::mvcc) file: FileId,
+    /// The segment's byte range in `file`.
     pub(in crate::mvcc) part: Range<u64>,
     /// The bytes that are not garbage: the ID, and the values that blocks refer to with their tags.
     pub(in crate::mvcc) live_bytes: u64,
@@ -77,7 +80,8 @@ impl Segment {
 pub(super) struct Faults {
     /// The first value that could not be read.
     pub(super) bad_value: OnceLock<Corruption>,
-    /// Whether another checkpoint may repair more than the last one could.
+    /// Whether a checkpoint is requested to replace the faulty files. A build clears the request
+    /// even if some remain, because an immediate retry would repair nothing more.
     needs_repair: AtomicBool,
     repairs: Mutex<Repairs>,
 }
@@ -87,7 +91,15 @@ struct Repairs {
     faulty: BTreeSet<FileId>,
     /// The first value that could not be read in each file.
     bad_values: BTreeMap<FileId, Corruption>,
-    supplied: BTreeMap<ValueId, (FileId, Bytes)>,
+    supplied: BTreeMap<ValueId, SuppliedValue>,
+}
+
+/// A peer's copy of a lost value.
+#[derive(Clone)]
+struct SuppliedValue {
+    /// The file in which the value was lost.
+    file: FileId,
+    bytes: Bytes,
 }
 
 impl Faults {
@@ -97,19 +109,21 @@ impl Faults {
         files: &BTreeMap<FileId, Arc<dyn CheckpointFile>>,
     ) -> Faults {
         let faults = Faults::default();
-        let Some(Checkpoint { faults: before, .. }) = previous else { return faults };
+        let Some(previous) = previous else { return faults };
         let remains = |file: &FileId| files.contains_key(file);
-        let (old, mut new) = (before.lock(), faults.lock());
+        let old = previous.faults.lock();
+        let mut new = faults.lock();
         new.faulty.extend(old.faulty.iter().filter(|file| remains(file)));
-        let supplied = old.supplied.iter().filter(|(_, (file, _))| remains(file));
+        let supplied = old.supplied.iter().filter(|(_, value)| remains(&value.file));
         new.supplied.extend(supplied.map(|(id, value)| (*id, value.clone())));
         new.bad_values.extend(old.bad_values.iter().filter(|(file, _)| remains(file)));
         if let Some(fault) = new.bad_values.values().next() {
             faults.bad_value.get_or_init(|| *fault);
         }
         drop(new);
-        // A build is the repair that its first checkpoint has asked for, but a later step is none.
-        if previous.is_some_and(|it| it.is_partial() && it.needs_repair()) {
+        // A build satisfies the repair request of the checkpoint that it started from. A request
+        // made of a partial checkpoint came after the files were written, so it is still open.
+        if previous.is_partial() && previous.needs_repair() {
             faults.needs_repair.store(true, Relaxed);
         }
         faults
@@ -136,10 +150,12 @@ pub struct ValueReader<'a> {
     checkpoint: &'a Checkpoint,
     /// The latest read of each run, most recent first.
     windows: VecDeque<Window>,
-    /// The end of the next read, if the caller knows it.
+    /// The segment offset that the next disk read should reach, as announced by `expect`. 0 if
+    /// none.
     expected_end: u64,
 }
 
+/// The bytes of a segment that one read returned, from `offset` on.
 struct Window {
     segment: u32,
     offset: u64,
@@ -158,8 +174,8 @@ impl ValueReader<'_> {
             read => return read,
         };
         let faults = &self.checkpoint.faults;
-        if let Some((_, supplied)) = faults.lock().supplied.get(&value.id()) {
-            return Ok(supplied.clone());
+        if let Some(supplied) = faults.lock().supplied.get(&value.id()) {
+            return Ok(supplied.bytes.clone());
         }
         faults.add_lost(corruption);
         Err(corruption.into())
@@ -196,17 +212,20 @@ impl ValueReader<'_> {
             window.segment == place.segment
                 && (window.offset..window.offset + reach).contains(&place.offset)
         };
-        let run = self.windows.iter().position(continues).and_then(|at| self.windows.remove(at));
+        let run = match self.windows.iter().position(continues) {
+            Some(index) => self.windows.remove(index),
+            None => None,
+        };
         let window = match run {
             Some(window) if value_end <= window.offset + window.bytes.len() as u64 => window,
             run => {
-                let ahead =
-                    run.map_or(0, |run| READAHEAD_BYTES_MAX.min(2 * run.bytes.len() as u64));
-                let end = value_end.max(place.offset + ahead);
-                let end = end.max(std::mem::take(&mut self.expected_end)).min(segment.len_bytes());
-                let source = &*self.checkpoint.files[&segment.file];
+                let previous_bytes = run.map_or(0, |window| window.bytes.len() as u64);
+                let readahead_end = place.offset + READAHEAD_BYTES_MAX.min(2 * previous_bytes);
+                let expected_end = std::mem::take(&mut self.expected_end);
+                let end = value_end.max(readahead_end).max(expected_end).min(segment.len_bytes());
+                let handle = &*self.checkpoint.files[&segment.file];
                 let read =
-                    |end| files::read(source, segment.file, offset..segment.part.start + end);
+                    |end| files::read(handle, segment.file, offset..segment.part.start + end);
                 let bytes = match read(end) {
                     // A bad sector must not fail the values before it.
                     Err(ReadError::Corrupt(_)) if end > value_end => read(value_end),
@@ -252,20 +271,20 @@ impl Checkpoint {
         self.segments[&value.place.segment].verify(value, stored).ok_or(corrupt)
     }
 
-    /// The descriptor of a block with its hash, which that of release 0.4 lacks.
+    /// The descriptor of a block with its hash, even if the manifest is for release 0.4 and omits it.
     pub fn row_with_hash(&self, block: usize) -> BlockRef {
         let mut row = self.contents.blocks[block].clone();
         row.hash.get_or_insert(self.loaded[block].hash);
         row
     }
 
-    /// Reads part of a file without verifying it. Blocks.
+    /// Reads a byte range of a file without verifying it. Performs blocking I/O.
     pub fn read_file(&self, file: FileId, part: Range<u64>) -> Result<Bytes, ReadError> {
         files::read(&*self.files[&file], file, part)
     }
 
     /// Visits the stored values in the segments that `is_wanted` selects, in key order.
-    /// `each` also gets the revision of the key's next version.
+    /// `each` also gets the revision of the key's next version, or `None` for its latest version.
     pub(in crate::mvcc) fn visit_stored<'a>(
         &'a self,
         is_wanted: impl Fn(u32) -> bool,
@@ -280,7 +299,9 @@ impl Checkpoint {
                 let versions = view.versions_of(k).map_while(|v| view.version(k, v));
                 let mut versions = versions.peekable();
                 while let Some(version) = versions.next() {
-                    if let Some(value) = version.stored().filter(|it| is_wanted(it.place.segment)) {
+                    if let Some(value) = version.stored()
+                        && is_wanted(value.place.segment)
+                    {
                         let next = versions.peek().map(|next| next.modified);
                         each(version, value, next.or(self.next_part_from(number)));
                     }
@@ -294,21 +315,27 @@ impl Checkpoint {
         self.loaded[block].stored.iter().map(|(number, _)| *number)
     }
 
-    /// Reads the latest values of all keys into the cache, if they fit. Calls `pause` with the
-    /// size of each.
+    /// Reads the latest stored value of every key into the cache, or none unless all of them fit.
+    /// Calls `pause` after each read, with the value's size in bytes.
     pub fn warm_cache(&self, pause: &mut dyn FnMut(usize)) -> Result<(), ReadError> {
-        let (mut values, mut left) = (Vec::new(), Some(self.cache().capacity_bytes()));
+        let mut values = Vec::new();
+        let capacity_bytes = self.cache().capacity_bytes();
+        let mut needed_bytes = 0;
         self.visit_stored(
             |_| true,
             |_, value, next| {
                 if next.is_none() {
-                    let bytes = ValueCache::entry_bytes(value.place.len.into());
-                    left = left.and_then(|left| left.checked_sub(bytes));
-                    values.extend(left.map(|_| value));
+                    needed_bytes += ValueCache::entry_bytes(value.place.len.into());
+                    if needed_bytes <= capacity_bytes {
+                        values.push(value);
+                    }
                 }
             },
         );
-        values.retain(|value| left.is_some() && self.cache().peek(value).is_none());
+        if needed_bytes > capacity_bytes {
+            return Ok(());
+        }
+        values.retain(|value| self.cache().peek(value).is_none());
         values.sort_unstable();
         let mut reader = self.reader();
         for value in &values {
@@ -337,16 +364,22 @@ impl Checkpoint {
         self.faults.lock().faulty.clone()
     }
 
-    /// Finds values in faulty files that this member cannot read, with their keys, up to about
-    /// `bytes_max` of both. Blocks.
+    /// Returns the values in faulty files that this member cannot read, with their keys. Stops once
+    /// their keys and values total `bytes_max`. Performs blocking I/O.
     pub fn lost_values(&self, bytes_max: usize) -> Vec<(Bytes, StoredValue)> {
-        let (faulty, mut suspects) = (self.faulty_files(), Vec::new());
+        let faulty = self.faulty_files();
+        let mut suspects = Vec::new();
         let is_faulty = |id| faulty.contains(&self.segments[&id].file);
         self.visit_stored(is_faulty, |version, value, _| suspects.push((value, version.key)));
         suspects.sort_unstable();
-        let (mut reader, mut lost, mut bytes) = (self.reader(), Vec::new(), 0);
+        let mut reader = self.reader();
+        let mut lost = Vec::new();
+        let mut bytes = 0;
         for (value, key) in suspects {
-            if bytes < bytes_max && reader.read(&value).is_err() {
+            if bytes >= bytes_max {
+                break;
+            }
+            if reader.read(&value).is_err() {
                 bytes += key.len() + value.place.len as usize;
                 lost.push((Bytes::copy_from_slice(key), value));
             }
@@ -357,11 +390,11 @@ impl Checkpoint {
     /// Keeps a peer's copy of a lost value in memory, until a checkpoint has stored it. Returns
     /// false if `bytes` are not that value.
     pub fn supply(&self, value: &StoredValue, bytes: Bytes) -> bool {
-        let is_same = value.place.matches(&bytes);
-        if is_same {
-            let (file, _) = self.locate(value.place);
-            self.faults.lock().supplied.insert(value.id(), (file, bytes));
+        if !value.place.matches(&bytes) {
+            return false;
         }
-        is_same
+        let (file, _) = self.locate(value.place);
+        self.faults.lock().supplied.insert(value.id(), SuppliedValue { file, bytes });
+        true
     }
 }

@@ -8,8 +8,9 @@ pub(in crate::mvcc) struct IndexCursor<'a> {
     /// The leaf's ancestors, each with its current child index.
     above: Vec<(&'a Inner, usize)>,
     leaf: &'a Leaf,
-    at: usize,
-    to: usize,
+    /// The entries `next..end` of the leaf remain to be visited.
+    next: usize,
+    end: usize,
     /// Entries before this one have been prefetched.
     prefetched_to: usize,
 }
@@ -29,9 +30,9 @@ impl Index {
                 }
             }
         };
-        let at = if leaf.keys.len() == 0 { 0 } else { leaf.keys.lower_bound(start, visit.slots) };
-        let to = leaf.stop(visit.end, visit.slots);
-        let mut cursor = IndexCursor { visit, above, leaf, at, to, prefetched_to: 0 };
+        let next = if leaf.keys.len() == 0 { 0 } else { leaf.keys.lower_bound(start, visit.slots) };
+        let end = leaf.stop(visit.end, visit.slots);
+        let mut cursor = IndexCursor { visit, above, leaf, next, end, prefetched_to: 0 };
         cursor.settle();
         cursor
     }
@@ -40,18 +41,18 @@ impl Index {
 impl<'a> IndexCursor<'a> {
     #[inline]
     pub(in crate::mvcc) fn peek(&self) -> Option<SlotId> {
-        (self.at < self.to).then(|| self.leaf.keys.slot(self.at))
+        if self.next < self.end { Some(self.leaf.keys.slot(self.next)) } else { None }
     }
 
     /// Whether the next key, which must exist, is live in the layers below.
     #[inline]
     pub(in crate::mvcc) fn is_below(&self) -> bool {
-        self.leaf.bits(self.at).below
+        self.leaf.bits(self.next).below
     }
 
     #[inline]
     pub(in crate::mvcc) fn advance(&mut self) {
-        self.at += 1;
+        self.next += 1;
         self.settle();
     }
 
@@ -59,16 +60,19 @@ impl<'a> IndexCursor<'a> {
     #[inline]
     fn settle(&mut self) {
         loop {
-            if self.visit.relevant_only && self.at < self.to {
-                let relevant = self.leaf.relevant() >> self.at;
-                let skip = (relevant.trailing_zeros() as usize).min(self.to - self.at);
-                self.at += skip;
+            if self.visit.relevant_only && self.next < self.end {
+                let relevant = self.leaf.relevant() >> self.next;
+                let skip = (relevant.trailing_zeros() as usize).min(self.end - self.next);
+                self.next += skip;
             }
-            if self.prefetched_to <= self.at && self.at < self.to {
-                self.prefetched_to = self.leaf.keys.prefetch(self.at, self.to, self.visit.slots);
+            if self.prefetched_to <= self.next && self.next < self.end {
+                self.prefetched_to = self.leaf.keys.prefetch(self.next, self.end, self.visit.slots);
             }
             // If the range ends in this leaf, there are no more keys.
-            if self.at < self.to || self.to < self.leaf.keys.len() || !self.next_leaf() {
+            if self.next < self.end || self.end < self.leaf.keys.len() {
+                return;
+            }
+            if !self.next_leaf() {
                 return;
             }
         }
@@ -83,11 +87,12 @@ impl<'a> IndexCursor<'a> {
             let Some(next) = (child + 1..inner.children.len()).find(is_included) else { continue };
             self.above.push((inner, next));
             self.leaf = self.first_leaf(&inner.children[next]);
-            (self.at, self.prefetched_to) = (0, 0);
-            self.to = self.leaf.stop(self.visit.end, self.visit.slots);
+            self.next = 0;
+            self.prefetched_to = 0;
+            self.end = self.leaf.stop(self.visit.end, self.visit.slots);
             return true;
         }
-        self.to = self.at;
+        self.end = self.next;
         false
     }
 

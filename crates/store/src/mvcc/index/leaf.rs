@@ -22,7 +22,8 @@ impl Leaf {
 
     /// Counts the keys before entry `at`.
     pub(super) fn sum(&self, at: usize) -> Sum {
-        let (live, below) = (self.live & before(at), self.below & before(at));
+        let live = self.live & mask_before(at);
+        let below = self.below & mask_before(at);
         Sum { keys: at as u32, live: live.count_ones(), below: below.count_ones() }
     }
 
@@ -66,8 +67,8 @@ impl Leaf {
         if split_at < FANOUT {
             upper.live = self.live >> split_at;
             upper.below = self.below >> split_at;
-            self.live &= before(split_at);
-            self.below &= before(split_at);
+            self.live &= mask_before(split_at);
+            self.below &= mask_before(split_at);
         }
         if at < split_at || (at == split_at && split_at < FANOUT) {
             self.put(at, slot, bits, slots);
@@ -132,18 +133,20 @@ impl Leaf {
 }
 
 /// A mask of the entries before `at`.
-fn before(at: usize) -> u128 {
+fn mask_before(at: usize) -> u128 {
     if at == FANOUT { u128::MAX } else { (1 << at) - 1 }
 }
 
 /// Inserts a bit at `at`; higher bits move up.
 fn put_bit(bits: u128, at: usize, bit: bool) -> u128 {
-    let (low, high) = (bits & before(at), bits & !before(at));
+    let low = bits & mask_before(at);
+    let high = bits & !mask_before(at);
     low | high << 1 | u128::from(bit) << at
 }
 
 /// Removes the bit at `at`; higher bits move down.
 fn take_bit(bits: u128, at: usize) -> u128 {
-    let (low, high) = (bits & before(at), bits & !before(at + 1));
+    let low = bits & mask_before(at);
+    let high = bits & !mask_before(at + 1);
     low | high >> 1
 }

@@ -13,24 +13,32 @@ mod tests;
 pub(super) use cursor::IndexCursor;
 use leaf::Leaf;
 use node_keys::{FANOUT, NodeKeys};
-pub(super) use node_keys::{common_prefix_len, hint};
 
-use super::checkpoint::partition_point;
+use super::search::partition_point;
 use super::slots::{SlotId, Slots};
 
-/// A node smaller than this is merged with a sibling, if the result has at most [`JOINED_MAX`].
+/// A node with fewer entries than this is merged with a sibling, if the result has at most
+/// [`JOINED_MAX`].
 const MERGE_THRESHOLD: usize = 32;
 /// Maximum size of a merged node. Less than full, so that the next insert does not split it again.
 const JOINED_MAX: usize = 96;
 
 /// Find, insert, remove and rank are O(log n). A key takes 8 bytes in a full leaf, and about 12
 /// with random insertion order.
+///
+/// # Invariants
+/// - Keys are strictly ascending, and the slot of each is allocated.
+/// - All leaves are at the same depth. Only the root can be empty, and an inner root has at least
+///   two children.
+/// - An inner node has the first key and the [`Sum`] of each child. `sum` is that of the root.
+/// - `nodes` is the number of nodes.
 pub(super) struct Index {
     root: Node,
     sum: Sum,
     nodes: usize,
 }
 
+/// The key counts of a subtree or a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Sum {
     pub(super) keys: u32,
@@ -45,7 +53,8 @@ pub(super) struct Sum {
 pub(super) struct Bits {
     /// The latest version is not a tombstone.
     pub(super) live: bool,
-    /// The key is live in the layers below. Scans rely on this never being a false positive.
+    /// The key is live in the layers below. It must never be set wrongly: scans trust it to match
+    /// the key in the checkpoint by its hint alone.
     pub(super) below: bool,
 }
 
@@ -120,19 +129,22 @@ impl Index {
     /// Returns the key's slot, or `Err` with where to insert it.
     #[inline]
     pub(super) fn locate(&self, key: &[u8], slots: &Slots) -> Result<SlotId, InsertPath> {
-        let (mut node, mut path) = (&self.root, InsertPath { steps: [0; HEIGHT_MAX] });
-        for at in 0..HEIGHT_MAX {
+        let mut node = &self.root;
+        let mut path = InsertPath { steps: [0; HEIGHT_MAX] };
+        for depth in 0..HEIGHT_MAX {
             match node {
                 Node::Leaf(leaf) => {
-                    let found = leaf.keys.find(key, slots).map(|at| leaf.keys.slot(at));
-                    return found.map_err(|step| {
-                        path.steps[at] = step as u8;
-                        path
-                    });
+                    return match leaf.keys.find(key, slots) {
+                        Ok(entry) => Ok(leaf.keys.slot(entry)),
+                        Err(entry) => {
+                            path.steps[depth] = entry as u8;
+                            Err(path)
+                        }
+                    };
                 }
                 Node::Inner(inner) => {
                     let child = inner.child(key, slots);
-                    path.steps[at] = child as u8;
+                    path.steps[depth] = child as u8;
                     node = &inner.children[child];
                 }
             }
@@ -152,15 +164,25 @@ impl Index {
             self.nodes += 1;
         }
         self.sum.add(bits.sum());
+        self.check_root();
     }
 
     /// Removes an existing key and returns its flags. Its slot must still be allocated.
     pub(super) fn remove(&mut self, key: &[u8], slots: &Slots) -> Bits {
         let mut change = TreeUpdate { slots, nodes: &mut self.nodes };
         let bits = self.root.remove(key, &mut change);
-        self.sum.take(bits.sum());
+        self.sum.subtract(bits.sum());
         self.lower_root();
+        self.check_root();
         bits
+    }
+
+    fn check_root(&self) {
+        debug_assert_eq!(self.sum, self.root.sum(), "the key counts must match the root's");
+        match &self.root {
+            Node::Leaf(_) => debug_assert_eq!(self.nodes, 1, "a root leaf is the only node"),
+            Node::Inner(root) => debug_assert!(root.children.len() >= 2, "the root is redundant"),
+        }
     }
 
     /// Collapses a root with a single child, and replaces a childless root with an empty leaf.
@@ -187,9 +209,8 @@ impl Index {
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    return leaf
-                        .bits(leaf.keys.find(key, slots).expect("the key is in the index"))
-                        .below;
+                    let entry = leaf.keys.find(key, slots).expect("the key is in the index");
+                    return leaf.bits(entry).below;
                 }
                 Node::Inner(inner) => node = &inner.children[inner.child(key, slots)],
             }
@@ -199,6 +220,7 @@ impl Index {
     pub(super) fn set_live(&mut self, key: &[u8], live: bool, slots: &Slots) {
         self.root.set_live(key, live, slots);
         self.sum.live = if live { self.sum.live + 1 } else { self.sum.live - 1 };
+        self.check_root();
     }
 
     /// Counts the keys before `key`, which need not be in the index.
@@ -213,15 +235,18 @@ impl Index {
                 }
                 Node::Inner(inner) => {
                     let child = inner.child(key, slots);
-                    inner.sums[..child].iter().for_each(|s| sum.add(*s));
+                    for sibling in &inner.sums[..child] {
+                        sum.add(*sibling);
+                    }
                     node = &inner.children[child];
                 }
             }
         }
     }
 
-    /// Calls `is_early` for O(log n) keys, including the last one for which it is true. The keys
-    /// for which it is true must come first.
+    /// Binary search for the last key for which `is_early` is true. All such keys must precede the
+    /// others. `is_early` is called for O(log n) keys, including that one, and must record the
+    /// result itself.
     pub(super) fn bisect<'a>(&self, slots: &'a Slots, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
         let mut count_early = |keys: &NodeKeys| {
             partition_point(0..keys.len(), |at| is_early(slots.key(keys.slot(at))))
@@ -264,7 +289,7 @@ impl Sum {
         self.live == 0 && self.below == 0
     }
 
-    fn take(&mut self, other: Sum) {
+    pub(super) fn subtract(&mut self, other: Sum) {
         self.keys -= other.keys;
         self.live -= other.live;
         self.below -= other.below;
@@ -297,7 +322,9 @@ impl Node {
             Node::Leaf(leaf) => leaf.sum(leaf.keys.len()),
             Node::Inner(inner) => {
                 let mut sum = Sum::default();
-                inner.sums.iter().for_each(|s| sum.add(*s));
+                for child in &inner.sums {
+                    sum.add(*child);
+                }
                 sum
             }
         }
@@ -312,7 +339,8 @@ impl Node {
         bits: Bits,
         change: &mut TreeUpdate<'_>,
     ) -> Option<Node> {
-        let (at, rest) = (usize::from(steps[0]), &steps[1..]);
+        let at = usize::from(steps[0]);
+        let rest = &steps[1..];
         match self {
             Node::Leaf(leaf) => {
                 let upper = leaf.insert(at, slot, bits, change.slots)?;
@@ -377,7 +405,7 @@ impl Node {
                     if visit.relevant_only && inner.sums[child].is_irrelevant() {
                         continue;
                     }
-                    let start = start.filter(|_| child == first);
+                    let start = if child == first { start } else { None };
                     if !inner.children[child].visit(start, visit, each) {
                         return false;
                     }
@@ -390,7 +418,8 @@ impl Node {
 
 impl Inner {
     fn new() -> Inner {
-        let (sums, children) = (Vec::with_capacity(FANOUT), Vec::with_capacity(FANOUT));
+        let sums = Vec::with_capacity(FANOUT);
+        let children = Vec::with_capacity(FANOUT);
         Inner { keys: NodeKeys::new(), sums, children }
     }
 
@@ -441,7 +470,7 @@ impl Inner {
         let slots = change.slots;
         let child = self.child(key, slots);
         let bits = self.children[child].remove(key, change);
-        self.sums[child].take(bits.sum());
+        self.sums[child].subtract(bits.sum());
         match self.children[child].len() {
             0 => {
                 self.take(child);
@@ -471,6 +500,7 @@ impl Inner {
         let (upper, sum) = self.take(lower + 1);
         self.children[lower].append(upper, change.slots);
         self.sums[lower].add(sum);
+        debug_assert_eq!(self.sums[lower], self.children[lower].sum(), "a merge keeps the counts");
         *change.nodes -= 1;
     }
 

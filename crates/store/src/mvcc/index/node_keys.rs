@@ -3,8 +3,10 @@
 
 use std::ops::Range;
 
+use super::super::search::{common_prefix_len, hint};
 use super::super::slots::{SlotId, Slots};
 
+/// The maximum number of entries in a node.
 pub(super) const FANOUT: usize = 128;
 
 /// How many keys a scan prefetches: as many as a CPU can load in parallel, and few enough that a
@@ -60,7 +62,8 @@ impl NodeKeys {
     /// Returns the index of `key`, or `Err` with where to insert it.
     #[inline]
     pub(super) fn find(&self, key: &[u8], slots: &Slots) -> Result<usize, usize> {
-        let (len, skip) = (self.len(), self.skip as usize);
+        let len = self.len();
+        let skip = self.skip as usize;
         if skip > 0 {
             let first = slots.key(self.slots[0]);
             let compared = skip.min(key.len());
@@ -77,6 +80,7 @@ impl NodeKeys {
         // Count the lower hints rather than binary search: the loads are independent, so the CPU
         // fetches the node's cache lines in parallel.
         let mut low = hints.iter().map(|h| u32::from(*h < hint)).sum::<u32>() as usize;
+        // The keys in `low..high` have the same hint as `key`. Usually there is at most one.
         let mut high = match hints[low..] {
             [_, second, ..] if second == hint => hints.partition_point(|h| *h <= hint),
             [first, ..] if first == hint => low + 1,
@@ -99,7 +103,16 @@ impl NodeKeys {
 
     /// Inserts a key as entry `at`. The node must not be full.
     pub(super) fn insert(&mut self, at: usize, slot: SlotId, slots: &Slots) {
-        let (len, key) = (self.len(), slots.key(slot));
+        let len = self.len();
+        let key = slots.key(slot);
+        debug_assert!(
+            at == 0 || slots.key(self.slots[at - 1]) < key,
+            "a key must sort after its predecessor"
+        );
+        debug_assert!(
+            at == len || key < slots.key(self.slots[at]),
+            "a key must sort before its successor"
+        );
         if len == 0 {
             // Start with the longest possible prefix. Later inserts shorten it.
             self.skip = key.len() as u32;
@@ -147,7 +160,8 @@ impl NodeKeys {
 
     /// Appends keys that all sort after this node's.
     pub(super) fn append(&mut self, upper: &NodeKeys, slots: &Slots) {
-        let (len, more) = (self.len(), upper.len());
+        let len = self.len();
+        let more = upper.len();
         self.slots[len..len + more].copy_from_slice(&upper.slots[..more]);
         self.len += upper.len;
         self.tighten(slots);
@@ -175,24 +189,6 @@ impl NodeKeys {
     fn recompute_hints(&mut self, slots: &Slots) {
         for at in 0..self.len() {
             self.hints[at] = hint(slots.key(self.slots[at]), self.skip as usize);
-        }
-    }
-}
-
-pub(in crate::mvcc) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
-}
-
-/// The four bytes of `key` after `skip`, zero-padded. Hints preserve key order.
-#[inline]
-pub(in crate::mvcc) fn hint(key: &[u8], skip: usize) -> u32 {
-    let rest = &key[skip..];
-    match rest.first_chunk() {
-        Some(four) => u32::from_be_bytes(*four),
-        None => {
-            let mut four = [0; 4];
-            four[..rest.len()].copy_from_slice(rest);
-            u32::from_be_bytes(four)
         }
     }
 }

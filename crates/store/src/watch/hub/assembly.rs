@@ -2,15 +2,16 @@
 //!
 //! A client gets a revision in one response, or in fragments with nothing in between, so nothing is
 //! sent until the whole revision is encoded. That can take a lot of memory, so a core does it for
-//! one watcher at a time, and cancels one for which the member has too little.
+//! one watcher at a time, and cancels a watcher whose revision does not fit in the member's memory.
 
-use super::super::response::LargeResponse;
-use super::super::watcher::Phase;
-use super::super::{Event, WatcherId};
-use super::{Action, Hub, send};
 use cored_proto::sizes::{self, NO_MEMORY, TOO_LARGE};
 
-/// A revision of up to this size is delivered however short the memory is.
+use super::{Action, Hub, send};
+use crate::watch::response::LargeResponse;
+use crate::watch::watcher::Phase;
+use crate::watch::{Event, WatcherId};
+
+/// A revision of up to this size is delivered however little memory is free.
 const GUARANTEED_BYTES: usize = 2 << 20;
 
 /// A partially encoded revision. Its watcher always has a read in flight.
@@ -28,44 +29,53 @@ impl Hub {
         &mut self,
         watcher: WatcherId,
         index: usize,
-        (events, next_sub): (&[Event], u32),
+        events: &[Event],
+        next_sub: u32,
         assembly: Option<Assembly>,
         out: &mut Vec<Action>,
     ) {
         if self.assembly.is_some() {
-            self.watchers.at(index).phase = Phase::Queued;
-            let client = self.streams[&self.watchers.get(index).stream].unread.id();
-            return self.awaiting_assembly.push(client, self.watchers.renumber(index));
+            self.watchers.get_mut(index).phase = Phase::Queued;
+            let client = self.streams[&self.watchers.get(index).stream].account.id();
+            let number = self.watchers.renumber(index);
+            self.awaiting_assembly.push(client, number);
+            return;
         }
         let mut assembly = assembly.unwrap_or_else(|| {
             let entry = self.watchers.get(index);
             let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
             let fragment_bytes = entry.wants.fragments.then_some(fragment_bytes);
-            let head = self.head(entry.next.max(self.w));
-            let response = LargeResponse::new(head, entry.id, entry.wants.previous, fragment_bytes);
+            let header = self.header(entry.next.max(self.watermark));
+            let response =
+                LargeResponse::new(header, entry.id, entry.wants.previous, fragment_bytes);
             Assembly { number: watcher.number, response }
         });
-        let entry = self.watchers.at(index);
-        let mut wanted = events.iter().filter(|event| entry.wants.accepts(event));
-        if !wanted.all(|event| assembly.response.push(event)) {
-            return self.unreadable(watcher, TOO_LARGE, out);
+        let wants = self.watchers.get(index).wants;
+        for event in events.iter().filter(|event| wants.accepts(event)) {
+            let fits = assembly.response.push(event);
+            if !fits {
+                return self.unreadable(watcher, TOO_LARGE, out);
+            }
         }
         if !self.has_memory_for(&assembly.response) {
             return self.unreadable(watcher, NO_MEMORY, out);
         }
+        debug_assert_eq!(assembly.number, watcher.number, "the assembly of another watcher");
         self.assembly = Some(assembly);
         self.reads.insert(watcher.number);
         out.push(self.read_from(index, next_sub));
     }
 
     /// Whether the response may grow further. The spare memory is measured, so it shrinks as the
-    /// response grows. It must still hold a copy of one message in JSON, which is a third larger.
+    /// response grows. It must exceed 1.5 times the current message, which leaves room for a copy
+    /// in JSON (a third larger).
     fn has_memory_for(&self, response: &LargeResponse) -> bool {
         let copy_bytes = response.message_bytes() as u64 / 2 * 3;
         response.bytes <= GUARANTEED_BYTES || copy_bytes < self.spare_memory_bytes
     }
 
-    /// Completes and sends a large revision. `events` starts with its remaining events.
+    /// Completes and sends a large revision. `events` starts with its remaining events. The error is
+    /// the reason for canceling the watcher.
     pub(super) fn complete(
         &mut self,
         index: usize,
@@ -73,14 +83,19 @@ impl Hub {
         Assembly { mut response, .. }: Assembly,
         out: &mut Vec<Action>,
     ) -> Result<(), &'static str> {
-        let entry = self.watchers.at(index);
+        let entry = self.watchers.get_mut(index);
         let revision = entry.next;
-        let last = events.iter().take_while(|event| event.revision == revision);
-        if !last.filter(|event| entry.wants.accepts(event)).all(|event| response.push(event)) {
-            return Err(TOO_LARGE);
+        let remaining = events.iter().take_while(|event| event.revision == revision);
+        for event in remaining.filter(|event| entry.wants.accepts(event)) {
+            let fits = response.push(event);
+            if !fits {
+                return Err(TOO_LARGE);
+            }
         }
         entry.next = revision.next();
-        entry.quiet &= response.events == 0;
+        if response.events > 0 {
+            entry.quiet = false;
+        }
         self.sent_events += response.events;
         for bytes in response.finish() {
             send(&mut self.streams, entry.stream, bytes.into(), out);
@@ -93,20 +108,24 @@ impl Hub {
         self.reads.remove(&watcher.number);
         for number in self.awaiting_read.remove(&watcher.number).unwrap_or_default() {
             if let Some(index) = self.watchers.find(number) {
-                self.shares.wait(&self.streams[&self.watchers.get(index).stream].unread, number);
+                self.shares.wait(&self.streams[&self.watchers.get(index).stream].account, number);
             }
         }
-        self.assembly.take_if(|assembly| assembly.number == watcher.number)
+        match &self.assembly {
+            Some(assembly) if assembly.number == watcher.number => self.assembly.take(),
+            _ => None,
+        }
     }
 
     /// Queues the next waiting watcher, unless a large revision is being read.
     pub(super) fn queue_next_assembly(&mut self) {
-        while self.assembly.is_none()
-            && let Some(number) = self.awaiting_assembly.next(|_| true)
-        {
+        if self.assembly.is_some() {
+            return;
+        }
+        while let Some(number) = self.awaiting_assembly.next(|_| true) {
             if let Some(index) = self.watchers.find(number) {
                 let stream = &self.streams[&self.watchers.get(index).stream];
-                return self.shares.wait(&stream.unread, number);
+                return self.shares.wait(&stream.account, number);
             }
         }
     }

@@ -4,17 +4,18 @@
 
 use std::ops::RangeInclusive;
 
-use super::super::watcher::{Phase, Watcher};
-use super::super::{Event, StreamId, WatcherId};
 use super::{Action, Hub, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
+use crate::watch::watcher::{Phase, Watcher};
+use crate::watch::{Event, StreamId, WatcherId};
 
 /// Limit on concurrent reads that may return many events. Together with `HubConfig::history_bytes`,
 /// it bounds the memory used for history.
 const READS_MAX: usize = 16;
 
-/// How many watchers can get the events of one read. Each takes about as long to encode them.
+/// How many watchers can get the events of one read. Encoding them for one watcher takes about as
+/// long as the read.
 const SHARING_MAX: usize = 4;
 
 /// A registering watcher that buffers more than this falls back to reading history.
@@ -24,13 +25,15 @@ const HELD_BYTES_MAX: usize = 1 << 20;
 /// watchers that filter out all events cause no responses, so nothing else would slow them down.
 const TURN_EVENTS_MAX: usize = 2048;
 
-/// A read takes as long as this many events, even if it returns none.
+/// The fixed cost of a history read, in events. It counts toward `TURN_EVENTS_MAX` in addition to
+/// the events that the read returns.
 const READ_EVENTS: usize = 8;
 
-/// Large events count once for each of these bytes, so that a turn's responses take little memory.
+/// A read counts as at least one event per this many bytes, which bounds the memory of a turn's
+/// responses.
 const BYTES_PER_EVENT: usize = 1 << 10;
 
-/// The work of the reads in the current turn.
+/// The cost of the current turn's history reads, in events. `TURN_EVENTS_MAX` limits it.
 #[derive(Debug, Default)]
 pub(super) struct ReadBudget {
     events: usize,
@@ -41,7 +44,8 @@ pub(super) struct ReadBudget {
 
 impl ReadBudget {
     pub(super) fn renew(&mut self) {
-        self.was_exceeded = std::mem::take(&mut self.events) >= TURN_EVENTS_MAX;
+        self.was_exceeded = self.events >= TURN_EVENTS_MAX;
+        self.events = 0;
     }
 
     fn spend(&mut self, events: &[Event]) {
@@ -50,10 +54,12 @@ impl ReadBudget {
     }
 
     fn reads_max(&self) -> usize {
-        match self.events {
-            TURN_EVENTS_MAX.. => 0,
-            _ if self.was_exceeded => 1,
-            _ => READS_MAX,
+        if self.events >= TURN_EVENTS_MAX {
+            0
+        } else if self.was_exceeded {
+            1
+        } else {
+            READS_MAX
         }
     }
 }
@@ -64,13 +70,15 @@ impl Hub {
         self.read_budget.reads_max() == 0
     }
 
-    /// Has the watchers with an overflow catch up. A live one has had all events up to `through`.
+    /// Makes the watchers whose events were too many to queue catch up from the history. Live
+    /// watchers have been sent all events up to `through`.
     pub(super) fn restart_overflowed(&mut self, through: Revision, out: &mut Vec<Action>) {
         for number in std::mem::take(&mut self.overflowed) {
             let Some(index) = self.watchers.find(number) else { continue };
             match self.watchers.get(index).live_from() {
                 Some(next) => self.read_again(index, next.max(through.next()), out),
-                // The reply to its registration will unregister it.
+                // The watcher is still registering. Queueing renumbers it, so the reply to the
+                // stale registration will unregister it.
                 None => self.queue(index, out),
             }
         }
@@ -90,14 +98,18 @@ impl Hub {
         self.read_budget.events += READ_EVENTS;
         self.read_budget.spend(&events);
         if let Some(index) = self.watchers.find(watcher.number) {
-            if next.0 == self.watchers.get(index).next && next.1 > 0 {
+            let (next_revision, next_sub) = next;
+            if next_revision == self.watchers.get(index).next && next_sub > 0 {
+                // The read ended inside the revision in which it started.
                 events.retain(|event| event.id() < next);
-                self.assemble(watcher, index, (&events, next.1), assembly, out);
+                self.assemble(watcher, index, &events, next_sub, assembly, out);
                 return self.start_reads(out);
             }
-            let through = next.0.prev();
+            let through = next_revision.prev();
             events.retain(|event| event.revision <= through);
-            if let Some(Err(reason)) = assembly.map(|it| self.complete(index, &events, it, out)) {
+            if let Some(assembly) = assembly
+                && let Err(reason) = self.complete(index, &events, assembly, out)
+            {
                 return self.unreadable(watcher, reason, out);
             }
             self.send_history(index, &events, through, out);
@@ -105,9 +117,9 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Sends the events that were read for a watcher, which are complete up to `through`. Its stream's
-    /// next watchers get them too, if they need them next: those often fall behind together, and
-    /// their reads all burden the core that has the keys.
+    /// Sends the events that were read for the watcher `first`, which are complete up to `through`.
+    /// Its *companions*, the stream's next queued watchers that need the same events, get them too.
+    /// Such watchers often fall behind together, and separate reads would all load the same core.
     fn send_history(
         &mut self,
         first: usize,
@@ -122,17 +134,19 @@ impl Hub {
         let stream = self.streams.get_mut(&reader.stream).expect("a watcher's stream is open");
         stream.has_large_reads = bytes >= self.config.history_bytes / SHARING_MAX;
         let mut served = Vec::new();
-        let mut next = Some(first);
-        while let Some(index) = next {
-            self.send_events(index, events, through.max(self.w), out);
-            let entry = self.watchers.at(index);
+        let mut index = first;
+        loop {
+            self.send_events(index, events, through.max(self.watermark), out);
+            let entry = self.watchers.get_mut(index);
             entry.next = entry.next.max(through.next());
             served.push(index);
             let may_share = served.len() < SHARING_MAX && from > self.compacted;
-            next = if may_share { self.dequeue_companion(first, from..=through) } else { None };
-            if next.is_some() {
-                self.read_budget.spend(events);
+            if !may_share {
+                break;
             }
+            let Some(companion) = self.dequeue_companion(first, from..=through) else { break };
+            self.read_budget.spend(events);
+            index = companion;
         }
         for index in served {
             if is_caught_up && self.reads.len() < READS_MAX {
@@ -143,7 +157,8 @@ impl Hub {
         }
     }
 
-    /// Dequeues the next watcher of the same stream, if it continues within what `reader` has read.
+    /// Dequeues the client's next queued watcher if it is a companion of `reader`: it has the same
+    /// stream, range and `prev_kv` option, and its next revision is within `read`.
     fn dequeue_companion(
         &mut self,
         reader: usize,
@@ -155,15 +170,14 @@ impl Hub {
             return None;
         }
         let is_companion = |number| {
-            self.watchers.find(number).map(|index| self.watchers.get(index)).is_some_and(|it| {
-                it.stream == reader.stream
-                    && read.contains(&it.next)
-                    && it.wants.previous == reader.wants.previous
-                    && it.range == reader.range
-            })
+            let Some(other) = self.watchers.by_number(number) else { return false };
+            other.stream == reader.stream
+                && read.contains(&other.next)
+                && other.wants.previous == reader.wants.previous
+                && other.range == reader.range
         };
         let number =
-            self.shares.next_of(&stream.unread, self.config.history_bytes, is_companion)?;
+            self.shares.next_of(&stream.account, self.config.history_bytes, is_companion)?;
         self.watchers.find(number)
     }
 
@@ -177,17 +191,17 @@ impl Hub {
             out.push(Action::Unregister { watcher });
             return self.start_reads(out);
         };
-        let entry = self.watchers.at(index);
+        let entry = self.watchers.get_mut(index);
         let Phase::Registering { held, .. } = std::mem::replace(&mut entry.phase, Phase::Live)
         else {
             unreachable!("a watcher that leaves this phase is renumbered")
         };
         self.pins.release(index);
-        let w = self.w;
+        let watermark = self.watermark;
         let (mut due, later): (Vec<Event>, Vec<Event>) =
-            held.into_iter().chain(events).partition(|event| event.revision <= w);
+            held.into_iter().chain(events).partition(|event| event.revision <= watermark);
         due.sort_by_key(Event::id);
-        self.send_events(index, &due, w, out);
+        self.send_events(index, &due, watermark, out);
         for event in later {
             self.add_pending(event, vec![watcher.number]);
         }
@@ -200,13 +214,13 @@ impl Hub {
         // Other shards may have added it.
         out.push(Action::Unregister { watcher });
         if let Some(index) = self.watchers.find(watcher.number) {
-            let next = self.watchers.at(index).next;
-            if next > self.w {
+            let next = self.watchers.get(index).next;
+            if next > self.watermark {
                 // The watcher starts above the watermark, so a history read would return nothing
                 // and it would register again immediately. The watermark does not move during a
                 // turn, so this would loop forever. Wait for the watermark instead.
                 let number = self.watchers.renumber(index);
-                self.watchers.at(index).phase = Phase::Ahead;
+                self.watchers.get_mut(index).phase = Phase::Ahead;
                 self.awaiting_watermark.push((next, number));
             } else {
                 self.queue(index, out);
@@ -217,8 +231,8 @@ impl Hub {
 
     /// Resumes the watchers whose next revision the watermark has reached.
     pub(super) fn resume_ahead(&mut self, out: &mut Vec<Action>) {
-        let w = self.w;
-        let reached = self.awaiting_watermark.extract_if(.., |(next, _)| *next <= w);
+        let watermark = self.watermark;
+        let reached = self.awaiting_watermark.extract_if(.., |(next, _)| *next <= watermark);
         let reached: Vec<u64> = reached.map(|(_, number)| number).collect();
         for number in reached {
             if let Some(index) = self.watchers.find(number) {
@@ -233,17 +247,13 @@ impl Hub {
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
         self.end_read(watcher);
         self.note_compaction(compacted, out);
-        let index = self.watchers.find(watcher.number);
-        let phase = index.map(|index| &self.watchers.at(index).phase);
-        if !matches!(phase, Some(Phase::Reading { .. })) {
-            out.push(Action::Unregister { watcher });
-        }
-        if let Some(index) = index {
-            if self.watchers.at(index).next < self.compacted {
+        self.undo_registration(watcher, out);
+        if let Some(index) = self.watchers.find(watcher.number) {
+            if self.watchers.get(index).next < self.compacted {
                 self.cancel_compacted(index, out);
             } else {
                 let number = self.watchers.renumber(index);
-                self.watchers.at(index).phase = Phase::Compacted;
+                self.watchers.get_mut(index).phase = Phase::Compacted;
                 self.awaiting_compaction.push(number);
             }
         }
@@ -254,20 +264,24 @@ impl Hub {
     /// corrupt. Cancels the watcher with `reason`.
     pub fn unreadable(&mut self, watcher: WatcherId, reason: &str, out: &mut Vec<Action>) {
         self.end_read(watcher);
-        let index = self.watchers.find(watcher.number);
-        let phase = index.map(|index| &self.watchers.at(index).phase);
-        if !matches!(phase, Some(Phase::Reading { .. })) {
-            out.push(Action::Unregister { watcher });
-        }
-        if let Some(index) = index {
+        self.undo_registration(watcher, out);
+        if let Some(index) = self.watchers.find(watcher.number) {
             self.cancel_with_reason(index, reason, out);
         }
         self.start_reads(out);
     }
 
+    /// Unregisters a watcher after a failed action, since some shards may have added it. Does
+    /// nothing if the action is known to have been a history read.
+    fn undo_registration(&self, watcher: WatcherId, out: &mut Vec<Action>) {
+        if !self.watchers.by_number(watcher.number).is_some_and(Watcher::is_reading) {
+            out.push(Action::Unregister { watcher });
+        }
+    }
+
     /// The watcher's stream, unless the watcher has been canceled or has a new number.
     pub fn stream_of(&self, watcher: WatcherId) -> Option<StreamId> {
-        self.watchers.find(watcher.number).map(|index| self.watchers.get(index).stream)
+        self.watchers.by_number(watcher.number).map(|entry| entry.stream)
     }
 
     /// Records the last compaction known to this core. A new one resumes the watchers in phase
@@ -292,7 +306,7 @@ impl Hub {
             self.reads.insert(number);
         }
         let watcher = self.watcher_id(number);
-        let entry = self.watchers.at(index);
+        let entry = self.watchers.get_mut(index);
         entry.phase = Phase::Registering { held: Vec::new(), held_bytes: 0 };
         out.push(Action::Register {
             watcher,
@@ -305,7 +319,7 @@ impl Hub {
 
     /// Buffers an event until the watcher is registered.
     pub(super) fn hold(&mut self, index: usize, event: &Event, out: &mut Vec<Action>) {
-        let watcher = self.watchers.at(index);
+        let watcher = self.watchers.get_mut(index);
         let is_incomplete = watcher.wants.needs_history(event);
         let Phase::Registering { held, held_bytes } = &mut watcher.phase else {
             unreachable!("the caller has checked the phase")
@@ -323,9 +337,9 @@ impl Hub {
     /// Queues a watcher to read history.
     pub(super) fn queue(&mut self, index: usize, out: &mut Vec<Action>) {
         let number = self.watchers.renumber(index);
-        let watcher = self.watchers.at(index);
+        let watcher = self.watchers.get_mut(index);
         watcher.phase = Phase::Queued;
-        self.shares.wait(&self.streams[&watcher.stream].unread, number);
+        self.shares.wait(&self.streams[&watcher.stream].account, number);
         self.start_reads(out);
     }
 
@@ -342,17 +356,20 @@ impl Hub {
     }
 
     fn start_read(&mut self, index: usize, out: &mut Vec<Action>) {
-        let entry = self.watchers.at(index);
+        let entry = self.watchers.get_mut(index);
         let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
         if entry.next < self.compacted && self.pins.of(index).is_none_or(|pin| entry.next < *pin) {
             return self.cancel_compacted(index, out);
         }
-        // Large reads run one at a time, and only while the stream has room for all who share them.
-        // Otherwise its watchers would drift apart, and could share none.
+        // A stream's large reads run one at a time, and only while its unread bytes are at most
+        // half of the limit. That leaves room for all the watchers that share a read. Otherwise
+        // they would drift apart, and could not share later reads.
         let has_large_reads = stream.has_large_reads;
-        if stream.waiting_bytes
-            > self.config.waiting_bytes_max / if has_large_reads { 2 } else { 1 }
-        {
+        let mut waiting_bytes_max = self.config.waiting_bytes_max;
+        if has_large_reads {
+            waiting_bytes_max /= 2;
+        }
+        if stream.waiting_bytes > waiting_bytes_max {
             stream.stalled.insert(index);
             entry.phase = Phase::Stalled;
             return;
@@ -361,18 +378,17 @@ impl Hub {
         if has_large_reads && let Some(read) = self.read_of(stream) {
             return self.awaiting_read.entry(read).or_default().push(self.watchers.number(index));
         }
-        self.watchers.at(index).phase = Phase::Reading { until: self.w };
+        self.watchers.get_mut(index).phase = Phase::Reading { until: self.watermark };
         let number = self.watchers.renumber(index);
         self.reads.insert(number);
         out.push(self.read_from(index, 0));
     }
 
-    /// The number of a read of the history that is in flight for this stream.
+    /// The watcher number of a history read that is in flight for this stream.
     fn read_of(&self, stream: StreamId) -> Option<u64> {
         self.reads.iter().copied().find(|number| {
-            let watcher = self.watchers.find(*number).map(|index| self.watchers.get(index));
-            watcher
-                .is_some_and(|it| it.stream == stream && matches!(it.phase, Phase::Reading { .. }))
+            let Some(watcher) = self.watchers.by_number(*number) else { return false };
+            watcher.stream == stream && watcher.is_reading()
         })
     }
 
@@ -395,7 +411,7 @@ impl Hub {
         let number = self.watchers.number(index);
         out.push(Action::Unregister { watcher: self.watcher_id(number) });
         self.watchers.renumber(index);
-        let entry = self.watchers.at(index);
+        let entry = self.watchers.get_mut(index);
         entry.next = next;
         entry.phase = Phase::Stalled;
         let stream = self.streams.get_mut(&entry.stream).expect("a watcher's stream is open");
@@ -406,7 +422,7 @@ impl Hub {
     /// events are incomplete or its client is over its memory share.
     pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         out.push(Action::Unregister { watcher: self.watcher_id(self.watchers.number(index)) });
-        self.watchers.at(index).next = next;
+        self.watchers.get_mut(index).next = next;
         self.pins.acquire(index);
         self.queue(index, out);
     }
@@ -415,7 +431,7 @@ impl Hub {
     /// revision and no reason.
     fn cancel_compacted(&mut self, index: usize, out: &mut Vec<Action>) {
         self.watchers.renumber(index);
-        let entry = self.watchers.at(index);
+        let entry = self.watchers.get_mut(index);
         entry.phase = Phase::Canceled;
         self.pins.release(index);
         // A stream with a canceled watcher gets no response to a progress request.
@@ -431,9 +447,9 @@ impl Hub {
         why: pb::WatchResponse,
         out: &mut Vec<Action>,
     ) {
-        let &mut Watcher { stream, id: watch_id, .. } = self.watchers.at(index);
+        let &Watcher { stream, id: watch_id, .. } = self.watchers.get(index);
         let canceled = pb::WatchResponse { watch_id, canceled: true, ..why };
-        let bytes = self.head(Revision::ZERO).control(&canceled);
+        let bytes = self.header(Revision::ZERO).control(&canceled);
         send(&mut self.streams, stream, bytes.into(), out);
     }
 }

@@ -143,6 +143,16 @@ pub struct Counts {
 }
 
 /// The watch streams of one core.
+///
+/// A watcher has an *index* in `watchers`, which is stable, and a *number*, which changes with each
+/// read or registration. The queues hold numbers, so an outdated entry is simply not found.
+///
+/// Invariants:
+/// - `watermark` and `compacted` never decrease, and no event above the watermark is sent.
+/// - Every watcher's stream is open, and maps the watcher's ID to its index.
+/// - Every open stream has exactly one entry in `progress_due`.
+/// - `pending_deliveries` is the total number of recipients in `pending`.
+/// - At most one large revision is being assembled, and its watcher has a read in flight.
 #[derive(Debug, Default)]
 pub struct Hub {
     core: CoreId,
@@ -151,23 +161,23 @@ pub struct Hub {
     term: u64,
     leader_id: u64,
     /// The watermark of the last [`Hub::advance`]. No event up to it is left in `pending`.
-    w: Revision,
+    watermark: Revision,
     compacted: Revision,
     streams: BTreeMap<StreamId, Stream>,
     watchers: NumberedSlots<Watcher>,
     /// Events above the watermark, for live and registering watchers. Bounded by the number of
     /// writes in flight.
     pending: BTreeMap<VersionId, MatchedEvent>,
-    /// The sum of the watchers of all `pending` events.
+    /// The number of recipients, summed over all `pending` events.
     pending_deliveries: usize,
-    /// Numbers of the watchers that have got an [overflow](super::Event::overflow).
+    /// Numbers of the watchers that have received an [overflow](super::Event::overflow).
     overflowed: Vec<u64>,
     read_budget: ReadBudget,
     /// Each client's share of the response memory, and the queue of watchers in phase `Queued`.
     shares: Shares,
     /// Watcher numbers of the in-flight reads that may return a lot of data.
     reads: BTreeSet<u64>,
-    /// By the number of such a read, the `Queued` watchers of its stream that wait for it to end.
+    /// For each of `reads`, the `Queued` watchers of the same stream that wait for it to complete.
     awaiting_read: BTreeMap<u64, Vec<u64>>,
     /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
@@ -186,7 +196,7 @@ pub struct Hub {
     progress_at: Option<Revision>,
     /// When each stream's next progress notifications are due.
     progress_due: BTreeSet<(u64, StreamId)>,
-    /// The streams that have got [`WatchInput::Suspend`].
+    /// The streams that have received [`WatchInput::Suspend`].
     suspending: Vec<StreamId>,
     sent_events: u64,
 }
@@ -216,8 +226,8 @@ impl Hub {
         self.pins.add(pin);
     }
 
-    /// A watcher is created only if `auth` allows it, because users and roles may have changed since
-    /// its request was admitted.
+    /// Handles an input from stream `id`. A watcher is created only if `auth` allows it, because
+    /// users and roles may have changed since its request was admitted.
     pub fn input(
         &mut self,
         id: StreamId,
@@ -232,8 +242,7 @@ impl Hub {
         );
         if is_request
             && let Some(stream) = self.streams.get_mut(&id)
-            // Apply backpressure: further responses would use unbounded memory.
-            && (stream.waiting_bytes > 2 * self.config.waiting_bytes_max || !stream.deferred.is_empty())
+            && stream.must_defer(self.config.waiting_bytes_max)
         {
             if stream.deferred.len() < DEFERRED_MAX {
                 stream.deferred.push_back(input);
@@ -241,7 +250,7 @@ impl Hub {
             return;
         }
         match input {
-            WatchInput::Open { client, owner } => self.open(id, (client, owner), now.now_ms),
+            WatchInput::Open { client, owner } => self.open(id, client, owner, now.now_ms),
             WatchInput::Identified(principal) => {
                 if let Some(stream) = self.streams.get_mut(&id) {
                     stream.principal = Some(principal);
@@ -252,7 +261,7 @@ impl Hub {
             WatchInput::Sent { bytes } => self.sent(id, bytes, auth, now, out),
             WatchInput::Suspend => self.suspending.push(id),
             WatchInput::Resume { state, unread_bytes } => {
-                self.resume(id, (*state, unread_bytes), auth, now, out);
+                self.resume(id, *state, unread_bytes, auth, now, out);
             }
             WatchInput::Close => self.close(id, out),
         }
@@ -260,10 +269,12 @@ impl Hub {
 
     /// Counts the stream's next watchers toward a user's limit.
     pub fn set_quota(&mut self, id: StreamId, quota: WatcherQuota) {
-        self.streams.entry(id).and_modify(|stream| stream.quota = Some(quota));
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.quota = Some(quota);
+        }
     }
 
-    /// O(watchers).
+    /// Takes O(watchers), because it counts the slow ones.
     pub fn counts(&self) -> Counts {
         Counts {
             streams: self.streams.len(),
@@ -273,7 +284,8 @@ impl Hub {
         }
     }
 
-    /// What this core's watchers count toward [`HubConfig::watchers_max`].
+    /// The number of this core's watchers as counted toward [`HubConfig::watchers_max`]. A watcher
+    /// with long keys counts as several.
     pub fn watchers_weight(&self) -> usize {
         self.shares.watchers_weight()
     }
@@ -287,22 +299,23 @@ impl Hub {
         self.sent_events
     }
 
-    fn open(&mut self, id: StreamId, (client, owner): (u64, u64), now_ms: u64) {
+    fn open(&mut self, id: StreamId, client: u64, owner: u64, now_ms: u64) {
         let progress_due_ms = now_ms + self.progress_period_ms(id);
         self.progress_due.insert((progress_due_ms, id));
-        let unread = self.shares.open(client, owner);
-        self.streams.insert(id, Stream { progress_due_ms, unread, ..Stream::default() });
+        let account = self.shares.open(client, owner);
+        self.streams.insert(id, Stream { progress_due_ms, account, ..Stream::default() });
     }
 
     fn close(&mut self, id: StreamId, out: &mut Vec<Action>) {
         let Some(mut stream) = self.streams.remove(&id) else { return };
         self.progress_requests.remove(&id);
-        self.progress_due.remove(&(stream.progress_due_ms, id));
+        let was_scheduled = self.progress_due.remove(&(stream.progress_due_ms, id));
+        debug_assert!(was_scheduled, "an open stream has no time for progress notifications");
         stream.received(stream.waiting_bytes);
         for &index in stream.watchers.values() {
-            stream.unread.remove_watcher(&self.watchers.at(index).range);
+            stream.account.remove_watcher(&self.watchers.get(index).range);
         }
-        self.shares.close(stream.unread);
+        self.shares.close(stream.account);
         for index in stream.watchers.into_values() {
             self.remove_watcher(index, out);
         }
@@ -357,7 +370,7 @@ impl Hub {
             Some(DENIED)
         } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
             Some(DUPLICATE_ID)
-        } else if !stream.unread.add_watcher(&range) {
+        } else if !stream.account.add_watcher(&range) {
             Some(TOO_MANY)
         } else {
             None
@@ -392,7 +405,8 @@ impl Hub {
             batch: Vec::new(),
             slot,
         });
-        stream.watchers.insert(watch_id, index);
+        let replaced = stream.watchers.insert(watch_id, index);
+        debug_assert!(replaced.is_none(), "a stream has two watchers with one ID");
         let created = pb::WatchResponse { watch_id, created: true, ..pb::WatchResponse::default() };
         self.send_control(stream_id, now.watermark, &created, out);
         self.note_compaction(now.compacted, out);
@@ -403,7 +417,7 @@ impl Hub {
         }
     }
 
-    fn reject(&mut self, id: StreamId, reason: String, w: Revision, out: &mut Vec<Action>) {
+    fn reject(&mut self, id: StreamId, reason: String, watermark: Revision, out: &mut Vec<Action>) {
         if self.streams.contains_key(&id) {
             let rejected = pb::WatchResponse {
                 watch_id: NO_WATCH_ID,
@@ -412,7 +426,7 @@ impl Hub {
                 cancel_reason: reason,
                 ..pb::WatchResponse::default()
             };
-            self.send_control(id, w, &rejected, out);
+            self.send_control(id, watermark, &rejected, out);
         }
     }
 
@@ -420,13 +434,16 @@ impl Hub {
     pub fn cancel_forbidden(&mut self, auth: &auth::Store, out: &mut Vec<Action>) {
         let mut forbidden = Vec::new();
         for stream in self.streams.values() {
-            let is_forbidden = |index: &usize| {
-                let Watcher { range, phase, .. } = self.watchers.get(*index);
-                // The client already knows that this watcher is canceled.
-                !matches!(phase, Phase::Canceled)
-                    && !auth.may_watch(stream.principal.as_ref(), range)
-            };
-            forbidden.extend(stream.watchers.values().copied().filter(is_forbidden));
+            for &index in stream.watchers.values() {
+                let Watcher { range, phase, .. } = self.watchers.get(index);
+                if matches!(phase, Phase::Canceled) {
+                    // The client has already been told.
+                    continue;
+                }
+                if !auth.may_watch(stream.principal.as_ref(), range) {
+                    forbidden.push(index);
+                }
+            }
         }
         for index in forbidden {
             self.cancel_with_reason(index, DENIED, out);
@@ -440,24 +457,27 @@ impl Hub {
         self.drop_watcher(index, out);
     }
 
-    fn cancel(&mut self, id: StreamId, watch_id: i64, w: Revision, out: &mut Vec<Action>) {
+    fn cancel(&mut self, id: StreamId, watch_id: i64, watermark: Revision, out: &mut Vec<Action>) {
         let stream = self.streams.get(&id).expect("checked by the caller");
         let Some(&index) = stream.watchers.get(&watch_id) else { return };
         self.drop_watcher(index, out);
         let canceled =
             pb::WatchResponse { watch_id, canceled: true, ..pb::WatchResponse::default() };
-        self.send_control(id, w, &canceled, out);
+        self.send_control(id, watermark, &canceled, out);
     }
 
+    /// Removes a watcher from its stream and from the hub.
     fn drop_watcher(&mut self, index: usize, out: &mut Vec<Action>) {
-        let Watcher { stream, id, range, .. } = self.watchers.at(index);
+        let Watcher { stream, id, range, .. } = self.watchers.get_mut(index);
         let stream = self.streams.get_mut(stream).expect("a watcher's stream is open");
-        stream.watchers.remove(id);
-        stream.unread.remove_watcher(range);
+        let removed = stream.watchers.remove(id);
+        debug_assert_eq!(removed, Some(index), "a watcher is missing from its stream");
+        stream.account.remove_watcher(range);
         stream.stalled.remove(&index);
         self.remove_watcher(index, out);
     }
 
+    /// Removes a watcher that no stream refers to any more.
     fn remove_watcher(&mut self, index: usize, out: &mut Vec<Action>) {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
@@ -469,6 +489,8 @@ impl Hub {
         }
     }
 
+    /// Handles [`WatchInput::Sent`]. Once the stream's unread bytes are down to half of the limit,
+    /// its stalled watchers and deferred inputs resume.
     fn sent(
         &mut self,
         id: StreamId,
@@ -486,10 +508,10 @@ impl Hub {
             for index in stalled {
                 self.queue(index, out);
             }
-            let later =
-                self.streams.get_mut(&id).map(|stream| std::mem::take(&mut stream.deferred));
-            for input in later.into_iter().flatten() {
-                self.input(id, input, auth, now, out);
+            if let Some(stream) = self.streams.get_mut(&id) {
+                for input in std::mem::take(&mut stream.deferred) {
+                    self.input(id, input, auth, now, out);
+                }
             }
         }
         self.start_reads(out);
@@ -502,11 +524,11 @@ impl Hub {
         response: &pb::WatchResponse,
         out: &mut Vec<Action>,
     ) {
-        let bytes = self.head(revision).control(response);
+        let bytes = self.header(revision).control(response);
         send(&mut self.streams, stream, bytes.into(), out);
     }
 
-    fn head(&self, revision: Revision) -> EncodedHeader {
+    fn header(&self, revision: Revision) -> EncodedHeader {
         let HubConfig { cluster_id, member_id, .. } = self.config;
         let header = pb::ResponseHeader {
             cluster_id,
@@ -526,6 +548,7 @@ impl Hub {
     /// the same time.
     fn progress_period_ms(&self, id: StreamId) -> u64 {
         let interval_ms = self.config.progress_notify_ms.max(100);
+        // A multiplicative hash of the ID, since the hub has no source of randomness.
         let spread = id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
         interval_ms + spread % (interval_ms / 10 + 1)
     }

@@ -13,8 +13,17 @@ use crate::types::Revision;
 /// While a clone exists, garbage collection keeps the history from this revision on.
 pub(super) type Pin = Arc<Revision>;
 
-/// A watcher's pin and its expiry time.
-pub(super) type WatcherPin = (Pin, u64);
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct WatcherPin {
+    pin: Pin,
+    expires_ms: u64,
+}
+
+impl WatcherPin {
+    fn new(pin: &Pin, now_ms: u64) -> WatcherPin {
+        WatcherPin { pin: Arc::clone(pin), expires_ms: now_ms + PINNED_MS }
+    }
+}
 
 /// Pin timeout. A watcher that is not live again by then counts as slow, and a compaction can
 /// cancel it.
@@ -26,8 +35,9 @@ const CHECK_INTERVAL_MS: u64 = 1000;
 pub(super) struct HistoryPins {
     /// For each large revision still waiting for the watermark, a pin on the revision before it.
     pending: Vec<Pin>,
-    /// By watcher index.
+    /// The pins of the watchers that are catching up, by watcher index.
     watchers: BTreeMap<usize, WatcherPin>,
+    /// When expired pins were last removed. New pins use it as the current time.
     checked_ms: u64,
 }
 
@@ -44,13 +54,13 @@ impl HistoryPins {
     /// Pins the history for a watcher that must read events which the shards did not send.
     pub(super) fn acquire(&mut self, index: usize) {
         if let Some(pin) = self.pending.iter().min() {
-            self.watchers.entry(index).or_insert((Arc::clone(pin), self.checked_ms + PINNED_MS));
+            self.watchers.entry(index).or_insert(WatcherPin::new(pin, self.checked_ms));
         }
     }
 
     /// The pin that a watcher takes to another core: its own, or else `fresh`.
     pub(super) fn export(&mut self, index: usize, fresh: Option<&Pin>) -> Option<WatcherPin> {
-        let fresh = fresh.map(|pin| (Arc::clone(pin), self.checked_ms + PINNED_MS));
+        let fresh = fresh.map(|pin| WatcherPin::new(pin, self.checked_ms));
         self.watchers.remove(&index).or(fresh)
     }
 
@@ -59,7 +69,7 @@ impl HistoryPins {
     }
 
     pub(super) fn of(&self, index: usize) -> Option<Pin> {
-        self.watchers.get(&index).map(|(pin, _)| Arc::clone(pin))
+        self.watchers.get(&index).map(|held| Arc::clone(&held.pin))
     }
 
     pub(super) fn release(&mut self, index: usize) {
@@ -69,7 +79,7 @@ impl HistoryPins {
     pub(super) fn expire(&mut self, now_ms: u64) {
         if now_ms >= self.checked_ms + CHECK_INTERVAL_MS {
             self.checked_ms = now_ms;
-            self.watchers.retain(|_, (_, until_ms)| now_ms < *until_ms);
+            self.watchers.retain(|_, held| now_ms < held.expires_ms);
         }
     }
 }

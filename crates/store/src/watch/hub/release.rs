@@ -4,15 +4,15 @@
 use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
+use cored_proto::sizes;
 
-use super::super::response::EncodedHeader;
-use super::super::run::id_len;
-use super::super::watcher::{Phase, Stream, WatchOptions, Watcher};
-use super::super::{Event, MatchedEvent, MessageRun, StreamId};
 use super::{Action, Hub, NO_WATCH_ID, Now, pb, send};
 use crate::probe::{probe, probe_if};
 use crate::types::Revision;
-use cored_proto::sizes;
+use crate::watch::response::EncodedHeader;
+use crate::watch::run::id_len;
+use crate::watch::watcher::{Phase, Stream, WatchOptions, Watcher};
+use crate::watch::{Event, MatchedEvent, MessageRun, StreamId};
 
 /// Target size of a multi-revision response. Clients often accept at most 4 MiB, and only a single
 /// revision may exceed that.
@@ -41,9 +41,10 @@ impl Hub {
     /// Adds events from shards, in any order. They are sent when the watermark reaches them.
     pub fn matched(&mut self, events: Vec<MatchedEvent>) {
         for MatchedEvent { event, watchers } in events {
-            match event.is_overflow() {
-                true => self.overflowed.extend(watchers),
-                false => self.add_pending(event, watchers),
+            if event.is_overflow() {
+                self.overflowed.extend(watchers);
+            } else {
+                self.add_pending(event, watchers);
             }
         }
     }
@@ -56,10 +57,13 @@ impl Hub {
     pub(super) fn add_pending(&mut self, event: Event, watchers: Vec<u64>) {
         self.pending_deliveries += watchers.len();
         match self.pending.entry(event.id()) {
-            Entry::Vacant(free) => _ = free.insert(MatchedEvent { event, watchers }),
+            Entry::Vacant(free) => {
+                free.insert(MatchedEvent { event, watchers });
+            }
             Entry::Occupied(mut entry) => {
                 let known = entry.get_mut();
                 known.watchers.extend(watchers);
+                // Keep the copy that was made for watchers that want `prev_kv`.
                 if (event.has_previous() || event.lacks_previous) && !known.event.has_previous() {
                     known.event = event;
                 }
@@ -70,16 +74,16 @@ impl Hub {
     /// Sends all events up to `now.watermark`, which must already have been added, and any due
     /// progress notifications.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
-        let sent_through = self.w;
-        self.w = self.w.max(now.watermark);
+        let sent_through = self.watermark;
+        self.watermark = self.watermark.max(now.watermark);
         self.read_budget.renew();
         self.restart_overflowed(sent_through, out);
         self.pins.expire(now.now_ms);
         self.note_compaction(now.compacted, out);
         self.resume_ahead(out);
-        if self.pending.first_key_value().is_some_and(|(at, _)| at.0 <= self.w) {
+        if self.first_pending_revision().is_some_and(|first| first <= self.watermark) {
             self.release(out);
-            self.pins.retain(|revision| revision > self.w);
+            self.pins.retain(|revision| revision > self.watermark);
         }
         self.start_reads(out);
         while let Some(&(due_ms, stream)) = self.progress_due.first()
@@ -94,38 +98,52 @@ impl Hub {
 
     /// When [`Hub::advance`] must next be called for progress notifications and requests.
     pub fn next_due_ms(&self) -> u64 {
-        match self.progress_requests.is_empty() {
-            true => self.progress_due.first().map_or(u64::MAX, |(due_ms, _)| *due_ms),
-            false => self.progress_check_due_ms,
+        if !self.progress_requests.is_empty() {
+            return self.progress_check_due_ms;
         }
+        self.progress_due.first().map_or(u64::MAX, |(due_ms, _)| *due_ms)
     }
 
     /// The lowest watermark at which the hub has something to send.
     pub fn awaits(&self) -> Option<Revision> {
-        let event = self.pending.first_key_value().map(|(at, _)| at.0);
-        let progress =
-            self.progress_at.filter(|at| *at > self.w && !self.progress_requests.is_empty());
+        let event = self.first_pending_revision();
+        let progress = match self.progress_at {
+            Some(revision) if revision > self.watermark && !self.progress_requests.is_empty() => {
+                Some(revision)
+            }
+            _ => None,
+        };
         let awaited = self.awaiting_watermark.iter().map(|(next, _)| *next);
         event.into_iter().chain(progress).chain(awaited).min()
     }
 
-    /// Drops events above `w`, which are void because their epoch has ended (R7).
-    pub fn drop_above(&mut self, w: Revision) {
-        let void = self.pending.split_off(&(w.next(), 0));
-        probe_if("queued events are rolled back", !void.is_empty());
-        self.pending_deliveries -= void.values().map(|it| it.watchers.len()).sum::<usize>();
-        self.pins.retain(|revision| revision <= w);
-        // The shards have dropped their void events too, so `Ahead` watchers can now register.
-        self.awaiting_watermark.iter_mut().for_each(|(next, _)| *next = w);
+    fn first_pending_revision(&self) -> Option<Revision> {
+        self.pending.first_key_value().map(|(_, matched)| matched.event.revision)
     }
 
+    /// Drops events above `watermark`, which are void because their epoch has ended (R7).
+    pub fn drop_above(&mut self, watermark: Revision) {
+        let void = self.pending.split_off(&(watermark.next(), 0));
+        probe_if("queued events are rolled back", !void.is_empty());
+        for matched in void.values() {
+            self.pending_deliveries -= matched.watchers.len();
+        }
+        self.pins.retain(|revision| revision <= watermark);
+        // The shards have dropped their void events too, so `Ahead` watchers can now register.
+        for (awaited, _) in &mut self.awaiting_watermark {
+            *awaited = watermark;
+        }
+    }
+
+    /// Distributes the pending events up to the watermark to their watchers' batches, and sends
+    /// the batches.
     fn release(&mut self, out: &mut Vec<Action>) {
-        let later = self.pending.split_off(&(self.w.next(), 0));
+        let later = self.pending.split_off(&(self.watermark.next(), 0));
         let due = std::mem::replace(&mut self.pending, later);
         let mut events = Vec::with_capacity(due.len());
         let mut touched = Vec::new();
         let mut unknown = Vec::new();
-        for (at, MatchedEvent { event, watchers }) in (0_u32..).zip(due.into_values()) {
+        for (event_index, MatchedEvent { event, watchers }) in (0_u32..).zip(due.into_values()) {
             self.pending_deliveries -= watchers.len();
             for number in watchers {
                 let Some(index) = self.watchers.find(number) else {
@@ -133,41 +151,49 @@ impl Hub {
                     unknown.push(number);
                     continue;
                 };
-                let watcher = self.watchers.at(index);
+                let watcher = self.watchers.get_mut(index);
                 if let Phase::Registering { .. } = watcher.phase {
                     probe("an event is due while its watcher registers");
                     self.hold(index, &event, out);
                 } else if event.revision >= watcher.next
                     && watcher.wants.accepts(&event)
-                    && watcher.batch.last() != Some(&at)
+                    && watcher.batch.last() != Some(&event_index)
                 {
                     if watcher.batch.is_empty() {
                         touched.push(index);
                     }
-                    watcher.batch.push(at);
+                    watcher.batch.push(event_index);
                 }
             }
             events.push(event);
         }
+        debug_assert!(
+            !self.pending.is_empty() || self.pending_deliveries == 0,
+            "deliveries are counted without a pending event"
+        );
         self.send_batches(&events, &touched, out);
         // Unregister the watchers that the hub no longer knows. Either they were removed after the
         // shard sent the event, or a shard missed their removal because their range was moving.
         unknown.sort_unstable();
         unknown.dedup();
-        let ids = unknown.into_iter().map(|number| self.watcher_id(number));
-        out.extend(ids.map(|watcher| Action::Unregister { watcher }));
+        for number in unknown {
+            out.push(Action::Unregister { watcher: self.watcher_id(number) });
+        }
     }
 
+    /// Sends each of the `touched` watchers its batch of `events`. A watcher that cannot take its
+    /// batch now stops being live, and reads the events from the history later.
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
-        let head = self.head(self.w);
+        let header = self.header(self.watermark);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
-        let (mut shared, mut rest) = (SharedBatch::default(), touched);
+        let mut shared = SharedBatch::default();
+        let mut rest = touched;
         // Consecutive watchers often belong to one stream, which is then looked up once.
         while let Some(&first) = rest.first() {
             let id = self.watchers.get(first).stream;
-            let stream = self.streams.get_mut(&id).expect("its stream is open");
+            let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
             while let Some((&index, others)) = rest.split_first()
-                && let watcher = self.watchers.at(index)
+                && let watcher = self.watchers.get_mut(index)
                 && watcher.stream == id
             {
                 rest = others;
@@ -177,20 +203,23 @@ impl Hub {
                 }
                 if is_stalled
                     || shared.needs_history
-                    || !self.shares.has_room(&stream.unread, shared.bytes)
+                    || !self.shares.has_room(&stream.account, shared.bytes)
                 {
-                    let next = events[std::mem::take(&mut watcher.batch)[0] as usize].revision;
-                    match is_stalled {
-                        true => self.stall(index, next, out),
-                        false => self.read_again(index, next, out),
+                    let unsent = std::mem::take(&mut watcher.batch);
+                    let next = events[unsent[0] as usize].revision;
+                    if is_stalled {
+                        self.stall(index, next, out);
+                    } else {
+                        self.read_again(index, next, out);
                     }
+                    // The outer loop borrows the stream again for the remaining watchers.
                     break;
                 }
-                send_shared(shared.bodies(watcher, &head, fragment_bytes), watcher, stream, out);
+                send_shared(shared.bodies(watcher, &header, fragment_bytes), watcher, stream, out);
                 self.sent_events += watcher.batch.len() as u64;
                 watcher.batch.clear();
                 watcher.quiet = false;
-                watcher.next = self.w.next();
+                watcher.next = self.watermark.next();
             }
         }
     }
@@ -203,9 +232,9 @@ impl Hub {
         revision: Revision,
         out: &mut Vec<Action>,
     ) {
-        let head = self.head(revision);
+        let header = self.header(revision);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
-        let watcher = self.watchers.at(index);
+        let watcher = self.watchers.get_mut(index);
         let wanted =
             |event: &&Event| event.revision >= watcher.next && watcher.wants.accepts(event);
         let mut chosen: Vec<&Event> = events.iter().filter(wanted).collect();
@@ -214,7 +243,7 @@ impl Hub {
         self.sent_events += chosen.len() as u64;
         watcher.quiet = false;
         watcher.next = last.revision.next();
-        encode(&head, watcher, &chosen, fragment_bytes, &mut |body| {
+        encode(&header, watcher, &chosen, fragment_bytes, &mut |body| {
             send(&mut self.streams, watcher.stream, MessageRun::new(body, watcher.id), out);
         });
     }
@@ -231,8 +260,8 @@ impl Hub {
         }
         let mut notified = Vec::new();
         for (&watch_id, &index) in &stream.watchers {
-            let watcher = self.watchers.at(index);
-            if watcher.wants.progress && watcher.quiet && watcher.is_synced(self.w) {
+            let watcher = self.watchers.get_mut(index);
+            if watcher.wants.progress && watcher.quiet && watcher.is_synced(self.watermark) {
                 notified.push(watch_id);
             }
             watcher.quiet = true;
@@ -251,15 +280,18 @@ impl Hub {
             checked += count;
             let synced_at = self.synced_at(id);
             let mut watchers = self.streams[&id].watchers.values();
-            if count == 0 || watchers.any(|&at| self.watchers.get(at).is_beyond(self.w)) {
+            if count == 0
+                || watchers.any(|&index| self.watchers.get(index).is_beyond(self.watermark))
+            {
                 // As in etcd, there is no response if the stream has no watchers, or if one was
                 // canceled by a compaction or starts at a future revision.
                 self.progress_requests.remove(&id);
-            } else if synced_at.is_some_and(|at| at <= self.w) {
+            } else if synced_at.is_some_and(|at| at <= self.watermark) {
                 self.progress_requests.remove(&id);
                 self.send_progress(id, NO_WATCH_ID, out);
-            } else {
-                self.progress_at = self.progress_at.into_iter().chain(synced_at).min();
+            } else if let Some(synced_at) = synced_at {
+                let lowest = self.progress_at.unwrap_or(Revision::MAX);
+                self.progress_at = Some(lowest.min(synced_at));
             }
         }
         self.progress_check_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
@@ -268,15 +300,17 @@ impl Hub {
     /// The lowest watermark at which all of a stream's watchers are synced, or `None` if one is not
     /// live.
     fn synced_at(&self, id: StreamId) -> Option<Revision> {
-        let watchers = self.streams.get(&id)?.watchers.values();
-        watchers
-            .map(|&index| self.watchers.get(index).live_from())
-            .try_fold(Revision::ZERO, |most, from| Some(most.max(from?.prev())))
+        let mut synced_at = Revision::ZERO;
+        for &index in self.streams.get(&id)?.watchers.values() {
+            let next = self.watchers.get(index).live_from()?;
+            synced_at = synced_at.max(next.prev());
+        }
+        Some(synced_at)
     }
 
     fn send_progress(&mut self, stream: StreamId, watch_id: i64, out: &mut Vec<Action>) {
         let progress = pb::WatchResponse { watch_id, ..pb::WatchResponse::default() };
-        self.send_control(stream, self.w, &progress, out);
+        self.send_control(stream, self.watermark, &progress, out);
     }
 }
 
@@ -294,7 +328,7 @@ impl<'a> SharedBatch<'a> {
         self.wants = Some(watcher.wants);
         self.batch.clone_from(&watcher.batch);
         self.events.clear();
-        self.events.extend(watcher.batch.iter().map(|at| &events[*at as usize]));
+        self.events.extend(watcher.batch.iter().map(|&index| &events[index as usize]));
         self.bytes = self.events.iter().map(|event| event.bytes()).sum();
         self.needs_history = self.events.iter().any(|event| watcher.wants.needs_history(event));
         self.bodies.clear();
@@ -304,20 +338,23 @@ impl<'a> SharedBatch<'a> {
     fn bodies(
         &mut self,
         watcher: &Watcher,
-        head: &EncodedHeader,
+        header: &EncodedHeader,
         fragment_bytes: usize,
     ) -> &[Bytes] {
-        if self.bodies.is_empty() || watcher.wants.fragments && self.id_len != id_len(watcher.id) {
+        let splits_differently = watcher.wants.fragments && self.id_len != id_len(watcher.id);
+        if self.bodies.is_empty() || splits_differently {
             self.bodies.clear();
             self.id_len = id_len(watcher.id);
-            encode(head, watcher, &self.events, fragment_bytes, &mut |body| self.bodies.push(body));
+            encode(header, watcher, &self.events, fragment_bytes, &mut |body| {
+                self.bodies.push(body)
+            });
         }
         &self.bodies
     }
 }
 
-/// Sends `bodies` to the watcher, if possible as part of the stream's latest run. A watcher's
-/// fragments stay adjacent, because only a lone response joins a run.
+/// Sends `bodies` to the watcher, if possible by adding its ID to the stream's latest `MessageRun`.
+/// That is done only if there is a single body, so a watcher's fragments stay adjacent.
 fn send_shared(bodies: &[Bytes], watcher: &Watcher, stream: &mut Stream, out: &mut Vec<Action>) {
     if let [body] = bodies
         && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)
@@ -335,12 +372,12 @@ fn send_shared(bodies: &[Bytes], watcher: &Watcher, stream: &mut Stream, out: &m
 }
 
 fn encode(
-    head: &EncodedHeader,
+    header: &EncodedHeader,
     &Watcher { id, wants, .. }: &Watcher,
     events: &[&Event],
     fragment_bytes: usize,
     send: &mut dyn FnMut(Bytes),
 ) {
     let fragment_bytes = wants.fragments.then_some(fragment_bytes);
-    head.responses(id, events, wants.previous, RESPONSE_BYTES, fragment_bytes, send);
+    header.responses(id, events, wants.previous, RESPONSE_BYTES, fragment_bytes, send);
 }

@@ -1,20 +1,21 @@
 //! Takes a stream out of one core's hub, and continues it in another's, when its connection moves.
 //!
-//! A suspended watcher is only the revision of its next event. The new hub lets it catch up from the
-//! history, like any that was not live for a while. It has not fallen behind, so that history is
-//! pinned. Its client notices nothing.
+//! A suspended watcher keeps no events, only the revision of its next one. In the new hub, it catches
+//! up from the history. That history is pinned, because the watcher has not fallen behind and a
+//! compaction must not cancel it. The client notices nothing.
 
 use std::collections::VecDeque;
 
-use super::super::watcher::{Phase, WatchOptions, Watcher};
-use super::super::{StreamId, WatchInput};
 use super::pins::{Pin, WatcherPin};
 use super::{Action, DENIED, Hub, Now};
 use crate::auth::{self, Principal};
 use crate::tenants::WatcherSlot;
 use crate::types::{KeyRange, Revision};
+use crate::watch::watcher::{Phase, WatchOptions, Watcher};
+use crate::watch::{StreamId, WatchInput};
 
-/// One call suspends no further stream after this many watchers.
+/// Soft limit on the watchers that one call to `Hub::suspend` handles. It stops after the stream
+/// that reaches the limit.
 const TURN_WATCHERS_MAX: usize = 2048;
 
 /// All that a hub knows about a stream, except for the responses that it has sent.
@@ -28,7 +29,7 @@ pub struct SuspendedStream {
     progress_due_ms: u64,
 }
 
-/// See [`Watcher`].
+/// The fields of a [`Watcher`] that move to the other core, and its pin on the history.
 #[derive(Clone, Debug, PartialEq)]
 struct SuspendedWatcher {
     id: i64,
@@ -49,13 +50,13 @@ impl SuspendedStream {
 }
 
 impl Hub {
-    /// Whether a stream has got [`WatchInput::Suspend`], and waits for [`Hub::suspend`].
+    /// Whether a stream has received [`WatchInput::Suspend`], and waits for [`Hub::suspend`].
     pub fn has_streams_to_suspend(&self) -> bool {
         !self.suspending.is_empty()
     }
 
-    /// Closes some of these streams, each with an [`Action::Suspended`]. Call this after [`Hub::advance`],
-    /// with a pin on its watermark.
+    /// Closes some of the streams that wait to be suspended, each with an [`Action::Suspended`].
+    /// Call this after [`Hub::advance`], with a pin on that call's watermark.
     pub fn suspend(&mut self, pin: &Pin, out: &mut Vec<Action>) {
         let mut suspended = 0;
         while suspended < TURN_WATCHERS_MAX
@@ -65,9 +66,14 @@ impl Hub {
             suspended += stream.watchers.len();
             let mut watchers = Vec::with_capacity(stream.watchers.len());
             for &index in stream.watchers.values() {
-                let watcher = self.watchers.at(index);
-                // A live watcher has had all events up to the watermark.
-                let next = watcher.live_from().map_or(watcher.next, |next| next.max(self.w.next()));
+                let watcher = self.watchers.get_mut(index);
+                let next = match watcher.live_from() {
+                    // A live watcher has been sent all events up to the watermark.
+                    Some(next) => next.max(self.watermark.next()),
+                    None => watcher.next,
+                };
+                // The new pin is of no use to a watcher that needs older history.
+                let fresh_pin = if next >= **pin { Some(pin) } else { None };
                 watchers.push(SuspendedWatcher {
                     id: watcher.id,
                     range: watcher.range.clone(),
@@ -77,7 +83,7 @@ impl Hub {
                     is_canceled: matches!(watcher.phase, Phase::Canceled),
                     quiet: watcher.quiet,
                     slot: watcher.slot.take(),
-                    pin: self.pins.export(index, (next >= **pin).then_some(pin)),
+                    pin: self.pins.export(index, fresh_pin),
                 });
             }
             let state = SuspendedStream {
@@ -97,7 +103,8 @@ impl Hub {
     pub(super) fn resume(
         &mut self,
         id: StreamId,
-        (state, unread_bytes): (SuspendedStream, usize),
+        state: SuspendedStream,
+        unread_bytes: usize,
         auth: &auth::Store,
         now: Now,
         out: &mut Vec<Action>,
@@ -132,14 +139,21 @@ impl Hub {
         let SuspendedWatcher { id, range, wants, start, next, is_canceled, quiet, slot, pin } =
             watcher;
         let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
-        // No hub has checked it if permissions were revoked in the meantime.
+        // Permissions may have been revoked while the watcher was in no hub.
         let is_permitted = auth.may_watch(stream.principal.as_ref(), &range);
-        stream.unread.adopt_watcher(&range);
-        let phase = if is_canceled { Phase::Canceled } else { Phase::Queued };
-        let batch = Vec::new();
-        let watcher =
-            Watcher { stream: stream_id, id, range, wants, start, next, phase, quiet, batch, slot };
-        let index = self.watchers.insert(watcher);
+        stream.account.adopt_watcher(&range);
+        let index = self.watchers.insert(Watcher {
+            stream: stream_id,
+            id,
+            range,
+            wants,
+            start,
+            next,
+            phase: if is_canceled { Phase::Canceled } else { Phase::Queued },
+            quiet,
+            batch: Vec::new(),
+            slot,
+        });
         stream.watchers.insert(id, index);
         if is_canceled {
             return;

@@ -1,4 +1,4 @@
-//! Checks a block byte by byte against `docs/formats.md`, so that the format cannot change
+//! Checks a block byte by byte, so that the format cannot change
 //! unnoticed.
 
 use super::*;

@@ -145,10 +145,7 @@ impl World {
         }
         assert_eq!(cursor.compare(&key, false), None);
 
-        let ranges = match other.overlaps(&range) {
-            true => vec![range],
-            false => vec![range, other],
-        };
+        let ranges = if other.overlaps(&range) { vec![range] } else { vec![range, other] };
         let history: Vec<Row> = checkpoint.history(&ranges, from, through).map(row).collect();
         let inside = |row: &&Row| ranges.iter().any(|range| range.contains(&row.key));
         let happened = |row: &&Row| from <= row.at.0 && row.at.0 <= through;

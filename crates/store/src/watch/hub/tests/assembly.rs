@@ -1,7 +1,8 @@
 //! The memory of large revisions and large events.
 
-use super::*;
 use cored_proto::sizes::NO_MEMORY;
+
+use super::*;
 
 #[test]
 fn a_watcher_is_canceled_if_a_revision_does_not_fit_in_memory() {

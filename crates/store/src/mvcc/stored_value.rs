@@ -1,0 +1,43 @@
+//! Identifies the value of a version whose bytes are in a checkpoint file.
+
+use super::value::{Place, Value};
+use super::version::{VersionId, VersionRef};
+
+/// A version's value in a checkpoint file. Sorts by its place.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct StoredValue {
+    pub place: Place,
+    pub version: VersionId,
+}
+
+/// Identifies a value in memory. Unlike a [`Place`], it stays the same when a checkpoint moves the
+/// value.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct ValueId(
+    /// The revision.
+    i64,
+    /// The sub-revision in the upper half, and the value's CRC in the lower.
+    u64,
+);
+
+impl StoredValue {
+    #[inline]
+    pub(super) fn id(&self) -> ValueId {
+        let (revision, sub) = self.version;
+        ValueId(revision.0, u64::from(sub) << 32 | u64::from(self.place.crc))
+    }
+}
+
+impl<'a> VersionRef<'a> {
+    /// Where the value is, unless it is loaded.
+    #[inline]
+    pub fn stored(&self) -> Option<StoredValue> {
+        let Value::Stored(place) = self.value else { return None };
+        Some(StoredValue { place: Place::decode(&place), version: self.id() })
+    }
+
+    #[inline]
+    pub fn with_value(self, bytes: &'a [u8]) -> VersionRef<'a> {
+        VersionRef { value: Value::Loaded(bytes), ..self }
+    }
+}
