@@ -8,8 +8,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a lane is won twice in the same term",
         rule: "R5",
         file: "crates/engine/src/engine/core/lane_election.rs",
-        replace: "let was_won = group.last().term == take.term;",
-        with: "if group.is_leader() && group.term() == take.term {
+        replace: "let was_won = group.last().term == attempt.term;",
+        with: "if group.is_leader() && group.term() == attempt.term {
             return false;
         }
         let was_won = false;",
@@ -25,15 +25,15 @@ pub const MUTANTS: &[Mutant] = &[
         name: "lanes are taken before the latest membership is known",
         rule: "R5",
         file: "crates/engine/src/engine/epoch/change.rs",
-        replace: "if self.opened[0].is_some() && !self.takes {",
-        with: "if !self.takes {",
+        replace: "if self.opened[0].is_some() && self.stage == Stage::Elected {",
+        with: "if self.stage == Stage::Elected {",
     },
     Mutant {
         name: "a member that cannot take all lanes keeps lane 0",
         rule: "R5",
         file: "crates/engine/src/engine/epoch/change.rs",
-        replace: "core.timeouts.epoch_start_ms && !self.is_logged",
-        with: "core.timeouts.epoch_start_ms && !self.is_logged && term == 0",
+        replace: "if is_late && ",
+        with: "if is_late && term == 0 && ",
     },
     Mutant {
         name: "members with a leader reject votes in the other lanes",
@@ -150,7 +150,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a follower reads before it has reached the confirmed position",
         rule: "R4",
         file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "position(&reply), WaitAction::Read(read)",
+        replace: "confirmed, WaitAction::Read(read)",
         with: "core.position(), WaitAction::Read(read)",
     },
     Mutant {
@@ -224,8 +224,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "recovery ignores the membership in the checkpoint",
         rule: "R15",
         file: "crates/engine/src/replay/recovery.rs",
-        replace: "(checkpoint.members.clone(), Vec::new())",
-        with: "(None::<Configuration>, Vec::new())",
+        replace: "let mut members = checkpoint.members.clone();",
+        with: "let mut members = None::<Configuration>;",
     },
     Mutant {
         name: "a leaderless member serves its checkpoint without its logs",
@@ -329,8 +329,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "only one lane per core switches to the new membership",
         rule: "R14",
         file: "crates/engine/src/engine/dispatch/commits.rs",
-        replace: "core.lanes.iter_mut().for_each(|state| state.group.configure(voters));",
-        with: "core.lanes.iter_mut().take(1).for_each(|state| state.group.configure(voters));",
+        replace: "for state in core.lanes.iter_mut() {",
+        with: "for state in core.lanes.iter_mut().take(1) {",
     },
     Mutant {
         name: "a leader removes itself",
@@ -392,8 +392,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a leader with a stalled disk keeps leadership",
         rule: "R7",
         file: "crates/engine/src/engine/transfer/disk_comparison.rs",
-        replace: "let found = if is_stalled {",
-        with: "let found = if is_stalled && core.now_ms() == 0 {",
+        replace: "if is_stalled {",
+        with: "if is_stalled && core.now_ms() == 0 {",
     },
     Mutant {
         name: "a member that has lost its disk votes under its old ID",
@@ -406,8 +406,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a newer format is written before all members support it",
         rule: "version",
         file: "crates/engine/src/engine/control/cluster_version.rs",
-        replace: "(*releases.iter().min()?, ",
-        with: "(*releases.iter().max()?, ",
+        replace: "let lowest = *releases.iter().min()?;",
+        with: "let lowest = *releases.iter().max()?;",
     },
     Mutant {
         name: "entries in the newer format are resent after a downgrade",
@@ -455,7 +455,7 @@ pub const FOLLOWING: &[Mutant] = &[
         name: "a standby keeps the TTL of a lease that was granted again",
         rule: "follow",
         file: "crates/engine/src/engine/coordinator/import.rs",
-        replace: "it.ttl_s != ttl_s",
-        with: "it.ttl_s < 0",
+        replace: "known.ttl_s != ttl_s",
+        with: "known.ttl_s < 0",
     },
 ];

@@ -76,7 +76,7 @@ pub const CLUSTER: &[Mutant] = &[
         name: "overwritten entries are recycled before their replacements are durable",
         rule: "R15",
         file: "crates/disk/src/logs/retention.rs",
-        replace: "self.overwritten.map_or(first, |(_, oldest)| oldest.min(first))",
+        replace: "self.overwritten.map_or(first, |overwrite| overwrite.segment.min(first))",
         with: "first",
     },
     Mutant {

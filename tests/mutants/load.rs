@@ -14,9 +14,9 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "writes are not throttled while a checkpoint is built",
         rule: "load",
-        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
-        replace: "let mut limit = limit.filter(|_| is_building);",
-        with: "let mut limit = limit.filter(|_| is_building && false);",
+        file: "crates/engine/src/engine/checkpoint/throttle.rs",
+        replace: "if stage.is_building() {",
+        with: "if stage.is_building() && false {",
     },
 ];
 

@@ -9,7 +9,7 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R2",
         file: "crates/engine/src/order/watermark.rs",
         replace: "self.take(core, packed::CONTROL)",
-        with: "self.unpack(self.counter.0.fetch_add(packed::CONTROL, SeqCst))",
+        with: "self.unpack(self.counter.fetch_add(packed::CONTROL, SeqCst))",
     },
     Mutant {
         name: "a core does not catch up before an input",
@@ -57,8 +57,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "an entry without a position is a cut",
         rule: "R16",
         file: "crates/engine/src/lane/cuts.rs",
-        replace: "known.or_else(decode).map(|last| (cut, last))",
-        with: "Some((cut, decode().unwrap_or_default()))",
+        replace: "known.or_else(decode)",
+        with: "Some(decode().unwrap_or_default())",
     },
     Mutant {
         name: "an entry of an earlier epoch is a cut",
@@ -104,7 +104,7 @@ pub const OF_CLUSTER: &[Mutant] = &[
         name: "control records above the watermark survive a rollback",
         rule: "R7",
         file: "crates/engine/src/engine/dispatch/role_change.rs",
-        replace: "while core.feed.next(Position::MAX).is_some() {}",
+        replace: "core.cursor.skip_unapplied();",
         with: "",
     },
     Mutant {
@@ -146,7 +146,7 @@ pub const OF_CLUSTER: &[Mutant] = &[
         name: "a read index does not cover control records",
         rule: "R4",
         file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "position(&reply), WaitAction::Read(read)",
-        with: "reply.revision.into(), WaitAction::Read(read)",
+        replace: "confirmed, WaitAction::Read(read)",
+        with: "confirmed.revision.into(), WaitAction::Read(read)",
     },
 ];

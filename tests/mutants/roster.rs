@@ -43,7 +43,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a replacement votes immediately",
         rule: "R18",
         file: "crates/engine/src/engine/members/mod.rs",
-        replace: "joining.extend((!is_learner).then_some(new.id));",
+        replace: "joining.push(new.id);",
         with: "",
     },
     Mutant {

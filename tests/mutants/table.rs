@@ -101,7 +101,7 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R6",
         file: "crates/engine/src/engine/epoch/change.rs",
         replace: "self.opened.iter().copied().collect::<Option<Vec<u64>>>()",
-        with: "Some(self.opened.iter().map(|at| at.unwrap_or_default()).collect::<Vec<u64>>())",
+        with: "self.opened[0].map(|_| Vec::from_iter(self.opened.iter().map(|at| at.unwrap_or(0))))",
     },
     Mutant {
         name: "the epoch record ignores a lane",
@@ -177,7 +177,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a revocation does not latch the keys of its lease",
         rule: "R9",
         file: "crates/engine/src/engine/control/revocation.rs",
-        replace: "if let Round::Query = ending.round {",
+        replace: "if let Round::Query = operation.round {",
         with: "if false {",
     },
     Mutant {
@@ -267,7 +267,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the watermark is loaded after the inbox is drained",
         rule: "R11",
         file: "crates/engine/src/engine/core/mod.rs",
-        replace: "        self.turn_watermark\n",
+        replace: "        self.turn.watermark()\n",
         with: "        self.order.watermark()\n",
     },
     Mutant {
@@ -296,8 +296,8 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "a control record takes effect before the watermark reaches it",
         rule: "R13",
-        file: "crates/engine/src/engine/dispatch/control_records.rs",
-        replace: "feed.next(self.core.position())",
+        file: "crates/engine/src/engine/core/cursor.rs",
+        replace: "feed.next(self.position)",
         with: "feed.next(cored_store::types::Position::MAX)",
     },
     Mutant {
@@ -332,8 +332,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a checkpoint is taken at a position above the watermark",
         rule: "R13",
         file: "crates/engine/src/engine/checkpoint/director/mod.rs",
-        replace: "(core.position(), core.order.pins());",
-        with: "(core.position().max(core.order.counter()), core.order.pins());",
+        replace: "let at = core.position();",
+        with: "let at = core.position().max(core.order.counter());",
     },
     Mutant {
         name: "a checkpoint's cuts are those of the next revision",
@@ -434,8 +434,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a core authorizes callers while it replays its log",
         rule: "R13",
         file: "crates/engine/src/engine/mod.rs",
-        replace: "(core.is_open() || has_earlier_users())",
-        with: "(core.is_open() || has_earlier_users() || true)",
+        replace: "core.is_open() || has_earlier_users()",
+        with: "core.is_open() || has_earlier_users() || true",
     },
     Mutant {
         name: "the coordinator executes a command with an outdated permit",
@@ -449,7 +449,7 @@ pub const MUTANTS: &[Mutant] = &[
         rule: "R13",
         file: "crates/engine/src/engine/reads/all_shards.rs",
         replace: "read.began != digest_basis(core)",
-        with: "read.began.1 != digest_basis(core).1",
+        with: "read.began.map_version != digest_basis(core).map_version",
     },
     Mutant {
         name: "garbage collection runs in a range that is being moved",

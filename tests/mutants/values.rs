@@ -49,8 +49,8 @@ pub const SINGLE: &[Mutant] = &[
         name: "a checkpoint drops a segment that a rewritten block needs",
         rule: "R16",
         file: "crates/store/src/mvcc/build/merge.rs",
-        replace: "used.extend(version.stored().map(|value| value.place.segment));",
-        with: "used.extend(version.stored().filter(|_| is_moved).map(|value| value.place.segment));",
+        replace: "used.insert(stored.place.segment);",
+        with: "if is_moved { used.insert(stored.place.segment); }",
     },
 ];
 

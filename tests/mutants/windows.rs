@@ -43,8 +43,8 @@ pub const SINGLE: &[Mutant] = &[
         name: "a registration omits the writes that are applied above the watermark",
         rule: "R11",
         file: "crates/engine/src/engine/requests/shard.rs",
-        replace: "((from, 0), shard.highest())",
-        with: "((from, 0), shard.highest().min(core.order.watermark()))",
+        replace: "let through = shard.highest();",
+        with: "let through = shard.highest().min(core.order.watermark());",
     },
     Mutant {
         name: "a watcher that overflows resumes after the new watermark",
@@ -57,8 +57,8 @@ pub const SINGLE: &[Mutant] = &[
         name: "a progress request gets a response while a watcher catches up",
         rule: "R11",
         file: "crates/store/src/watch/hub/release.rs",
-        replace: "synced_at.is_some_and(|at| at <= self.w)",
-        with: "synced_at.is_none_or(|at| at <= self.w)",
+        replace: "synced_at.is_some_and(|at| at <= self.watermark)",
+        with: "synced_at.is_none_or(|at| at <= self.watermark)",
     },
     Mutant {
         name: "the part of a watcher that stays behind in a move loses its previous values",
@@ -98,8 +98,8 @@ pub const SINGLE: &[Mutant] = &[
     Mutant {
         name: "a checkpoint request joins a checkpoint that is already frozen",
         rule: "R16",
-        file: "crates/engine/src/engine/checkpoint/director/mod.rs",
-        replace: "self.next.push(origin);",
+        file: "crates/engine/src/engine/checkpoint/director/triggers.rs",
+        replace: "self.waiting_for_next.push(origin);",
         with: "self.waiting.push(origin);",
     },
     Mutant {
@@ -139,7 +139,7 @@ pub const CLUSTER: &[Mutant] = &[
             core.configured_at = Default::default();
         } else if core.configured_at > core.position() {
             let configuration = Arc::clone(&core.members.configuration);
-            for (origin, _) in self.requesters.extract_if(.., |it| it.1.is_none()) {
+            for Requester { origin, .. } in self.requesters.extract_if(.., |it| it.promoted.is_none()) {
                 let members = core.control.known_members(&configuration).members;
                 let (revision, body) = (core.revision(), ReplyBody::Members(members));
                 core.respond(origin, Ok(Reply { revision, body }), fx);
@@ -175,7 +175,7 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a late response to an earlier read index confirms later reads",
         rule: "R4",
         file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "self.read_indexes.drain(..=at)",
+        replace: "self.read_indexes.drain(..=index)",
         with: "self.read_indexes.drain(..)",
     },
     Mutant {
@@ -189,8 +189,8 @@ pub const CLUSTER: &[Mutant] = &[
         name: "a new leader executes a request that it had already forwarded",
         rule: "R7",
         file: "crates/engine/src/engine/forwarding/mod.rs",
-        replace: "!matches!(it.stage, RequestStage::Sent(_));",
-        with: "!matches!(it.stage, RequestStage::Sent(_)) || true;",
+        replace: "!matches!(waiting.stage, RequestStage::Sent(_))",
+        with: "!matches!(waiting.stage, RequestStage::Sent(_)) || true",
     },
     Mutant {
         name: "a vote in a term that is already logged is not logged",
@@ -217,8 +217,8 @@ pub const CLUSTER: &[Mutant] = &[
         name: "recovery adopts a membership that is not committed",
         rule: "R14",
         file: "crates/engine/src/replay/recovery.rs",
-        replace: "if index <= past.committed()",
-        with: "if index <= past.last_index()",
+        replace: "if index <= recovered.committed()",
+        with: "if index <= recovered.last_index()",
     },
     Mutant {
         name: "a member that declines a checkpoint acknowledges entries that may conflict",

@@ -6,25 +6,29 @@
 
 use crate::lane::ELECTION_TICKS;
 
-/// In milliseconds.
+/// The timeouts for one election timeout. Each field says what a member waits for, or until when.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// The election timeout, from which the others derive.
     pub election_ms: u64,
     /// For a client's request on a follower, a leadership transfer, and a peer's first hash. It is
-    /// five seconds plus two election timeouts, as in etcd, or the 20 round trips of a slow handover.
+    /// five seconds plus two election timeouts, as in etcd, or four election timeouts (the 20 round
+    /// trips of a slow transfer) if that is more.
     pub request_ms: u64,
-    /// For a token that another member has issued. An invalid token is rejected only after this.
+    /// For an auth token that another member has issued to arrive here. An invalid token is
+    /// rejected only after this.
     pub token_arrival_ms: u64,
     /// Until a follower asks again for a confirmed position, which takes two round trips.
     pub read_retry_ms: u64,
     /// For the responses of a replaced leader. A client of a silent leader waits this long on top
     /// of the election.
     pub old_leader_ms: u64,
-    /// Until a restarted member without a leader serves local data (R15). The others may have newer.
+    /// Until a restarted member without a leader serves local data (R15). The delay gives it
+    /// time to reach the other members, which may have newer data.
     pub serve_alone_ms: u64,
-    /// The same for its users and roles, unless a majority has exited. The others may have enabled
-    /// authentication, so this exceeds the time that the slowest connection takes to open.
+    /// Until a restarted member without a leader relies on its local users and roles. The others
+    /// may have enabled authentication, so this exceeds the time that the slowest connection takes
+    /// to open. It does not apply if so many voters have exited that no quorum is left.
     pub authorize_alone_ms: u64,
     /// A member that has been waiting this long for the leader's entries should not be elected.
     pub lag_ms: u64,
@@ -38,9 +42,9 @@ pub struct Timeouts {
     pub drain_ms: u64,
     /// Until a leader with corrupt data tries again to transfer its leadership.
     pub transfer_retry_ms: u64,
-    /// For the acknowledgements of a stop notice. A shutdown does not wait longer than five seconds.
+    /// For the peers to acknowledge this member's notice that it is shutting down. At most 5 s.
     pub stop_notice_ms: u64,
-    /// For a TCP connection, its TLS handshake, and its hellos.
+    /// For the three steps of opening a peer connection: TCP, the TLS handshake, and the hellos.
     pub connect_ms: u64,
     pub handshake_ms: u64,
     pub hello_ms: u64,

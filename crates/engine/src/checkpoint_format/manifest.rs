@@ -24,7 +24,8 @@
 //! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
 //! the key). For a key that is stored only in its block: 0xffffffff, its length (4) and crc32c (4).
 //!
-//! Each segment entry: number (4), ID (8; from version 4 on; 0 if it has none), file (8), offset (8), length (4), crc32c (4).
+//! Each segment entry: number (4), ID (8; from version 4 on; 0 if it has none), file (8), offset
+//! (8), length (4), crc32c (4).
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
@@ -56,7 +57,7 @@ pub struct Manifest {
     pub member: u64,
     /// R: the blocks contain exactly the versions up to this revision.
     pub at: Revision,
-    /// The other half of the checkpoint's [position](Manifest::position).
+    /// The number of control records up to the checkpoint's [position](Manifest::position).
     pub others: u64,
     /// The revision of the last compaction.
     pub compacted: Revision,
@@ -91,13 +92,15 @@ impl Manifest {
         Position { revision: self.at, others: self.others }
     }
 
-    /// The cluster version when the checkpoint was taken. No older release may get it.
+    /// The release whose formats the checkpoint uses: its cluster version, or this binary's release
+    /// if a downgrade had only begun. It must not be sent to a member with an older release.
     pub fn release(&self) -> Release {
         release_of(&self.control)
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        // With many leases, the control state is too large to be copied when the buffer grows.
+        // Reserve a generous estimate, because growing the buffer would copy the control state,
+        // which is large with many leases.
         let entries = self.cuts.len() + self.contents.blocks.len() + self.contents.segments.len();
         let mut out =
             Vec::with_capacity(HEAD_BYTES + 256 + self.control.len() + entries * 2 * BLOCK_BYTES);
@@ -124,10 +127,9 @@ impl Manifest {
         out.put_u64_le(self.others);
         if format != Format::Inline {
             out.put_u32_le(count(self.contents.segments.len()));
-            self.contents
-                .segments
-                .iter()
-                .for_each(|segment| put_segment(&mut out, segment, format));
+            for segment in &self.contents.segments {
+                put_segment(&mut out, segment, format);
+            }
         }
         let bytes = out.len() as u64;
         out[BYTES_AT..BYTES_AT + 8].copy_from_slice(&bytes.to_le_bytes());
@@ -145,7 +147,9 @@ impl Manifest {
             return Err(ManifestError::Corrupt("it is truncated"));
         }
         let mut head = coding::Reader::new(&bytes[CRC_AT..HEAD_BYTES]);
-        let (crc, version, len) = (head.u32()?, head.u32()?, head.u64()?);
+        let crc = head.u32()?;
+        let version = head.u32()?;
+        let len = head.u64()?;
         if crc32c::crc32c(&bytes[COVERED_FROM..]) != crc {
             let is_truncated = len > bytes.len() as u64;
             let why = if is_truncated { "it is truncated" } else { "its checksum is wrong" };
@@ -172,14 +176,15 @@ impl Manifest {
             cuts: reader.many(16, |r| Ok(Cut { index: r.u64()?, term: r.u64()? }))?,
             control: Bytes::copy_from_slice(reader.string()?),
             contents: Contents {
-                blocks: reader.many(BLOCK_BYTES, |it| block(it, format))?,
+                blocks: reader.many(BLOCK_BYTES, |reader| read_block(reader, format))?,
                 segments: Vec::new(),
                 format,
             },
             others: if version > 1 { reader.u64()? } else { 0 },
         };
         if format != Format::Inline {
-            manifest.contents.segments = reader.many(SEGMENT_BYTES, |it| segment(it, format))?;
+            manifest.contents.segments =
+                reader.many(SEGMENT_BYTES, |reader| read_segment(reader, format))?;
         }
         reader.end()?;
         Ok(manifest)
@@ -198,14 +203,14 @@ pub(crate) fn release_of(control: &[u8]) -> Release {
 /// The last cluster version in these redo records.
 pub fn last_version(records: &[u8]) -> Option<ClusterVersion> {
     let mut reader = Reader::new(records);
-    let records = std::iter::from_fn(|| reader.record().ok()?);
-    let versions = records.filter_map(|record| match record {
-        RecordRef::Other(Record::Control { control: Control::Version(version), .. }) => {
-            Some(version)
+    let mut last = None;
+    while let Ok(Some(record)) = reader.record() {
+        if let RecordRef::Other(Record::Control { control: Control::Version(version), .. }) = record
+        {
+            last = Some(version);
         }
-        _ => None,
-    });
-    versions.last()
+    }
+    last
 }
 
 fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef, format: Format) {
@@ -219,7 +224,10 @@ fn put_segment(out: &mut Vec<u8>, segment: &SegmentRef, format: Format) {
     out.put_u32_le(segment.crc);
 }
 
-fn segment(reader: &mut coding::Reader<'_>, format: Format) -> Result<SegmentRef, DecodeError> {
+fn read_segment(
+    reader: &mut coding::Reader<'_>,
+    format: Format,
+) -> Result<SegmentRef, DecodeError> {
     Ok(SegmentRef {
         number: reader.u32()?,
         id: if format == Format::Current { SegmentId::decode(reader.u64()?) } else { None },
@@ -249,13 +257,15 @@ fn put_block(out: &mut Vec<u8>, block: &BlockRef, format: Format) {
     }
     match block.long_key {
         Some(LongKey { len, crc }) => {
-            [LONG_KEY, len, crc].iter().for_each(|it| out.put_u32_le(*it))
+            out.put_u32_le(LONG_KEY);
+            out.put_u32_le(len);
+            out.put_u32_le(crc);
         }
         None => put_string(out, &block.first_key),
     }
 }
 
-fn block(reader: &mut coding::Reader<'_>, format: Format) -> Result<BlockRef, DecodeError> {
+fn read_block(reader: &mut coding::Reader<'_>, format: Format) -> Result<BlockRef, DecodeError> {
     let mut block = BlockRef {
         file: reader.u64()?,
         offset: reader.u64()?,

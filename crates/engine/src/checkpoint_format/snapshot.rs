@@ -49,11 +49,13 @@ impl Snapshot {
         let manifest_bytes = manifest.encode().len() as u64;
         let mut at = (HEAD_BYTES as u64 + manifest_bytes).next_multiple_of(ALIGN_BYTES);
         for block in &mut manifest.contents.blocks {
-            (block.file, block.offset) = (0, at);
+            block.file = 0;
+            block.offset = at;
             at = (at + u64::from(block.len)).next_multiple_of(ALIGN_BYTES);
         }
         for segment in &mut manifest.contents.segments {
-            (segment.file, segment.offset) = (0, at);
+            segment.file = 0;
+            segment.offset = at;
             at = (at + u64::from(segment.len)).next_multiple_of(ALIGN_BYTES);
         }
         Snapshot { manifest, bytes: at }
@@ -82,17 +84,16 @@ impl Snapshot {
 
     /// Returns the manifest's offset and length, given the first [`HEAD`] bytes.
     pub fn manifest_bytes(head: &[u8]) -> Result<(usize, usize), ManifestError> {
-        let (at, len, _) = read_head(head)?;
-        Ok((at, len))
+        Ok((HEAD_BYTES, read_head(head)?.manifest_bytes))
     }
 
     /// Decodes the start of a stream. `bytes` must include the whole manifest.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot, ManifestError> {
-        let (at, len, total) = read_head(bytes)?;
-        let end = at.checked_add(len).filter(|end| *end <= bytes.len());
-        let end = end.ok_or(ManifestError::Corrupt("it is truncated"))?;
-        let manifest = Manifest::decode(&bytes[at..end])?;
-        let snapshot = Snapshot { manifest, bytes: total };
+        let head = read_head(bytes)?;
+        let Some(manifest) = bytes[HEAD_BYTES..].get(..head.manifest_bytes) else {
+            return Err(ManifestError::Corrupt("it is truncated"));
+        };
+        let snapshot = Snapshot { manifest: Manifest::decode(manifest)?, bytes: head.stream_bytes };
         if Snapshot::of(&snapshot.manifest) != snapshot {
             return Err(ManifestError::Corrupt("its blocks have wrong offsets"));
         }
@@ -100,19 +101,26 @@ impl Snapshot {
     }
 }
 
-fn read_head(bytes: &[u8]) -> Result<(usize, usize, u64), ManifestError> {
+/// The lengths in a stream's 4,096-byte header.
+struct Head {
+    manifest_bytes: usize,
+    stream_bytes: u64,
+}
+
+fn read_head(bytes: &[u8]) -> Result<Head, ManifestError> {
     if !Snapshot::has_magic(bytes) {
         return Err(ManifestError::Foreign);
     }
     let head = bytes.get(..HEAD_BYTES).ok_or(ManifestError::Corrupt("it is truncated"))?;
     let mut reader = Reader::new(&head[8..32]);
-    let (crc, version) = (reader.u32()?, reader.u32()?);
+    let crc = reader.u32()?;
+    let version = reader.u32()?;
     if crc32c::crc32c(&head[12..]) != crc {
         return Err(ManifestError::Corrupt("its checksum is wrong"));
     }
     if version > VERSION {
         return Err(ManifestError::Newer { found: version });
     }
-    let len = usize::try_from(reader.u64()?).map_err(|_| reader.malformed())?;
-    Ok((HEAD_BYTES, len, reader.u64()?))
+    let manifest_bytes = usize::try_from(reader.u64()?).map_err(|_| reader.malformed())?;
+    Ok(Head { manifest_bytes, stream_bytes: reader.u64()? })
 }

@@ -108,8 +108,8 @@ fields! {
     }
 }
 
-/// A request's allowance travels in these bits of its number, which no counter reaches. Release 0.4
-/// does not enforce it, but returns it with the reply.
+/// The lowest bit of the allowance in an encoded request number. Request numbers never grow that
+/// large. Release 0.4 does not enforce the allowance, but returns those bits with the reply.
 const ALLOWANCE_SHIFT: u32 = 55;
 
 impl Field for RequestId {
@@ -126,6 +126,7 @@ impl Field for RequestId {
     }
 }
 
+/// Encodes a request's result: 0 followed by the reply, or else the error, whose tag is never 0.
 mod outcome {
     use super::{DecodeError, Error, Field, Reader, Reply, Tagged};
 
@@ -159,8 +160,9 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     {
         return;
     }
-    // Only here is the release known: a downgrade can begin while the message is queued. The older
-    // leader then at least rejects writes when no quorum has room.
+    // Messages that `release` does not know are replaced by older ones, or dropped. The sender cannot
+    // do that, because a downgrade can begin while the message is queued. With `Disk` in place of
+    // `Space`, an older leader still rejects writes when no quorum has room.
     if let PeerMessage::Space { is_disk_full, is_memory_full, .. } = *message
         && !release.knows(MESSAGES, message.tag())
     {
@@ -197,7 +199,7 @@ pub fn decode<E: From<DecodeError>>(
 ) -> Result<(), E> {
     let mut reader = Reader::new(frame);
     while !reader.is_at_end() {
-        visit(match PeerMessage::get(&mut reader)? {
+        let message = match PeerMessage::get(&mut reader)? {
             PeerMessage::Raft(lane, message) => {
                 PeerMessage::Raft(lane, RaftMessage { from, to, ..message })
             }
@@ -205,7 +207,8 @@ pub fn decode<E: From<DecodeError>>(
                 return Err(reader.malformed().into());
             }
             message => message,
-        })?;
+        };
+        visit(message)?;
     }
     Ok(())
 }

@@ -46,16 +46,25 @@ pub(super) fn put(message: &RaftMessage, out: &mut Vec<u8>) {
         message.deprecated_priority,
         message.priority as u64,
     ];
-    let bits = numbers.iter().enumerate().map(|(bit, n)| u64::from(*n != 0) << bit);
-    let others = [
-        (REJECT, message.reject),
-        (CONTEXT, !message.context.is_empty()),
-        (ENTRIES, !message.entries.is_empty()),
-    ];
-    let others = others.iter().map(|(bit, is_there)| if *is_there { *bit } else { 0 });
-    let mask = bits.chain(others).sum::<u64>();
+    let mut mask = 0;
+    for (bit, value) in numbers.iter().enumerate() {
+        mask |= u64::from(*value != 0) << bit;
+    }
+    if message.reject {
+        mask |= REJECT;
+    }
+    if !message.context.is_empty() {
+        mask |= CONTEXT;
+    }
+    if !message.entries.is_empty() {
+        mask |= ENTRIES;
+    }
     number(out, mask);
-    numbers.iter().filter(|n| **n != 0).for_each(|n| number(out, *n));
+    for &value in &numbers {
+        if value != 0 {
+            number(out, value);
+        }
+    }
     if mask & CONTEXT != 0 {
         string(out, &message.context);
     }
@@ -72,10 +81,11 @@ pub(super) fn put(message: &RaftMessage, out: &mut Vec<u8>) {
 pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, DecodeError> {
     let kind = KINDS.get(usize::from(from.byte()?)).ok_or_else(|| from.malformed())?;
     let mask = from.number()?;
+    // Reject unknown bits: `ENTRIES` is the highest one.
     if mask >= 2 * ENTRIES {
         return Err(from.malformed());
     }
-    let mut number = |bit: u32| if mask >> bit & 1 == 1 { from.number() } else { Ok(0) };
+    let mut number = |bit: u32| if mask & (1 << bit) != 0 { from.number() } else { Ok(0) };
     let mut message = RaftMessage {
         msg_type: *kind,
         term: number(0)?,

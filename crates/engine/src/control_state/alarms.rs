@@ -30,8 +30,11 @@ impl Alarms {
         if on {
             return self.0.insert((alarm, member));
         }
-        let was_full = alarm == AlarmType::Nospace as i32 && self.0.remove(&(FULL_MEMBER, member));
-        self.0.remove(&(alarm, member)) || was_full
+        let mut has_changed = self.0.remove(&(alarm, member));
+        if alarm == AlarmType::Nospace as i32 {
+            has_changed |= self.0.remove(&(FULL_MEMBER, member));
+        }
+        has_changed
     }
 
     /// The (kind, member ID) pairs as logged, including internal kinds.
@@ -50,7 +53,8 @@ impl Alarms {
 
     /// The alarms of one kind as clients see them. Kind 0 (`NONE`) selects all.
     pub fn of(&self, alarm: i32) -> impl Iterator<Item = pb::AlarmMember> {
-        let (any, no_space) = (alarm == AlarmType::None as i32, AlarmType::Nospace as i32);
+        let any = alarm == AlarmType::None as i32;
+        let no_space = AlarmType::Nospace as i32;
         let shown = move |(kind, member_id)| match kind {
             FULL_MEMBER if self.0.contains(&(no_space, member_id)) => None,
             FULL_MEMBER => Some(pb::AlarmMember { member_id, alarm: no_space }),
@@ -68,7 +72,7 @@ impl Alarms {
         self.rejection_of_write(request.cost_bytes()?)
     }
 
-    /// Likewise, for a write that can add `cost_bytes` to the store.
+    /// Like [`Alarms::rejection`], for a write that can add `cost_bytes` to the store.
     pub fn rejection_of_write(&self, cost_bytes: u64) -> Option<Error> {
         if self.is_raised(AlarmType::Corrupt) {
             Some(Error::Corrupt)

@@ -34,7 +34,8 @@ pub struct ControlState {
     pub limits: tenants::Table,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
-    /// The names and peer URLs of the members that the cluster should have. Empty if it has them.
+    /// The names and peer URLs of the members that the cluster should have. Empty once the
+    /// membership matches.
     pub roster: Vec<pb::Member>,
     pub standby: Standby,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
@@ -100,10 +101,16 @@ impl ControlState {
         match control {
             Control::Grant { lease, ttl_s } => self.leases.grant(*lease, *ttl_s),
             Control::Remaining(leases) => {
-                leases.iter().for_each(|(lease, left_s)| self.leases.set_left(*lease, *left_s));
+                for (lease, left_s) in leases {
+                    self.leases.set_left(*lease, *left_s);
+                }
             }
-            Control::Revoke(leases) => leases.iter().for_each(|it| _ = self.leases.revoke(*it)),
-            // The checkpoint may already include a later one; see `CheckpointBuild::compact`.
+            Control::Revoke(leases) => {
+                for lease in leases {
+                    self.leases.revoke(*lease);
+                }
+            }
+            // The checkpoint may already include a later compaction; see `CheckpointBuild::compact`.
             Control::Compact(at) => self.compacted = self.compacted.max(*at),
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
@@ -121,7 +128,7 @@ impl ControlState {
             Control::Roster(roster) if self.version.release.has_roster() => {
                 self.roster.clone_from(roster);
             }
-            // A downgrade has overtaken it. Checkpoints in the older format cannot hold a roster.
+            // Ignore a roster logged after a downgrade: the older checkpoint format cannot hold it.
             Control::Roster(_) => {}
             Control::Version(version) => {
                 self.version = *version;
@@ -142,7 +149,8 @@ impl ControlState {
     /// Returns the control records that rebuild this state. Those of the leases are produced one
     /// at a time, because a list of them would take more memory than the leases do.
     pub fn controls(&self) -> impl Iterator<Item = Control> {
-        let (version, ranges) = (self.map.version(), self.map.starts().to_vec());
+        let version = self.map.version();
+        let ranges = self.map.starts().to_vec();
         let left = self.leases.iter().filter(|(_, logged)| logged.left_s > 0);
         let left = left.map(|(lease, logged)| (lease, logged.left_s)).collect();
         let grants = self.leases.iter().map(|(lease, logged)| (lease, logged.ttl_s));
@@ -157,8 +165,10 @@ impl ControlState {
 
     fn controls_after_leases(&self) -> Vec<Control> {
         let mut controls = Vec::new();
-        controls
-            .extend(Some(self.limits.limits()).filter(|it| !it.is_empty()).map(Control::Limits));
+        let limits = self.limits.limits();
+        if !limits.is_empty() {
+            controls.push(Control::Limits(limits));
+        }
         let raised = |(alarm, member)| Control::Alarm { member, alarm, on: true };
         controls.extend(self.alarms.logged().map(raised));
         controls.extend(self.published.values().cloned().map(Control::Member));
@@ -169,7 +179,7 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
-        // It must follow the version that allows it.
+        // The roster comes after the version, because `change` ignores it under an older version.
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }

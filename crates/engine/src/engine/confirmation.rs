@@ -18,8 +18,11 @@ use cored_store::types::CoreId;
 use crate::engine::message::confirmation::Message;
 use crate::engine::{core::Core, turn::Effects};
 
+/// Invariant: a request never joins the round in flight, because the quorum may have responded to
+/// that round before the request arrived.
 #[derive(Default)]
 pub struct ConfirmationRounds {
+    /// The number of the latest round.
     number: u64,
     /// The cores waiting for the current round and for the next, each with the sequence number that
     /// it needs confirmed.

@@ -1,4 +1,4 @@
-//! What the engine knows about the state of its member, for the member's conditions.
+//! The engine's view of its member's health, from which the member's conditions are derived.
 
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
@@ -14,20 +14,21 @@ pub struct Health {
     pub id: u64,
     pub members: Vec<pb::Member>,
     pub voters: Vec<u64>,
-    /// Empty unless the membership has yet to reach it.
+    /// The members that the cluster should have. Empty once the membership matches them.
     pub roster: Vec<RosterEntry>,
     pub leader: Option<u64>,
-    /// `None` if there has been no leader since startup.
+    /// Why the last leader was lost, or `None` if there has been no leader since startup.
     pub why_leader_lost: Option<&'static str>,
     /// Whether the core has the data to serve clients.
     pub is_open: bool,
-    /// The watermark while it should advance: on the leader for its writes, and on any member for the
-    /// start of an epoch.
+    /// The current watermark if it is expected to advance, because this leader has unfinished
+    /// records or an epoch is pending. Otherwise `None`, so that an idle member does not look
+    /// stalled.
     pub awaited_watermark: Option<Position>,
     /// Whether lane 0 has a later term than the last epoch that this member has applied (R6).
     pub is_epoch_pending: bool,
     pub election_ms: u64,
-    /// As logged, including internal kinds.
+    /// The active alarms as they were logged, including internal kinds.
     pub alarms: Vec<pb::AlarmMember>,
     pub is_disk_full: bool,
     /// Why the memory is full, if it is.
@@ -36,7 +37,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// A member's name, or its ID if that is unknown.
+    /// A member's name, or its ID if the name is unknown.
     pub fn name(&self, id: u64) -> String {
         match self.members.iter().find(|member| member.id == id && !member.name.is_empty()) {
             Some(member) => member.name.clone(),
@@ -46,13 +47,14 @@ impl Health {
 }
 
 impl Engine {
-    /// `None` except on lane 0's core. Takes time in the number of members and alarms.
+    /// `None` except on lane 0's core. O(members + alarms).
     pub fn health(&self) -> Option<Health> {
         let coordinator = self.coordinator.as_ref()?;
         let core = &self.core;
         let watermark = core.order.position();
         let is_epoch_pending = core.is_open() && core.term() > core.control.epoch.number;
-        let is_awaited = is_epoch_pending || core.is_leading() && core.order.counter() > watermark;
+        let is_awaited =
+            is_epoch_pending || (core.is_leading() && core.order.counter() > watermark);
         let alarms = core.control.alarms.logged();
         Some(Health {
             id: core.members.id,
@@ -68,10 +70,11 @@ impl Engine {
             alarms: alarms.map(|(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect(),
             is_disk_full: coordinator.own.space.is_disk_full,
             full_memory: coordinator.checkpoint.full_memory(),
-            corruption: coordinator
-                .checkpoint
-                .fault()
-                .filter(|_| coordinator.corruption.is_corrupt),
+            corruption: if coordinator.corruption.is_corrupt {
+                coordinator.checkpoint.fault()
+            } else {
+                None
+            },
         })
     }
 }

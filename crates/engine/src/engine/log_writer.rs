@@ -12,10 +12,17 @@ use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
 
 /// How long a log must be idle before the commit indexes get a write of their own. A cluster with a
-/// few writes per second thus needs none. It is less than the time after which the log writes a
-/// seal, so that only one seal follows.
+/// few writes per second thus needs none. The delay is shorter than the idle time after which the
+/// WAL writes a seal (see `docs/storage.md`), so that one seal covers both the entries and the
+/// commit indexes.
 const COMMIT_DELAY_MS: u64 = 800;
 
+/// Tracks which of this core's records are durable, and what waits for those that are not.
+///
+/// Invariants:
+/// - `unpersisted` holds consecutive turns, the last of which is `turn`.
+/// - `waiting_bytes` is the sum of their `entry_bytes`.
+/// - A ready is acknowledged only once its records and all earlier ones are durable.
 #[derive(Default)]
 pub struct LogWriter {
     /// The number of the last turn that logged records.
@@ -23,14 +30,15 @@ pub struct LogWriter {
     unpersisted: VecDeque<UnpersistedTurn>,
     /// The total size of the entries in `unpersisted`.
     waiting_bytes: usize,
+    /// When the last write completed.
     persisted_ms: u64,
     /// The latest membership version that this log records as committed.
     members_version: u64,
-    /// That record is durable once this turn is.
+    /// The turn that logged the commit of `members_version`.
     members_turn: u64,
     /// All lanes' terms and votes are durable once this turn is.
     hard_state_turn: u64,
-    /// As of the last Raft tick; see [`LogWriter::is_stalled`].
+    /// Whether the disk was stalled at the last Raft tick; see [`LogWriter::is_stalled`].
     was_stalled: bool,
     comparison: DiskComparison,
     /// Whether a commit index has advanced since [`LogWriter::tick`] last logged them.
@@ -45,7 +53,7 @@ struct UnpersistedTurn {
     entry_bytes: usize,
     /// The Raft readies to acknowledge once the records are durable, as (lane index, ready number).
     readies: Vec<(usize, u64)>,
-    /// Peer messages that must wait until then.
+    /// Peer messages that must wait until then, each with its receiver's member ID.
     messages: Vec<(u64, PeerMessage)>,
 }
 
@@ -82,6 +90,7 @@ impl LogWriter {
             }
             fx.peers.extend(durable.messages);
         }
+        debug_assert!(!self.is_idle() || self.waiting_bytes == 0, "an idle log has a backlog");
     }
 
     /// Whether this follower drops the entries in `message` because its disk backlog is too large.
@@ -94,9 +103,13 @@ impl LogWriter {
         if fx.turn.is_none() {
             self.turn += 1;
             fx.turn = Some(self.turn);
-            let (turn, readies, messages) = (self.turn, Vec::new(), Vec::new());
-            let next = UnpersistedTurn { turn, since_ms, entry_bytes: 0, readies, messages };
-            self.unpersisted.push_back(next);
+            self.unpersisted.push_back(UnpersistedTurn {
+                turn: self.turn,
+                since_ms,
+                entry_bytes: 0,
+                readies: Vec::new(),
+                messages: Vec::new(),
+            });
         }
     }
 
@@ -104,12 +117,13 @@ impl LogWriter {
     /// committed this membership version.
     pub fn log_members(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
         self.log_commits(core, fx);
-        (self.members_version, self.members_turn) = (version, self.turn);
+        self.members_version = version;
+        self.members_turn = self.turn;
     }
 
     /// The latest membership version that this log records as committed, if that is durable.
     pub fn durable_members_version(&self) -> Option<u64> {
-        self.is_durable(self.members_turn).then_some(self.members_version)
+        if self.is_durable(self.members_turn) { Some(self.members_version) } else { None }
     }
 
     fn is_durable(&self, turn: u64) -> bool {
@@ -143,7 +157,8 @@ impl LogWriter {
         let has_paused = self.is_idle() && core.now_ms() >= self.persisted_ms + COMMIT_DELAY_MS;
         if core.members.is_alone {
             self.has_new_commits = false;
-        } else if has_paused && std::mem::take(&mut self.has_new_commits) {
+        } else if has_paused && self.has_new_commits {
+            self.has_new_commits = false;
             self.log_commits(core, fx);
         }
     }
@@ -155,7 +170,8 @@ impl LogWriter {
 
     /// Logs the final commit indexes at shutdown, once this core has finished its work.
     pub fn end(&mut self, core: &mut Core, fx: &mut Effects) {
-        if !std::mem::replace(&mut self.has_ended, true) {
+        if !self.has_ended {
+            self.has_ended = true;
             if !core.members.is_alone {
                 self.log_commits(core, fx);
             }
@@ -202,9 +218,9 @@ impl LogWriter {
         let mut out = Output::default();
         group.drain(&mut out);
         let kept = group.evicted_index();
-        let behind =
-            out.behind.drain(..).map(|to| (to, PeerMessage::NeedsCheckpoint { lane, kept }));
-        fx.peers.extend(behind);
+        for to in out.behind.drain(..) {
+            fx.peers.push((to, PeerMessage::NeedsCheckpoint { lane, kept }));
+        }
         let ready = out.ready?;
         // A ready without records must still wait until earlier readies are durable, because
         // raft-rs treats its acknowledgement as covering them too.
@@ -217,16 +233,19 @@ impl LogWriter {
         } else {
             if let Some(last) = out.stored.last() {
                 self.assign_turn_number(now_ms, fx);
-                if let Some(index) = last.entry_index().filter(|_| group.is_leader()) {
+                if let Some(index) = last.entry_index()
+                    && group.is_leader()
+                {
                     self.comparison.logged(lane_index, index, self.turn, now_ms);
                 }
             }
             if out.stored.iter().any(|stored| stored.entry_index().is_none()) {
                 self.hard_state_turn = self.turn;
             }
-            let early = out.after_persist.extract_if(.., |it| self.may_overtake_entries(it));
+            let early =
+                out.after_persist.extract_if(.., |message| self.may_overtake_entries(message));
             fx.peers.extend(early.map(to_peer));
-            let latest = self.unpersisted.back_mut().expect("not empty, or just added to");
+            let latest = self.unpersisted.back_mut().expect("some turn is not durable yet");
             let entry_bytes: usize = out.stored.iter().map(|stored| stored.body.len()).sum();
             latest.entry_bytes += entry_bytes;
             self.waiting_bytes += entry_bytes;
@@ -254,8 +273,8 @@ impl LogWriter {
     /// previous write, so a slow disk does not count as stalled while writes keep completing.
     pub fn is_stalled(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
         let timeout_ms = ELECTION_TICKS as u64 * raft_tick_ms;
-        let since_ms = |oldest: &UnpersistedTurn| oldest.since_ms.max(self.persisted_ms);
-        self.unpersisted.front().is_some_and(|oldest| now_ms >= since_ms(oldest) + timeout_ms)
+        let Some(oldest) = self.unpersisted.front() else { return false };
+        now_ms >= oldest.since_ms.max(self.persisted_ms) + timeout_ms
     }
 
     pub fn leave(&mut self) {

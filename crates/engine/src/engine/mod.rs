@@ -16,7 +16,7 @@
 //! ```
 //!
 //! The modules, from the lowest layer to the highest. Each may use only those listed before it
-//! (`tests/tidy.rs`). A protocol's module holds both its coordinator and its per-core side.
+//! (`tests/tidy/main.rs`). A protocol's module holds both its coordinator and its per-core side.
 //!
 //! ```text
 //! bottom      peer_message  messages between members   stats         sizes and counters
@@ -69,7 +69,7 @@ use cored_store::watch::{Counts, Hub};
 use self::core::work::WorkQueue;
 use self::core::{Core, LaneState, Membership};
 use crate::control_state::ControlState;
-use crate::lane::{ELECTION_TICKS, Group};
+use crate::lane::Group;
 use crate::order::{Order, Role};
 use crate::replay::{InitialState, Merge};
 use crate::shard::Shard;
@@ -122,9 +122,10 @@ pub struct Engine {
     log: LogWriter,
     growth: GrowthMeter,
     reports: Reports,
+    /// Approximate chunk size for range moves.
     chunk_bytes: usize,
     timers: Timers,
-    /// Limit on the entries that all lanes retain in memory for unresponsive members.
+    /// Limit on the bytes of all lanes' entries, above which none is kept for unresponsive members.
     kept_bytes_max: u64,
     /// Replaces `kept_bytes_max` while another member is copying this member's checkpoint.
     copied_bytes_max: u64,
@@ -136,12 +137,15 @@ impl Engine {
     pub fn new(setup: Setup) -> Engine {
         let settings = setup.settings;
         let InitialState { at, control, cuts, members: known, committed } = setup.start;
-        let members = known.filter(|known| known.replaces(&settings.members));
-        let members =
-            Membership::new(settings.member, Arc::new(members.unwrap_or(settings.members)));
+        let configuration = match known {
+            Some(known) if known.replaces(&settings.members) => known,
+            _ => settings.members.clone(),
+        };
+        let members = Membership::new(settings.member, Arc::new(configuration));
         let checkpoint = setup.checkpoint;
         let in_use = control.map.lanes();
-        let lanes = setup.groups.into_iter().map(|(lane, group)| {
+        let mut lanes = Vec::with_capacity(setup.groups.len());
+        for (lane, recovered) in setup.groups {
             let mut shard = Shard::new(settings.limits);
             let owned = control.map.of_lane(lane).collect();
             shard.begin(owned, checkpoint.as_ref());
@@ -149,21 +153,17 @@ impl Engine {
                 shard.load_leases();
             }
             shard.compact(control.compacted);
-            let group = Group::new(lane, members.id, &members.voters, group, &settings.limits);
-            LaneState::new(shard, group, cuts[usize::from(lane.0)], &settings.limits)
-        });
-        let lanes = lanes.collect();
+            let group = Group::new(lane, members.id, &members.voters, recovered, &settings.limits);
+            lanes.push(LaneState::new(shard, group, cuts[usize::from(lane.0)], &settings.limits));
+        }
         let merge = Merge::new(at, control.epoch.clone(), &cuts);
         let has_garbage = control.compacted > Revision::ZERO;
-        let counts = (setup.cores, setup.lanes);
-        let bounds =
-            (settings.limits, Timeouts::new(ELECTION_TICKS as u64 * settings.raft_tick_ms));
         let mut core =
-            Core::new(setup.core, counts, bounds, settings.order, members, control, lanes);
+            Core::new(setup.core, setup.cores, setup.lanes, &settings, members, control, lanes);
         core.update_tenants(&[]);
         let is_coordinator = core.is_coordinator();
         let members_version = core.members.configuration.version;
-        let coordinator = is_coordinator.then(|| {
+        let coordinator = if is_coordinator {
             let compaction = Compaction::new(setup.cores, settings.auto_compaction);
             let director = CheckpointDirector::new(
                 checkpoint,
@@ -172,8 +172,12 @@ impl Engine {
                 settings.memory,
             );
             let follower = Follower::new(merge, &committed, setup.cores);
-            Box::new(Coordinator::new(&core, compaction, director, follower, settings.priority))
-        });
+            let coordinator =
+                Coordinator::new(&core, compaction, director, follower, settings.priority);
+            Some(Box::new(coordinator))
+        } else {
+            None
+        };
         Engine {
             coordinator,
             applier: Applier::new(&mut core, committed),
@@ -201,15 +205,15 @@ impl Engine {
     /// watermark (R11).
     pub fn begin(&mut self) {
         self.core.begin_turn();
-        self.core.outgoing.begin_turn();
     }
 
-    /// Whether watch streams may move between cores. Each core limits its own watchers, but accepts
-    /// those that move there. That is safe while all of them together would fit on one.
+    /// Whether watch streams may move between cores. A core's watcher limit does not apply to those
+    /// that move there, so moves require that all cores' watchers together are within that limit.
     pub fn may_move_watchers(&self) -> bool {
         self.core.order.activity().watchers() <= self.watches.hub.config().watchers_max
     }
 
+    /// Handles one input of the current turn.
     pub fn step(&mut self, input: Input, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         self.catch_up(fx);
@@ -222,15 +226,17 @@ impl Engine {
             Input::Peer(from, message) => self.peer_message(from, message, fx),
             Input::Disconnected(member) => self.forwarding.disconnected(core, member, fx),
             Input::PeerGone(member) => self.peer_gone(member, fx),
-            Input::DirectoryId { member, directory_id } => self.coordinate(|it, core| {
-                it.members.directory_ids.insert(member, directory_id);
-                it.members.log_directory_ids(core);
+            Input::DirectoryId { member, directory_id } => self.coordinate(|coordinator, core| {
+                coordinator.members.directory_ids.insert(member, directory_id);
+                coordinator.members.log_directory_ids(core);
             }),
             Input::Application(application) => {
-                self.coordinate(|it, core| it.members.admit(core, *application));
+                self.coordinate(|coordinator, core| coordinator.members.admit(core, *application));
             }
             Input::Release { member, release } => {
-                self.coordinate(|it, _| _ = it.releases.insert(member, release));
+                self.coordinate(|coordinator, _| {
+                    coordinator.releases.insert(member, release);
+                });
             }
             Input::Persisted(turn) => self.log.persisted(core, turn, fx),
             Input::Read(id, values) => core.value_reads.read_done(id, values),
@@ -284,44 +290,16 @@ impl Engine {
         // pending.
         let is_settled =
             self.update_awaited() && self.work.is_empty() && !self.core.value_reads.has_ready();
-        let has_entries = self.coordinator.as_ref().is_some_and(|it| it.follower.has_new_entries);
+        let has_entries = self
+            .coordinator
+            .as_ref()
+            .is_some_and(|coordinator| coordinator.follower.has_new_entries);
         if !is_settled || self.has_batch() || has_entries || self.core.replies.has_drained() {
             self.core.want_turn();
         }
         if self.core.is_changing_role() && self.core.is_leading() {
-            // Do not wait for the barrier, which a stalled core can delay indefinitely.
+            // Fail the requests now: a stalled core can delay the role change indefinitely.
             self.core.replies.fail(fx);
-        }
-    }
-
-    /// Applies, proposes and commits records, until nothing is left to do or the role must change.
-    fn advance_lanes(&mut self, fx: &mut Effects) {
-        self.take_lanes(fx);
-        if self.core.follows() {
-            self.follow_lanes(fx);
-        }
-        self.continue_incremental_work(fx);
-        self.run_local(fx);
-        while !self.core.is_changing_role() {
-            self.drain_lanes(fx);
-            self.publish(fx);
-            self.catch_up(fx);
-            if let Some(coordinator) = &mut self.coordinator {
-                coordinator.rearrange_shards(&mut self.core, fx);
-                coordinator.leading.records.request_reports(&mut self.core, fx);
-            }
-            self.check_readiness(fx);
-            self.release(fx);
-            self.run_local(fx);
-            if self.has_batch() {
-                continue;
-            }
-            self.watches.send_events(&mut self.core, fx);
-            self.send_to_peers(fx);
-            let is_settled = self.update_awaited();
-            if is_settled {
-                break;
-            }
         }
     }
 
@@ -353,9 +331,9 @@ impl Engine {
     /// The users and roles by which this core may authorize callers, or `None` while they are
     /// unknown (R13). Once known, they stay known.
     ///
-    /// A core knows them once it is open. Until then, its state is that of some point in its log,
-    /// where authentication may still be disabled. A member that finds no leader continues with
-    /// the users that it had before its restart, if it has ever served and its logs prove them.
+    /// A core knows them once it is open (serves clients). Before that, its state is from some
+    /// point in its log, where authentication may still be disabled. A member without a leader uses
+    /// the users from before its restart, if it has ever served and its logs prove them committed.
     #[inline]
     pub fn auth(&self) -> Option<&Arc<auth::Store>> {
         let core = &self.core;
@@ -364,10 +342,10 @@ impl Engine {
                 && self.applier.recovered.is_auth_proven
                 && core.control.published.contains_key(&core.members.id)
         };
-        (core.is_open() || has_earlier_users()).then_some(&core.control.auth)
+        if core.is_open() || has_earlier_users() { Some(&core.control.auth) } else { None }
     }
 
-    /// Whether this core is open, and the voters that have not `exited` are no quorum.
+    /// Whether this core serves clients, but the voters that have not `exited` are not a quorum.
     pub fn has_outlived_quorum(&self, exited: &BTreeSet<u64>) -> bool {
         self.core.is_open() && !self.core.members.has_quorum_without(exited)
     }
@@ -402,12 +380,12 @@ impl Engine {
         &self.core.timeouts
     }
 
-    /// The revision state shared by all cores of this member.
+    /// The position counter, watermark and other state shared by all cores of this member.
     pub fn order(&self) -> &Order {
         &self.core.order
     }
 
-    /// The revision of this core's latest unacknowledged write.
+    /// The highest revision that a reply on this core is waiting for the watermark to reach.
     pub fn latest_write(&self) -> Option<Revision> {
         self.core.waiting.latest_reply().map(|at| at.revision)
     }
@@ -434,7 +412,7 @@ impl Engine {
             && self.work.is_empty()
             && self.core.value_reads.is_empty()
             && self.forwarding.can_exit(&self.core)
-            && self.coordinator.as_ref().is_none_or(|it| it.is_quiet(&self.core))
+            && self.coordinator.as_ref().is_none_or(|coordinator| coordinator.is_quiet(&self.core))
     }
 
     /// Forces a step-down in one of this core's lanes. For the simulation.
@@ -470,16 +448,7 @@ impl Engine {
 
     /// Asserts this core's invariants between turns. For the simulation.
     pub fn check(&self) {
-        let core = &self.core;
-        let watermark = core.order.position();
-        for state in core.lanes.iter() {
-            state.proposals.check(watermark);
-            state.shard.store().check_tallies();
-            let is_quiet = state.proposals.bound().is_none();
-            assert!(core.is_leading() || is_quiet, "only a leader takes positions");
-        }
-        core.waiting.check();
-        assert!(core.has_sent_all());
+        self.core.check();
     }
 
     /// Calls `act` with the coordinator. Panics unless this is lane 0's core.
@@ -490,6 +459,37 @@ impl Engine {
 
     fn has_batch(&self) -> bool {
         self.core.lanes.active().any(|state| state.proposals.has_batch())
+    }
+
+    /// Applies, proposes and commits records, until nothing is left to do or the role must change.
+    fn advance_lanes(&mut self, fx: &mut Effects) {
+        self.take_lanes(fx);
+        if self.core.follows() {
+            self.follow_lanes(fx);
+        }
+        self.continue_incremental_work(fx);
+        self.run_local(fx);
+        while !self.core.is_changing_role() {
+            self.drain_lanes(fx);
+            self.publish(fx);
+            self.catch_up(fx);
+            if let Some(coordinator) = &mut self.coordinator {
+                coordinator.rearrange_shards(&mut self.core, fx);
+                coordinator.leading.records.request_reports(&mut self.core, fx);
+            }
+            self.check_readiness(fx);
+            self.release(fx);
+            self.run_local(fx);
+            if self.has_batch() {
+                continue;
+            }
+            self.watches.send_events(&mut self.core, fx);
+            self.send_to_peers(fx);
+            let is_settled = self.update_awaited();
+            if is_settled {
+                break;
+            }
+        }
     }
 
     /// Proposes each active lane's batch and processes the output of its Raft group.
@@ -512,9 +512,15 @@ impl Engine {
     /// for it.
     fn publish(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        core.lanes.active_mut().for_each(|state| state.proposals.retire());
+        for state in core.lanes.active_mut() {
+            state.proposals.retire();
+        }
         let bound = core.lanes.active().filter_map(|state| state.proposals.bound()).min();
-        if core.is_leading() && core.order.hold(core.id, bound) {
+        if !core.is_leading() {
+            return;
+        }
+        let has_advanced = core.order.hold(core.id, bound);
+        if has_advanced {
             core.wake_waiting(fx);
         }
     }
@@ -562,7 +568,7 @@ impl Engine {
     }
 
     fn stop(&mut self, fx: &mut Effects) {
-        self.core.stop();
+        self.core.lifecycle.stop();
         self.backpressure.limit(&mut self.core, None);
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.stop(&mut self.core);
@@ -571,36 +577,36 @@ impl Engine {
     }
 
     pub fn stats(&self) -> CoreStats {
-        let coordinator = self.coordinator.as_deref();
-        let empty_bytes = coordinator.map_or(0, |_| EMPTY_BYTES);
-        let garbage_bytes = coordinator.map_or(0, |it| it.checkpoint.garbage_bytes());
         let mut stats = CoreStats {
-            bytes: empty_bytes + garbage_bytes as usize,
-            bytes_in_use: empty_bytes as i64,
             compacted: self.core.control.compacted,
             collected: self.garbage.collected,
-            leases_expired: coordinator.map_or(0, |it| it.leases.ends.expired),
-            is_disk_full: coordinator.is_some_and(|it| it.own.space.is_disk_full),
-            is_corrupt: coordinator.is_some_and(|it| it.corruption.is_corrupt),
             events: self.watches.hub.sent_events(),
-            has_newer_formats: coordinator
-                .is_some_and(|it| it.checkpoint.has_newer_formats(&self.core, &it.releases)),
             decoded: self.core.decoded,
             late_heartbeats: self.timers.late_heartbeats,
             read_indexes_failed: self.forwarding.failed_read_indexes,
             read_indexes_slow: self.forwarding.slow_read_indexes,
             ..CoreStats::default()
         };
+        if let Some(coordinator) = &self.coordinator {
+            stats.bytes = EMPTY_BYTES + coordinator.checkpoint.garbage_bytes() as usize;
+            stats.bytes_in_use = EMPTY_BYTES as i64;
+            stats.leases_expired = coordinator.leases.ends.expired;
+            stats.is_disk_full = coordinator.own.space.is_disk_full;
+            stats.is_corrupt = coordinator.corruption.is_corrupt;
+            stats.has_newer_formats =
+                coordinator.checkpoint.has_newer_formats(&self.core, &coordinator.releases);
+        }
         for state in self.core.lanes.iter() {
-            stats.keys += state.shard.store().keys();
-            let (hits, misses) = state.shard.store().cache_lookups();
+            let store = state.shard.store();
+            stats.keys += store.keys();
+            let (hits, misses) = store.cache_lookups();
             stats.cache_hits += hits;
             stats.cache_misses += misses;
-            stats.put_bytes += state.shard.store().put_bytes();
-            stats.allocated_bytes += state.shard.store().bytes();
-            stats.recovery_bytes += state.shard.store().recovery_bytes();
-            stats.bytes += state.shard.store().logical_bytes();
-            stats.bytes_in_use += state.shard.store().bytes_in_use();
+            stats.put_bytes += store.put_bytes();
+            stats.allocated_bytes += store.bytes();
+            stats.recovery_bytes += store.recovery_bytes();
+            stats.bytes += store.logical_bytes();
+            stats.bytes_in_use += store.bytes_in_use();
             stats.raft_index += state.group.last_index();
             stats.raft_applied += state.group.commit_index();
         }
@@ -608,7 +614,7 @@ impl Engine {
     }
 
     /// Whether this cluster is a standby, according to this core's control state.
-    pub fn follows(&self) -> bool {
+    pub fn is_standby(&self) -> bool {
         self.core.control.standby.is_active
     }
 }

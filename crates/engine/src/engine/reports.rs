@@ -10,7 +10,8 @@ use crate::engine::turn::{Effects, LogEvent};
 /// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
 
-/// Fewer operations or requests than this hardly affect the balancer, so their report may be late.
+/// Fewer operations or requests than this hardly affect the balancer, so the load report of such a
+/// core may be late.
 const BUSY_OPERATIONS: u64 = 100;
 
 /// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
@@ -30,10 +31,11 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// Shows that this core is alive, and reports its load, if any, to the coordinator in the first
-    /// tick of each second. Returns whether this is that tick.
+    /// Tells the stall detector that this core is alive, and reports its load, if any, to the
+    /// coordinator in the first tick of each second. Returns whether this is that tick.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        // A transaction that waits for a value can block all writes, and then none reveals a stall.
+        // A core whose value reads are stuck does not count as alive. A transaction that waits for
+        // a value can block all writes, so no stalled write would reveal the faulty disk.
         if core.value_reads.take_progress() {
             core.order.activity().note_tick(core.id);
         }
@@ -42,11 +44,15 @@ impl Reports {
         }
         self.load_due_ms = (core.now_ms() + 1).next_multiple_of(REPORT_MS);
         let ranges = core.control.map.starts().len();
-        let lanes = core.lanes.iter_mut();
-        let loads: Vec<_> = lanes.filter_map(|state| state.shard.sampler().take(ranges)).collect();
+        let mut loads = Vec::new();
+        for state in &mut core.lanes {
+            if let Some(load) = state.shard.sampler().take(ranges) {
+                loads.push(load);
+            }
+        }
         let requests = std::mem::take(&mut self.requests);
         let busy_us = std::mem::take(&mut self.busy_us);
-        // Moving keys would not relieve a core that has neither.
+        // Moving keys would not relieve a core that has neither requests nor operations on keys.
         if requests > 0 || !loads.is_empty() {
             core.send(CoreId(0), moves::Message::Load { requests, busy_us, loads }, fx);
         }
@@ -93,27 +99,38 @@ impl LeaderEvents {
     /// Logs what has changed in lane 0 since the last call.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         let group = &core.lanes[0].group;
-        let (leader, term, campaigning) = (group.leader(), group.term(), group.campaign_term());
-        let known = core.take_step_down_reason();
+        let leader = group.leader();
+        let term = group.term();
+        let campaigning = group.campaign_term();
+        let known_reason = core.take_step_down_reason();
         if leader != self.leader || (leader.is_some() && term != self.term) {
             if let Some(lost) = self.leader {
-                let reason = known.unwrap_or(match (lost == core.members.id, term > self.term) {
-                    (true, false) => "it has not heard from a majority for an election timeout",
-                    (false, false) => "it has sent nothing for an election timeout",
-                    (false, true) if campaigning.is_some() => {
-                        "it has asked this member to take over"
-                    }
-                    (_, true) => "another member has started an election",
-                });
+                let is_new_term = term > self.term;
+                let was_leader = lost == core.members.id;
+                let reason = if let Some(reason) = known_reason {
+                    reason
+                } else if is_new_term && !was_leader && campaigning.is_some() {
+                    "it has asked this member to take over"
+                } else if is_new_term {
+                    "another member has started an election"
+                } else if was_leader {
+                    "it has not heard from a majority for an election timeout"
+                } else {
+                    "it has sent nothing for an election timeout"
+                };
                 fx.log_events.push(LogEvent::LeaderLost { leader: core.named(lost), reason });
                 self.why_lost = Some(reason);
             }
             if let Some(leader) = leader {
                 fx.log_events.push(LogEvent::Leads { leader: core.named(leader), term });
             }
-            (self.leader, self.term, self.campaigning) = (leader, term, false);
+            self.leader = leader;
+            self.term = term;
+            self.campaigning = false;
         }
-        if let Some(term) = campaigning.filter(|_| !self.campaigning) {
+        if !self.campaigning
+            && let Some(term) = campaigning
+        {
             self.campaigning = true;
             fx.log_events.push(LogEvent::Election { term, why_lost: self.why_lost });
         }

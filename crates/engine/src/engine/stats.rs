@@ -32,7 +32,7 @@ pub struct CoreStats {
     pub raft_index: u64,
     /// The Raft commit index, summed over the lanes.
     pub raft_applied: u64,
-    /// Set only on lane 0's core.
+    /// Whether this member's disk is full. Set only on lane 0's core.
     pub is_disk_full: bool,
     /// Whether the checkpoint has lost a value. Set only on lane 0's core.
     pub is_corrupt: bool,

@@ -21,18 +21,24 @@ use crate::engine::{
 /// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
 
-/// The events that wait for the watermark may amount to the deliveries of this many full turns.
+/// The deliveries (events × watchers) that wait for the watermark are limited to this many times
+/// `Limits::turn_deliveries`. Events with few watchers are exempt.
 const PENDING_TURNS: usize = 4;
 
 pub(super) struct Watches {
     pub(super) hub: Hub,
     /// Stream inputs that arrived before this core could serve clients.
     early: Vec<(StreamId, WatchInput)>,
-    /// For each watcher, the version of the range map when it was registered, and the cores that
-    /// owned its keys.
-    registered: BTreeMap<WatcherId, (u64, Vec<CoreId>)>,
-    /// This core's part in the member's total of watchers.
+    registered: BTreeMap<WatcherId, Registration>,
+    /// The hub's `watchers_weight`, as last added to the total of all cores.
     published_weight: usize,
+}
+
+/// Where a watcher was registered.
+struct Registration {
+    map_version: u64,
+    /// The cores that owned the watcher's keys in that version of the range map.
+    owners: Vec<CoreId>,
 }
 
 fn hub_now(core: &Core, watermark: Revision) -> Now {
@@ -44,6 +50,8 @@ impl Watches {
         Watches { hub, early: Vec::new(), registered: BTreeMap::new(), published_weight: 0 }
     }
 
+    /// Passes the shards' events to the hub. If too many deliveries are queued, an event with many
+    /// watchers is replaced by a placeholder, which makes them read its revision from the history.
     pub(super) fn matched(&mut self, core: &Core, mut events: Vec<MatchedEvent>) {
         let queued = self.hub.pending_deliveries() / PENDING_TURNS;
         for MatchedEvent { event, watchers } in &mut events {
@@ -52,11 +60,14 @@ impl Watches {
                 *event = Event::overflow(event.revision);
             }
         }
-        // These watchers will read the history, although they have not fallen behind.
-        let partial =
-            events.iter().filter(|it| it.event.is_placeholder() || it.event.lacks_previous);
-        let pins = partial.filter_map(|it| core.order.pins().pin(it.event.revision.prev()));
-        pins.for_each(|pin| self.hub.pin(pin));
+        // Watchers read an incomplete event from the history. They have not fallen behind, so a pin
+        // protects them from compaction.
+        for MatchedEvent { event, .. } in &events {
+            let is_incomplete = event.is_placeholder() || event.lacks_previous;
+            if is_incomplete && let Some(pin) = core.order.pins().pin(event.revision.prev()) {
+                self.hub.pin(pin);
+            }
+        }
         self.hub.matched(events);
     }
 
@@ -81,7 +92,8 @@ impl Watches {
             _ => None,
         };
         if let Some(Principal { user, .. }) = principal {
-            let max = core.tenants.get(user.as_bytes()).and_then(|it| it.max(Kind::Watchers));
+            let max =
+                core.tenants.get(user.as_bytes()).and_then(|tenant| tenant.max(Kind::Watchers));
             let meters = core.order.usage().meters.of(user.as_bytes());
             self.hub.set_quota(stream, WatcherQuota { user: user.clone(), max, meters });
         }
@@ -137,8 +149,10 @@ impl Watches {
         core.want_turn_if(self.hub.is_out_of_budget());
     }
 
+    /// Suspends the streams that are to move to another core. A pin keeps their history meanwhile.
     fn suspend(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
-        // Another core may have collected garbage up to a later watermark. The next turn has that.
+        // Another core may have collected garbage up to a later watermark. If so, retry in the next
+        // turn, which loads that watermark.
         let Some(pin) = core.order.pins().pin(core.turn_watermark()) else {
             return core.want_turn();
         };
@@ -166,7 +180,9 @@ impl Watches {
             WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),
             WatcherRead::Compacted(at) => self.hub.compacted(watcher, at, &mut actions),
             WatcherRead::Corrupt => {
-                fx.rare.extend(self.hub.stream_of(watcher).map(Effect::CorruptWatch));
+                if let Some(stream) = self.hub.stream_of(watcher) {
+                    fx.rare.push(Effect::CorruptWatch(stream));
+                }
                 self.hub.unreadable(watcher, CORRUPT, &mut actions);
             }
         }
@@ -188,7 +204,8 @@ impl Watches {
                     let mut owners: Vec<_> = lanes.map(|(_, lane)| core.core_of(lane)).collect();
                     owners.sort_unstable();
                     owners.dedup();
-                    self.registered.insert(watcher, (map.version(), owners));
+                    self.registered
+                        .insert(watcher, Registration { map_version: map.version(), owners });
                     let read = ShardRead::Register { watcher, from, previous: prev_kv, pin };
                     let result = reads.begin(core, watcher, &range, read, fx);
                     self.read_done(core, reads, result, fx);
@@ -214,7 +231,11 @@ impl Watches {
     /// any shard may have it.
     fn unregister(&mut self, core: &mut Core, watcher: WatcherId, fx: &mut Effects) {
         let owners = match self.registered.remove(&watcher) {
-            Some((version, owners)) if version == core.control.map.version() => owners,
+            Some(Registration { map_version, owners })
+                if map_version == core.control.map.version() =>
+            {
+                owners
+            }
             _ => core.all_cores().collect(),
         };
         for owner in owners {
@@ -231,11 +252,11 @@ impl Watches {
     pub(super) fn send_events(&mut self, core: &mut Core, fx: &mut Effects) {
         let mut per_core: Vec<Vec<MatchedEvent>> = Vec::new();
         for (to, matched) in core.outgoing.events.drain(..) {
-            let at = usize::from(to.0);
-            if per_core.len() <= at {
-                per_core.resize_with(at + 1, Vec::new);
+            let index = usize::from(to.0);
+            if per_core.len() <= index {
+                per_core.resize_with(index + 1, Vec::new);
             }
-            per_core[at].push(matched);
+            per_core[index].push(matched);
         }
         for (to, events) in (0..).map(CoreId).zip(per_core) {
             if events.is_empty() {

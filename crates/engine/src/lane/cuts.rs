@@ -17,8 +17,16 @@ use super::{CommittedEntry, Cut};
 #[derive(Debug)]
 pub struct Cuts {
     current: Cut,
-    /// The later committed entries that complete a position, each with its last one.
-    later: VecDeque<(Cut, Position)>,
+    /// The later committed entries that complete a position, in order. Barriers, memberships and
+    /// all parts of a large revision but the last complete none.
+    later: VecDeque<Candidate>,
+}
+
+#[derive(Debug)]
+struct Candidate {
+    cut: Cut,
+    /// The last position that the entry completes.
+    last: Position,
 }
 
 impl Cuts {
@@ -31,7 +39,7 @@ impl Cuts {
         self.current
     }
 
-    /// Whether no committed entry is beyond the cut.
+    /// Whether no committed entry after the cut completes a position.
     pub fn is_latest(&self) -> bool {
         self.later.is_empty()
     }
@@ -46,9 +54,11 @@ impl Cuts {
             });
             completed.last()
         };
-        debug_assert!(known.is_none() || known == decode());
+        debug_assert!(known.is_none() || known == decode(), "the leader's position is wrong");
         let cut = Cut { index: entry.index, term: entry.term };
-        self.later.extend(known.or_else(decode).map(|last| (cut, last)));
+        if let Some(last) = known.or_else(decode) {
+            self.later.push_back(Candidate { cut, last });
+        }
     }
 
     /// Moves to the cut at position `at` of `epoch`, which W must have reached.
@@ -57,8 +67,8 @@ impl Cuts {
         if self.current.term < term {
             self.current = Cut { index: epoch.barriers[usize::from(lane.0)], term };
         }
-        let is_passed = |(cut, last): &mut (Cut, Position)| (cut.term, *last) <= (term, at);
-        while let Some((cut, _)) = self.later.pop_front_if(is_passed) {
+        let is_passed = |entry: &mut Candidate| (entry.cut.term, entry.last) <= (term, at);
+        while let Some(Candidate { cut, .. }) = self.later.pop_front_if(is_passed) {
             probe_if("a cut passes an entry of an earlier epoch", cut.term < term);
             if cut.term == term {
                 self.current = cut;

@@ -49,7 +49,8 @@ impl LogRecord {
         LogRecord::new(LogRecordKind::Entry, [entry.term, entry.index, commit], entry.data.clone())
     }
 
-    /// `commit` must not exceed the entries that precede this record in the log.
+    /// Encodes the term and vote. `commit` must not exceed the index of the last entry that
+    /// precedes this record in the log.
     pub(super) fn hard_state(state: &HardState, commit: u64) -> LogRecord {
         LogRecord::new(LogRecordKind::HardState, [state.term, state.vote, commit], Bytes::new())
     }
@@ -69,7 +70,11 @@ impl LogRecord {
 
     /// The entry's index, or `None` for a hard state.
     pub fn entry_index(&self) -> Option<u64> {
-        (self.kind == LogRecordKind::Entry).then(|| self.fields()[1])
+        let [_, index, _] = self.fields();
+        match self.kind {
+            LogRecordKind::Entry => Some(index),
+            LogRecordKind::HardState => None,
+        }
     }
 }
 
@@ -89,8 +94,8 @@ pub enum CorruptLane {
     Term { index: u64, term: u64, expected: u64 },
 }
 
-/// A position in a lane, usually the last entry that a checkpoint contains. The default is the
-/// position before the first entry.
+/// The index and term of an entry, usually the last one that a checkpoint contains. The default
+/// precedes the first entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cut {
     pub index: u64,
@@ -107,6 +112,9 @@ impl Cut {
 }
 
 /// The state of a lane, rebuilt from its records in the log.
+///
+/// Once [`RecoveredLane::finish`] has succeeded, the entries are consecutive and directly follow the
+/// cut. The records come from the disk, so a violation is a [`CorruptLane`] and not a panic.
 #[derive(Default, Debug)]
 pub struct RecoveredLane {
     /// The latest hard state.
@@ -114,7 +122,8 @@ pub struct RecoveredLane {
     /// The highest commit index in any record.
     commit: u64,
     cut: Cut,
-    /// The last logged entry up to the cut, unless they were all recycled.
+    /// The last logged entry at or below the cut. `None` if the log has no such entry, for instance
+    /// because its earlier segments were recycled.
     last_covered: Option<Cut>,
     /// All entries after the cut.
     entries: VecDeque<Entry>,
@@ -135,12 +144,17 @@ impl RecoveredLane {
             self.state = HardState { term, vote: index, commit, ..HardState::default() };
             return Ok(());
         }
-        let last = self.entries.back().map(|it| it.index).or(self.last_covered.map(|it| it.index));
+        let last = match self.entries.back() {
+            Some(entry) => Some(entry.index),
+            None => self.last_covered.map(|covered| covered.index),
+        };
         if index == 0 || last.is_some_and(|last| index - 1 > last) {
             return Err(CorruptLane::Gap { index, last: last.unwrap_or(0) });
         }
         probe_if("recovery finds overwritten entries", last.is_some_and(|last| index <= last));
-        while self.entries.pop_back_if(|replaced| replaced.index >= index).is_some() {}
+        while self.entries.back().is_some_and(|entry| entry.index >= index) {
+            self.entries.pop_back();
+        }
         if index <= self.cut.index {
             self.last_covered = Some(Cut { index, term });
         } else {
@@ -159,14 +173,17 @@ impl RecoveredLane {
             probe_if("a log conflicts with the cut of a copied checkpoint", is_at_cut);
             self.entries.clear();
         }
-        let (commit, last) = (self.state.commit, self.last_index());
-        match self.entries.front() {
-            Some(first) if first.index - 1 != self.cut.index => {
-                Err(CorruptLane::Gap { index: first.index, last: self.cut.index })
-            }
-            _ if commit > last => Err(CorruptLane::Truncated { commit, last }),
-            _ => Ok(()),
+        let commit = self.state.commit;
+        let last = self.last_index();
+        if let Some(first) = self.entries.front()
+            && first.index - 1 != self.cut.index
+        {
+            return Err(CorruptLane::Gap { index: first.index, last: self.cut.index });
         }
+        if commit > last {
+            return Err(CorruptLane::Truncated { commit, last });
+        }
+        Ok(())
     }
 
     /// Whether the log ends before the cut or has another entry there, which can happen with a
@@ -220,7 +237,8 @@ impl RecoveredLane {
     /// Raises the term as if learned from another member, and clears the vote.
     pub fn raise_term(&mut self, term: u64) {
         if term > self.state.term {
-            (self.state.term, self.state.vote) = (term, 0);
+            self.state.term = term;
+            self.state.vote = 0;
         }
     }
 
@@ -240,11 +258,16 @@ impl RecoveredLane {
 }
 
 /// The in-memory entries and hard state that raft-rs reads.
+///
+/// Invariants:
+/// - `entries` are consecutive, and start at `evicted_index + 1`. No evicted entry is replaced.
+/// - `bytes` is the total size of their data.
+/// - The term never decreases, and a vote does not change within its term.
 pub(super) struct Storage {
     state: HardState,
     voters: ConfState,
     /// Entries up to this index have been evicted from memory.
-    forgotten: u64,
+    evicted_index: u64,
     evicted_term: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
@@ -259,30 +282,42 @@ impl Storage {
         state.commit = committed;
         if state.term < cut.term {
             probe("a copied checkpoint raises the term");
-            (state.term, state.vote) = (cut.term, 0);
+            state.term = cut.term;
+            state.vote = 0;
         }
-        let (forgotten, evicted_term) = (cut.index, cut.term);
-        let (bytes, behind) = (entries.iter().map(|it| it.data.len()).sum(), RefCell::default());
-        Storage { state, voters, forgotten, evicted_term, entries, bytes, behind }
+        Storage {
+            state,
+            voters,
+            evicted_index: cut.index,
+            evicted_term: cut.term,
+            bytes: entries.iter().map(|entry| entry.data.len()).sum(),
+            entries,
+            behind: RefCell::default(),
+        }
     }
 
     /// Appends the members that needed evicted entries, and hence a checkpoint, since the last
     /// call.
     pub(super) fn take_behind(&mut self, out: &mut Vec<u64>) {
-        out.extend(std::iter::from_fn(|| self.behind.get_mut().pop_first()));
+        while let Some(member) = self.behind.get_mut().pop_first() {
+            out.push(member);
+        }
     }
 
     /// Returns up to about `bytes_max` of entries after `index`, or `None` if some have been
     /// evicted.
     pub(super) fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<Entry>> {
-        let skip = usize::try_from(index.checked_sub(self.forgotten)?).ok()?;
+        let skip = usize::try_from(index.checked_sub(self.evicted_index)?).ok()?;
         let mut bytes = 0;
-        let fits = |entry: &&Entry| {
-            let fits = bytes <= bytes_max;
+        let mut entries = Vec::new();
+        for entry in self.entries.iter().skip(skip) {
+            if bytes > bytes_max {
+                break;
+            }
             bytes += entry.data.len();
-            fits
-        };
-        Some(self.entries.iter().skip(skip).take_while(fits).cloned().collect())
+            entries.push(entry.clone());
+        }
+        Some(entries)
     }
 
     pub(super) fn first(&self) -> Option<&Entry> {
@@ -299,15 +334,22 @@ impl Storage {
     }
 
     pub(super) fn set_hard_state(&mut self, state: HardState) {
+        debug_assert!(state.term >= self.state.term, "the term decreases");
+        debug_assert!(
+            state.term > self.state.term || self.state.vote == 0 || state.vote == self.state.vote,
+            "a second vote in one term"
+        );
         self.state = state;
     }
 
+    /// Appends `entries`, which replace all entries from their first index on.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             debug_assert_eq!(entry.entry_type, EntryType::EntryNormal);
-            let keep = entry.index - self.forgotten - 1;
-            while self.entries.len() as u64 > keep {
-                self.bytes -= self.entries.pop_back().map_or(0, |old| old.data.len());
+            debug_assert!(entry.index > self.evicted_index, "an evicted entry is replaced");
+            debug_assert!(entry.index <= self.last() + 1, "an entry leaves a gap");
+            while let Some(replaced) = self.entries.pop_back_if(|old| old.index >= entry.index) {
+                self.bytes -= replaced.data.len();
             }
             self.bytes += entry.data.len();
             self.entries.push_back(entry);
@@ -316,13 +358,16 @@ impl Storage {
 
     pub(super) fn evict(&mut self, index: u64) {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
-            (self.forgotten, self.evicted_term) = (entry.index, entry.term);
+            debug_assert_eq!(entry.index, self.evicted_index + 1, "entries are consecutive");
+            self.evicted_index = entry.index;
+            self.evicted_term = entry.term;
             self.bytes -= entry.data.len();
         }
+        debug_assert!(!self.entries.is_empty() || self.bytes == 0, "entry bytes are miscounted");
     }
 
     fn last(&self) -> u64 {
-        self.forgotten + self.entries.len() as u64
+        self.evicted_index + self.entries.len() as u64
     }
 }
 
@@ -338,36 +383,41 @@ impl raft::Storage for Storage {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.forgotten {
+        if low <= self.evicted_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         assert!(high <= self.last() + 1, "entries up to {high} of {}", self.last());
         let max_bytes = max_size.into().unwrap_or(raft::NO_LIMIT);
-        let from = (low - self.forgotten - 1) as usize;
-        let upto = (high - self.forgotten - 1) as usize;
+        let from = (low - self.evicted_index - 1) as usize;
+        let upto = (high - self.evicted_index - 1) as usize;
         let mut bytes = 0_u64;
-        let taken = self.entries.range(from..upto).enumerate().take_while(|(n, entry)| {
+        let mut entries = Vec::new();
+        for entry in self.entries.range(from..upto) {
             bytes += entry.data.len() as u64;
-            *n == 0 || bytes <= max_bytes
-        });
-        Ok(taken.map(|(_, entry)| entry.clone()).collect())
+            // raft-rs needs at least one entry, however large it is.
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.forgotten {
+        if index == self.evicted_index {
             return Ok(self.evicted_term);
         }
-        if index < self.forgotten {
+        if index < self.evicted_index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         self.entries
-            .get((index - self.forgotten - 1) as usize)
+            .get((index - self.evicted_index - 1) as usize)
             .map(|entry| entry.term)
             .ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.forgotten + 1)
+        Ok(self.evicted_index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {

@@ -70,7 +70,7 @@ impl From<&Configuration> for Voters {
 pub struct CommittedEntry {
     pub index: u64,
     pub term: u64,
-    /// A batch of redo records; empty for the entry that opens a term.
+    /// A batch of redo records; empty for the barrier, the entry that opens a term.
     pub data: Bytes,
 }
 
@@ -100,6 +100,14 @@ pub struct Output {
 pub struct ProposalRejected;
 
 /// This member's replica in a lane's Raft group.
+///
+/// Invariants:
+/// - Evicted index ≤ applied index ≤ commit index ≤ last index. Only the last index can decrease.
+/// - `logged_commit` never decreases, and never exceeds the commit index.
+/// - A new term or vote is logged before the entries that arrive with it.
+/// - The member starts a campaign only while all its entries are durable.
+///
+/// A message that would break them is ignored or returns a [`Contradiction`].
 pub struct Group {
     lane: LaneId,
     node: RawNode<log::Storage>,
@@ -149,8 +157,14 @@ impl Group {
         let quiet = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, storage, &quiet)
             .expect("the configuration is valid and the log has been checked");
-        let election = Election::default();
-        Group { lane, node, logged_commit, reported_commit: Cut::default(), election }
+
+        Group {
+            lane,
+            node,
+            logged_commit,
+            reported_commit: Cut::default(),
+            election: Election::default(),
+        }
     }
 
     pub fn lane(&self) -> LaneId {
@@ -191,11 +205,13 @@ impl Group {
     /// that term, has a higher term, or has entries that are not yet durable.
     pub fn campaign_in(&mut self, term: u64) -> bool {
         let raft = &mut self.node.raft;
-        let taken = raft.term == term && raft.vote != INVALID_ID && raft.vote != raft.id;
-        if raft.term > term || taken || !raft.promotable() || !self.is_durable() {
+        let voted_for_other = raft.term == term && raft.vote != INVALID_ID && raft.vote != raft.id;
+        if raft.term > term || voted_for_other || !raft.promotable() || !self.is_durable() {
             return false;
         }
         let raft = &mut self.node.raft;
+        // Campaigning increments the term, so start from `term - 1`. As in a leadership transfer,
+        // there is no pre-vote.
         raft.become_follower(term - 1, INVALID_ID);
         raft.campaign(CAMPAIGN_TRANSFER);
         true
@@ -290,9 +306,10 @@ impl Group {
         self.node.raft.become_follower(term, INVALID_ID);
         let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
         let log = &mut self.node.raft.raft_log;
-        // raft-rs panics if asked to replace a committed entry.
+        // raft-rs panics if asked to replace a committed entry. `replaced` is the index of the
+        // first entry that differs from our log or extends it, or 0 if there is none.
         let replaced = log.find_conflict(&entries);
-        if !validate::follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
+        if !validate::can_follow(previous, &entries) || (1..=log.committed).contains(&replaced) {
             return false;
         }
         probe_if(
@@ -322,7 +339,10 @@ impl Group {
     }
 
     pub fn leader(&self) -> Option<u64> {
-        Some(self.node.raft.leader_id).filter(|leader| *leader != INVALID_ID)
+        match self.node.raft.leader_id {
+            INVALID_ID => None,
+            leader => Some(leader),
+        }
     }
 
     pub fn term(&self) -> u64 {
@@ -372,12 +392,14 @@ impl Group {
     /// Reports that the committed entries up to `index` have been applied.
     pub fn applied(&mut self, index: u64) {
         self.node.advance_apply_to(index);
+        self.debug_assert_invariants();
     }
 
     /// Evicts entries up to `index` from memory, as far as they were [applied](Group::applied).
     pub fn evict(&mut self, index: u64) {
         let applied = self.node.raft.raft_log.applied;
         self.node.mut_store().evict(index.min(applied));
+        self.debug_assert_invariants();
     }
 
     /// The index before the oldest entry in memory.
@@ -398,7 +420,7 @@ impl Group {
 
     /// The match index of `member`, or 0 if it has not yet responded to this leader.
     pub fn matched(&self, member: u64) -> u64 {
-        self.followers().find(|(id, _)| *id == member).map_or(0, |it| it.1)
+        self.followers().find(|(id, _)| *id == member).map_or(0, |(_, matched)| matched)
     }
 
     /// Whether `member` has at least 90% of the entries (etcd's threshold), and the rest are still
@@ -414,26 +436,29 @@ impl Group {
 
     /// Switches to the latest membership committed in lane 0.
     pub fn configure(&mut self, voters: &Voters) {
-        let now = self.node.raft.prs().conf().to_conf_state();
-        let mut changes = Vec::new();
+        let current = self.node.raft.prs().conf().to_conf_state();
         // Add before removing, because raft-rs rejects a configuration without voters.
-        for (members, kind) in [
-            (&voters.voters, ConfChangeType::AddNode),
-            (&voters.learners, ConfChangeType::AddLearnerNode),
-        ] {
-            let has = if kind == ConfChangeType::AddNode { &now.voters } else { &now.learners };
-            changes.extend(members.iter().filter(|id| !has.contains(id)).map(|id| (kind, *id)));
+        for id in &voters.voters {
+            if !current.voters.contains(id) {
+                self.change_member(ConfChangeType::AddNode, *id);
+            }
         }
-        let gone = |id: &&u64| !voters.voters.contains(id) && !voters.learners.contains(id);
-        let gone = now.voters.iter().chain(&now.learners).filter(gone);
-        changes.extend(gone.map(|id| (ConfChangeType::RemoveNode, *id)));
-        for (kind, node_id) in changes {
-            let mut change = ConfChangeSingle::default();
-            (change.node_id, change.change_type) = (node_id, kind);
-            let changes = vec![change].into();
-            let change = ConfChangeV2 { changes, ..Default::default() };
-            self.node.apply_conf_change(&change).expect("a configuration always has a voter");
+        for id in &voters.learners {
+            if !current.learners.contains(id) {
+                self.change_member(ConfChangeType::AddLearnerNode, *id);
+            }
         }
+        for id in current.voters.iter().chain(&current.learners) {
+            if voters.excludes(*id) {
+                self.change_member(ConfChangeType::RemoveNode, *id);
+            }
+        }
+    }
+
+    fn change_member(&mut self, change_type: ConfChangeType, node_id: u64) {
+        let change = ConfChangeSingle { change_type, node_id, ..Default::default() };
+        let change = ConfChangeV2 { changes: vec![change].into(), ..Default::default() };
+        self.node.apply_conf_change(&change).expect("a configuration always has a voter");
     }
 
     /// Builds the message that acknowledges all entries up to the commit index to the leader, after
@@ -444,7 +469,8 @@ impl Group {
             from: self.node.raft.id,
             to: self.leader()?,
             term: self.term(),
-            // The others can commit entries before they are durable here.
+            // Acknowledge only durable entries: the others can commit ones that are not durable
+            // here.
             index: self.commit_index().min(self.node.raft.raft_log.persisted),
             ..Message::default()
         })
@@ -483,10 +509,12 @@ impl Group {
             }
             for entry in &entries {
                 out.stored.push(LogRecord::entry(entry, commit));
+                debug_assert!(commit >= self.logged_commit, "the logged commit index decreases");
                 self.logged_commit = commit;
             }
             self.node.mut_store().append(entries);
             self.node.advance_append_async(ready);
+            self.debug_assert_invariants();
         }
         self.node.mut_store().take_behind(&mut out.behind);
     }
@@ -502,6 +530,17 @@ impl Group {
         self.logged_commit = commit;
         Some(LogRecord::hard_state(&self.node.raft.hard_state(), commit))
     }
+
+    fn debug_assert_invariants(&self) {
+        let log = &self.node.raft.raft_log;
+        debug_assert!(
+            self.node.store().first().is_none_or(|first| first.index - 1 <= log.applied),
+            "an entry was evicted before it was applied"
+        );
+        debug_assert!(log.applied <= log.committed, "an uncommitted entry was applied");
+        debug_assert!(log.committed <= log.last_index(), "a committed entry is missing");
+        debug_assert!(self.logged_commit <= log.committed, "the logged commit index is too high");
+    }
 }
 
 fn committed(entry: Entry) -> CommittedEntry {
@@ -509,8 +548,8 @@ fn committed(entry: Entry) -> CommittedEntry {
 }
 
 impl From<CommittedEntry> for Entry {
-    fn from(of: CommittedEntry) -> Entry {
-        Entry { index: of.index, term: of.term, data: of.data, ..Default::default() }
+    fn from(entry: CommittedEntry) -> Entry {
+        Entry { index: entry.index, term: entry.term, data: entry.data, ..Default::default() }
     }
 }
 

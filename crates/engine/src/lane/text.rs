@@ -12,8 +12,10 @@ use super::{LogRecord, LogRecordKind};
 /// lane 0 entry 7 term 2: write at 5+1: put "a" (3 bytes)
 /// ```
 pub fn describe(lane: LaneId, record: &LogRecord, mut show: impl FnMut(Option<Revision>, &str)) {
-    let (lane, [term, index, commit]) = (lane.0, record.fields());
+    let lane = lane.0;
+    let [term, index, commit] = record.fields();
     if record.kind == LogRecordKind::HardState {
+        // In a hard state, `index` holds the ID of the member voted for, or 0.
         let vote = if index == 0 { "no vote".into() } else { format!("vote for {index:x}") };
         return show(
             None,

@@ -49,7 +49,8 @@ pub enum Contradiction {
         "the leader has committed a record after position {after}, and no log of this member has it"
     )]
     Missing { after: Position },
-    /// A new leader has fewer revisions than its predecessor.
+    /// The leader's epoch would void positions that this member knows to be in the history, or
+    /// differs from this member's epoch with the same number.
     #[error(
         "epoch {epoch} of the leader contradicts epoch {last} here, so a member has lost data, or the members began with different data"
     )]
@@ -92,25 +93,33 @@ impl Group {
     fn check_append(&self, message: &Message) -> Validation {
         let previous = Cut { index: message.index, term: message.log_term };
         let latest = message.entries.last().map_or(previous.term, |latest| latest.term);
-        if !follow(previous, &message.entries) || latest > message.term {
+        if !can_follow(previous, &message.entries) || latest > message.term {
             return Validation::Ignored;
         }
         let committed = self.cut_at(self.commit_index());
-        let entries = message.entries.iter().map(|it| Cut { index: it.index, term: it.term });
-        let known = [previous].into_iter().chain(entries);
-        let mut known = known.take_while(|entry| entry.index <= committed.index);
-        // The terms of evicted entries are unknown.
-        let wrong = known.find(|entry| entry.index >= self.evicted_index() && !self.has(*entry));
-        // Terms never decrease along a log, so the leader must have a different entry at our commit
-        // index.
-        let older = previous.index > committed.index && previous.term < committed.term;
-        match wrong.or(older.then_some(Cut { index: committed.index, ..previous })) {
-            Some(Cut { index, term: theirs }) => {
-                let (lane, term) = (self.lane.0, self.cut_at(index).term);
-                Validation::Contradicts(Contradiction::Differs { lane, index, term, theirs })
+        let entries =
+            message.entries.iter().map(|entry| Cut { index: entry.index, term: entry.term });
+        for theirs in std::iter::once(previous).chain(entries) {
+            if theirs.index > committed.index {
+                break;
             }
-            None => Validation::Valid,
+            // The terms of evicted entries are unknown.
+            if theirs.index >= self.evicted_index() && !self.has(theirs) {
+                return self.differs_at(theirs.index, theirs.term);
+            }
         }
+        if previous.index > committed.index && previous.term < committed.term {
+            // Terms never decrease along a log, so the leader must have a different entry at our
+            // commit index.
+            return self.differs_at(committed.index, previous.term);
+        }
+        Validation::Valid
+    }
+
+    /// Reports that the committed entry `index` conflicts with the leader's entry of term `theirs`.
+    fn differs_at(&self, index: u64, theirs: u64) -> Validation {
+        let term = self.cut_at(index).term;
+        Validation::Contradicts(Contradiction::Differs { lane: self.lane.0, index, term, theirs })
     }
 
     /// A heartbeat carries the last entry this member acknowledged in the leader's term; see
@@ -131,8 +140,8 @@ impl Group {
     fn check_response(&self, message: &Message) -> Validation {
         let is_sound = if message.reject {
             // A rejection at or below the match index is stale, or the follower has lost entries
-            // and will find out from the next heartbeat. raft-rs would simply resend them, although
-            // a quorum may have depended on them.
+            // and will find out from the next heartbeat. raft-rs would simply resend the lost
+            // entries, although a quorum may have depended on them.
             message.index > self.matched(message.from) && message.reject_hint <= message.index
         } else {
             message.index <= self.last_index()
@@ -149,21 +158,27 @@ impl Group {
     /// Stores the recipient's last acknowledged entry in each heartbeat, in fields that raft-rs
     /// leaves unused.
     pub(super) fn attach_match_index(&self, messages: &mut [Message]) {
-        for message in messages.iter_mut().filter(|it| it.msg_type == MessageType::MsgHeartbeat) {
+        for message in messages {
+            if message.msg_type != MessageType::MsgHeartbeat {
+                continue;
+            }
             let index = self.matched(message.to);
             if self.node.raft.state == StateRole::Leader && index >= self.evicted_index() {
-                (message.index, message.log_term) = (index, self.cut_at(index).term);
+                message.index = index;
+                message.log_term = self.cut_at(index).term;
             }
         }
     }
 }
 
 /// Whether `entries` can directly follow `previous` in a log.
-pub(super) fn follow(previous: Cut, entries: &[Entry]) -> bool {
+pub(super) fn can_follow(previous: Cut, entries: &[Entry]) -> bool {
     let mut before = previous;
-    entries.iter().all(|entry| {
-        let follows = before.index.checked_add(1) == Some(entry.index) && entry.term >= before.term;
+    for entry in entries {
+        if before.index.checked_add(1) != Some(entry.index) || entry.term < before.term {
+            return false;
+        }
         before = Cut { index: entry.index, term: entry.term };
-        follows
-    })
+    }
+    true
 }

@@ -12,7 +12,7 @@ pub struct Activity {
     has_ticked: Box<[AtomicBool]>,
     /// The core that has all keys, or `usize::MAX` while high load has spread them over several.
     pub core_with_keys: Arc<AtomicUsize>,
-    /// The watchers of all cores, weighted as for their limit.
+    /// The total weight of all cores' watchers, in the units of `HubConfig::watchers_max`.
     watchers: AtomicUsize,
 }
 
@@ -26,7 +26,7 @@ impl Activity {
         self.watchers.load(Relaxed)
     }
 
-    /// Replaces one core's watchers in the total.
+    /// Updates one core's share of the watchers' total weight from `before` to `now`.
     pub fn change_watchers(&self, before: usize, now: usize) {
         // Wraps around for a decrease.
         self.watchers.fetch_add(now.wrapping_sub(before), Relaxed);

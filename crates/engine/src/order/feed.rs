@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use cored_store::redo::Control;
 use cored_store::types::Position;
 
-/// A place in the feed: the record that its owner has read or appended last.
+/// A cursor in the feed. It points to the record that its owner has read or appended last.
 #[derive(Clone)]
 pub struct Feed(Arc<Node>);
 
@@ -33,13 +33,18 @@ impl Feed {
     /// Appends a record, which must happen before W can reach `at`. Only one clone may append.
     pub fn append(&mut self, at: Position, control: Control) {
         let node = Node::new(at, control);
-        assert!(self.0.next.set(Arc::clone(&node)).is_ok(), "only the coordinator appends");
+        let linked = self.0.next.set(Arc::clone(&node));
+        assert!(linked.is_ok(), "only the coordinator appends");
         self.0 = node;
     }
 
     /// Moves to the next record if its position is at most `upto`, and returns that place.
     pub fn next(&mut self, upto: Position) -> Option<Feed> {
-        self.0 = Arc::clone(self.0.next.get().filter(|next| next.at <= upto)?);
+        let next = self.0.next.get()?;
+        if next.at > upto {
+            return None;
+        }
+        self.0 = Arc::clone(next);
         Some(self.clone())
     }
 }

@@ -12,13 +12,18 @@ pub struct Leader {
     id: AtomicU64,
     term: AtomicU64,
     changes: AtomicU64,
+    /// The target of the pending transfer request.
     successor: AtomicU64,
+    /// The member that an operator wants to lead.
     choice: AtomicU64,
 }
 
 impl Leader {
     pub fn id(&self) -> Option<u64> {
-        Some(self.id.load(Relaxed)).filter(|id| *id != 0)
+        match self.id.load(Relaxed) {
+            0 => None,
+            id => Some(id),
+        }
     }
 
     /// The Raft term of lane 0.
@@ -72,7 +77,7 @@ impl Leader {
         }
     }
 
-    /// Takes the pending [`Leader::hand_to`] request, if any.
+    /// Takes the pending [`Leader::hand_to`] request, if any. `Some(None)` means the best follower.
     pub fn take_successor(&self) -> Option<Option<u64>> {
         // This runs every turn and requests are rare, so try a load before the more expensive swap.
         if self.successor.load(Relaxed) == 0 {

@@ -1,9 +1,9 @@
 //! Packs a [`Position`] into one word, so that one `fetch_add` takes both a revision and a
 //! position, and one load reads both.
 //!
-//! The word is `revision + 2³² · others`, modulo 2⁶³. Both counts wrap, so a word is decoded as the
-//! position nearest to a reference that follows the watermark. No position in use is 2³⁰ records
-//! away from that.
+//! The word is `revision + 2³² · others`, modulo 2⁶³, where `others` counts the control records.
+//! Both counts wrap, so a word is decoded as the position nearest to a *reference*, which stays
+//! close to the watermark. Every position in use is less than 2³⁰ records from the reference.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
@@ -13,31 +13,37 @@ use cored_store::types::{Position, Revision};
 pub const WRITE: u64 = 1;
 pub const CONTROL: u64 = 1 << 32;
 
-/// The word of no position.
+/// A sentinel that no position packs to.
 pub const NONE: u64 = u64::MAX;
 
 /// The reference moves when it is this many records behind, so its cache line is rarely written.
 const DRIFT_MAX: u64 = 1 << 20;
 
 pub fn pack(at: Position) -> u64 {
-    (at.revision.0 as u64).wrapping_add(at.others << 32) & NONE >> 1
+    // Bit 63 is cleared, so that no position packs to `NONE`.
+    (at.revision.0 as u64).wrapping_add(at.others << 32) & (u64::MAX >> 1)
 }
 
 /// A position near all those in use. Its two counts are independent of each other, so all accesses
 /// are relaxed.
 #[derive(Debug)]
-pub struct Reference(AtomicI64, AtomicU64);
+pub struct Reference {
+    revision: AtomicI64,
+    others: AtomicU64,
+}
 
 impl Reference {
     pub fn new(at: Position) -> Reference {
-        Reference(at.revision.0.into(), at.others.into())
+        Reference { revision: at.revision.0.into(), others: at.others.into() }
     }
 
     pub fn unpack(&self, word: u64) -> Position {
-        let (revision, others) = (self.0.load(Relaxed), self.1.load(Relaxed));
+        let revision = self.revision.load(Relaxed);
+        let others = self.others.load(Relaxed);
         let distance = word.wrapping_sub(pack(Position { revision: Revision(revision), others }));
         let writes = i64::from(distance as i32);
-        // Shifting left first drops bit 63 and extends the sign of the remaining 31 bits.
+        // Bits 32 to 62 hold the signed distance in control records. The left shift drops bit 63,
+        // and the right shift extends the sign of those 31 bits.
         let controls = ((distance as i64).wrapping_sub(writes) << 1) >> 33;
         Position {
             revision: Revision(revision + writes),
@@ -47,10 +53,10 @@ impl Reference {
 
     /// Keeps the reference near the watermark `at`.
     pub fn follow(&self, at: Position) {
-        let writes = at.revision.0.abs_diff(self.0.load(Relaxed));
-        if writes + at.others.abs_diff(self.1.load(Relaxed)) > DRIFT_MAX {
-            self.0.store(at.revision.0, Relaxed);
-            self.1.store(at.others, Relaxed);
+        let writes = at.revision.0.abs_diff(self.revision.load(Relaxed));
+        if writes + at.others.abs_diff(self.others.load(Relaxed)) > DRIFT_MAX {
+            self.revision.store(at.revision.0, Relaxed);
+            self.others.store(at.others, Relaxed);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
 //! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long. When the store reaches its quota, or memory is short, the readers' pins [give way](Pins::make_space).
+//! for how long. When the store reaches its quota, or memory is short, the readers' pins are
+//! [revoked](Pins::make_space).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -19,11 +20,13 @@ pub struct Pins(Mutex<PinState>);
 struct PinState {
     /// All readers of a revision share one pin. A transaction can have thousands of them.
     readers: BTreeMap<Revision, Weak<Revision>>,
-    /// The number of entries at which those of dropped pins are removed.
+    /// When `readers` reaches this size, the entries of dropped pins are removed.
     prune_at: usize,
     checkpoint: Weak<Revision>,
-    /// The latest compaction, and how many cores or checkpoints still have garbage that pins kept.
+    /// The revision of the latest compaction.
     compacted: Revision,
+    /// How many cores are *behind*: they still have compacted versions that a pin has kept from
+    /// being collected. A checkpoint with such versions counts as one more core.
     cores_behind: usize,
     /// Versions visible only below this revision may have been removed on some core.
     collected: Revision,
@@ -32,7 +35,10 @@ struct PinState {
 impl Pins {
     /// Keeps all versions visible at revision `at`. Returns `None` if some may already be removed.
     pub fn pin(&self, at: Revision) -> Option<Pin> {
-        let mut state = Some(self.lock()).filter(|state| at >= state.collected)?;
+        let mut state = self.lock();
+        if at < state.collected {
+            return None;
+        }
         if state.readers.len() >= state.prune_at {
             state.readers.retain(|_, pin| pin.strong_count() > 0);
             state.prune_at = 2 * state.readers.len();
@@ -45,7 +51,10 @@ impl Pins {
 
     /// Like [`Pins::pin`], but it is never revoked. There is one checkpoint at a time.
     pub fn pin_for_checkpoint(&self, at: Revision) -> Option<Pin> {
-        let mut state = Some(self.lock()).filter(|state| at >= state.collected)?;
+        let mut state = self.lock();
+        if at < state.collected {
+            return None;
+        }
         let pin = Arc::new(at);
         state.checkpoint = Arc::downgrade(&pin);
         Some(pin)
@@ -56,15 +65,20 @@ impl Pins {
         at < self.lock().collected
     }
 
-    /// Whether the store may grow to `bytes`. Beyond its quota, which is negative for none, this
-    /// revokes the readers' pins that keep garbage. Until that is gone, a quarter more is allowed.
+    /// Returns whether the store may grow to `bytes`. A negative quota means no limit.
+    ///
+    /// At the quota, this revokes the readers' pins that keep garbage. Until that garbage is
+    /// collected, the store may exceed its quota by a quarter.
     pub fn make_space(&self, bytes: i64, quota_bytes: i64) -> bool {
-        quota_bytes < 0
-            || bytes < quota_bytes
-            || self.give_way() && bytes - quota_bytes < quota_bytes / 4
+        if quota_bytes < 0 || bytes < quota_bytes {
+            return true;
+        }
+        let has_garbage = self.give_way();
+        has_garbage && bytes - quota_bytes < quota_bytes / 4
     }
 
-    /// Revokes the readers' pins that keep garbage. Returns whether there is such garbage.
+    /// If pins have kept garbage from being collected, revokes the readers' pins below the latest
+    /// compaction. Returns whether there is such garbage.
     pub fn give_way(&self) -> bool {
         let mut state = self.lock();
         if state.cores_behind > 0 && state.collected < state.compacted {
@@ -75,11 +89,16 @@ impl Pins {
         state.cores_behind > 0
     }
 
-    /// Records that a core, or the checkpoint, now has garbage that pins have kept, or no longer has any.
+    /// Records that a core, or the checkpoint, now has garbage that pins have kept, or no longer
+    /// has any. This updates a count, so call it only when `is_behind` changes.
     pub fn set_behind(&self, is_behind: bool) {
         let mut state = self.lock();
-        state.cores_behind =
-            if is_behind { state.cores_behind + 1 } else { state.cores_behind - 1 };
+        if is_behind {
+            state.cores_behind += 1;
+        } else {
+            debug_assert!(state.cores_behind > 0, "a core caught up that was not behind");
+            state.cores_behind -= 1;
+        }
     }
 
     /// Returns the revision up to which the caller may collect garbage: the lower of `upto` and the
@@ -92,11 +111,15 @@ impl Pins {
         {
             first.remove();
         }
-        let readers = state.readers.keys().next().copied();
-        let first = readers.into_iter().chain(state.checkpoint.upgrade().map(|pin| *pin)).min();
-        let upto = first.map_or(upto, |first| first.min(upto));
-        state.collected = state.collected.max(upto);
-        upto
+        let mut limit = upto;
+        if let Some(lowest) = state.readers.keys().next() {
+            limit = limit.min(*lowest);
+        }
+        if let Some(checkpoint) = state.checkpoint.upgrade() {
+            limit = limit.min(*checkpoint);
+        }
+        state.collected = state.collected.max(limit);
+        limit
     }
 
     fn lock(&self) -> MutexGuard<'_, PinState> {

@@ -1,7 +1,7 @@
 //! A member's role, and the requests to change it (R7).
 //!
-//! Cores make requests during their turns. They read the outcome while all of them wait at the
-//! barrier, so they all read the same, and a request never has to be withdrawn or reset.
+//! Cores make requests during their turns. They read the resulting role while all of them wait for
+//! each other, so they all read the same role, and a request never has to be withdrawn or reset.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, PoisonError};

@@ -1,5 +1,5 @@
 //! The store's total bytes in use, which is checked against the quota. Each core reports its
-//! changes at the end of a turn.
+//! changes at the end of a turn. The member's memory budget is published here too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -20,22 +20,21 @@ pub struct Usage {
     spare_memory_bytes: AtomicU64,
     is_memory_full: AtomicBool,
     index_bytes_max: AtomicU64,
-    /// The use of the limits per user and prefix.
+    /// How much of its limits each user and prefix has used.
     pub meters: MeterTable,
     pub(super) pins: Arc<Pins>,
 }
 
 impl Default for Usage {
     fn default() -> Usage {
-        let (meters, pins) = Default::default();
         Usage {
             bytes: 0.into(),
             quota_bytes: (-1).into(),
             spare_memory_bytes: u64::MAX.into(),
             is_memory_full: false.into(),
             index_bytes_max: u64::MAX.into(),
-            meters,
-            pins,
+            meters: MeterTable::default(),
+            pins: Arc::default(),
         }
     }
 }
@@ -56,12 +55,12 @@ impl Usage {
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
     }
 
-    /// Whether this member must release old state, as far as it can.
+    /// Whether memory pressure is high, so that the cores must free as much old state as they can.
     pub fn is_short_of_memory(&self) -> bool {
         self.spare_memory_bytes() == 0
     }
 
-    /// The memory that is left until this member is full, or 0 once it is short.
+    /// The memory that is left until this member is full, or 0 while memory pressure is high.
     pub fn spare_memory_bytes(&self) -> u64 {
         self.spare_memory_bytes.load(Relaxed)
     }
@@ -70,19 +69,20 @@ impl Usage {
         self.spare_memory_bytes.store(bytes, Relaxed);
     }
 
-    /// See `Limits::deleted_key_bytes`. A deletion's two copies of its keys and the index may take
-    /// three quarters of what the smallest member does not need anyway.
+    /// The value for `Limits::deleted_key_bytes`. A deletion holds two copies of its keys, and must
+    /// satisfy 2 × key bytes + index size ≤ 1.5 × `index_bytes_max`. The right side is three
+    /// quarters of the memory that the smallest member has beyond its fixed needs.
     pub fn deleted_key_bytes(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }
 
-    /// The memory that a part of the control state, such as users and roles, may take. Every core has a
-    /// copy, and a checkpoint makes several more, so each gets only an eighth of what the index does.
+    /// The memory that one kind of control state, such as users and roles, may take. Every core has
+    /// a copy, and a checkpoint makes several more, so the limit is only 1/8 of `index_bytes_max`.
     pub fn control_bytes_max(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 8) as usize
     }
 
-    /// See [`Usage::set_index_bytes_max`].
+    /// The lowest known limit on the index's size among the members; `u64::MAX` until one is set.
     pub fn index_bytes_max(&self) -> u64 {
         self.index_bytes_max.load(Relaxed)
     }
@@ -102,7 +102,9 @@ impl Usage {
     }
 
     pub fn is_half_full(&self) -> bool {
-        (0..2 * self.bytes_in_use()).contains(&self.quota_bytes.load(Relaxed))
+        let bytes = self.bytes_in_use();
+        let quota_bytes = self.quota_bytes.load(Relaxed);
+        quota_bytes >= 0 && 2 * bytes > quota_bytes
     }
 
     /// Updates one core's share from its last reported value `before` to `now`.

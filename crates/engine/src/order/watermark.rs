@@ -5,6 +5,7 @@
 //! watermark is committed, applied and queued for watchers, without gaps. See R1, R2 and R6 in
 //! `docs/design.md`.
 
+use std::ops::Deref;
 use std::sync::atomic::{
     AtomicBool, AtomicI64, AtomicU64,
     Ordering::{Relaxed, SeqCst},
@@ -26,10 +27,32 @@ use super::usage::Usage;
 #[derive(Debug)]
 struct CachePadded<T>(T);
 
-/// The positions up to which a follower's core was sent its records, and has applied them. If they
-/// are equal, it does not hold W back, and they may be too old to unpack.
+impl<T> Deref for CachePadded<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+/// The position that a core waits for, with revision `i64::MAX` if there is none. It is not packed,
+/// because it can be far ahead of W.
+#[derive(Debug)]
+struct AwaitedPosition {
+    revision: AtomicI64,
+    others: AtomicU64,
+}
+
+impl AwaitedPosition {
+    fn none() -> AwaitedPosition {
+        AwaitedPosition { revision: i64::MAX.into(), others: 0.into() }
+    }
+}
+
+/// The packed positions up to which a follower's core was sent its records, and has applied them.
+/// If the two are equal, the core does not hold W back, and both may be too old to unpack.
 #[derive(Debug, Default)]
-struct Dispatched {
+struct CoreProgress {
     sent: AtomicU64,
     applied: AtomicU64,
 }
@@ -39,10 +62,19 @@ const STALL_REPORT_MS: u64 = 500;
 
 /// State shared by all of a member's cores. The proof of R2 needs a total order over the counter,
 /// the cores' bounds and the published watermark, so their accesses are sequentially consistent.
+///
+/// Invariants, under any interleaving of the cores:
+/// - The watermark W never decreases, and never exceeds the counter.
+/// - The counter only increases, except that a change of role resets it to W while all cores wait.
+/// - On the leader, W stays below every position that is taken but not finished. No core's bound
+///   exceeds the counter. A bound may be below W, which only delays W.
+/// - On a follower, a core applies only dispatched positions, and W passes a position only once
+///   every core with a record there has applied it.
+/// - Epoch 0 is never served: it means that the member does not lead.
 #[derive(Debug)]
 pub struct Order {
     /// The latest position that the leader has taken, or that a follower has dispatched. It is
-    /// [packed](packed), like the next three.
+    /// [packed](packed), like `watermark` and `bounds`.
     counter: CachePadded<AtomicU64>,
     /// The published watermark W.
     watermark: CachePadded<AtomicU64>,
@@ -50,12 +82,13 @@ pub struct Order {
     /// none.
     bounds: Box<[CachePadded<AtomicU64>]>,
     /// Followers only: the progress of each core.
-    applying_cores: Box<[CachePadded<Dispatched>]>,
+    applying_cores: Box<[CachePadded<CoreProgress>]>,
+    /// A position near W, relative to which the packed positions are decoded.
     reference: CachePadded<Reference>,
     /// The epoch being served, or 0.
     epoch: CachePadded<AtomicU64>,
     /// For each core, the lowest position that it is waiting for.
-    awaited: Box<[CachePadded<(AtomicI64, AtomicU64)>]>,
+    awaited: Box<[CachePadded<AwaitedPosition>]>,
     /// The start of the feed, for each core that has not taken it yet.
     feeds: Mutex<Vec<Feed>>,
     /// Set while a checkpoint needs the cuts of a position that W may pass.
@@ -64,7 +97,7 @@ pub struct Order {
     committed: Box<[CachePadded<AtomicU64>]>,
     replicated: Box<[CachePadded<AtomicU64>]>,
     /// For each lane, the index up to which entries were evicted from memory.
-    forgotten: Box<[CachePadded<AtomicU64>]>,
+    evicted: Box<[CachePadded<AtomicU64>]>,
     /// For each core, the size of its lanes' entries in memory, as of its last tick.
     entry_bytes: Box<[AtomicU64]>,
     /// Set when another member needs a newer checkpoint.
@@ -75,7 +108,8 @@ pub struct Order {
     /// Until this time, one of this member's logs counts as stalled.
     stalled_until_ms: AtomicU64,
     /// The large revision (R12) being applied part by part, and when this report expires.
-    applying: (AtomicI64, AtomicU64),
+    applying_revision: AtomicI64,
+    applying_until_ms: AtomicU64,
     /// When a follower last received or applied a part of a large revision.
     last_part_ms: AtomicU64,
     usage: Arc<Usage>,
@@ -92,22 +126,23 @@ impl Order {
         Order {
             committed: indexes(),
             replicated: indexes(),
-            forgotten: indexes(),
+            evicted: indexes(),
             counter: CachePadded(pack(at).into()),
             watermark: CachePadded(pack(at).into()),
             bounds: words(cores, NONE),
-            applying_cores: (0..cores).map(|_| CachePadded(Dispatched::default())).collect(),
+            applying_cores: (0..cores).map(|_| CachePadded(CoreProgress::default())).collect(),
             entry_bytes: (0..cores).map(|_| AtomicU64::new(0)).collect(),
             last_part_ms: AtomicU64::new(0),
             reference: CachePadded(Reference::new(at)),
             epoch: CachePadded(AtomicU64::new(0)),
-            awaited: (0..cores).map(|_| CachePadded((i64::MAX.into(), 0.into()))).collect(),
+            awaited: (0..cores).map(|_| CachePadded(AwaitedPosition::none())).collect(),
             feeds: Mutex::new(vec![Feed::default(); usize::from(cores)]),
             holds_cuts: AtomicBool::new(false),
             wants_checkpoint: AtomicBool::new(false),
             copied_until_ms: AtomicU64::new(0),
             stalled_until_ms: AtomicU64::new(0),
-            applying: Default::default(),
+            applying_revision: AtomicI64::new(0),
+            applying_until_ms: AtomicU64::new(0),
             usage: Arc::default(),
             activity: Activity::new(cores),
             leader: Arc::default(),
@@ -117,7 +152,7 @@ impl Order {
 
     /// W: the position up to which everything is visible to clients.
     pub fn position(&self) -> Position {
-        self.unpack(self.watermark.0.load(SeqCst))
+        self.unpack(self.watermark.load(SeqCst))
     }
 
     /// The revision of W.
@@ -127,16 +162,16 @@ impl Order {
 
     /// The latest position that the leader has taken, or that a follower has dispatched.
     pub fn counter(&self) -> Position {
-        self.unpack(self.counter.0.load(SeqCst))
+        self.unpack(self.counter.load(SeqCst))
     }
 
     fn unpack(&self, word: u64) -> Position {
-        self.reference.0.unpack(word)
+        self.reference.unpack(word)
     }
 
     /// The epoch being served, or 0.
     pub fn epoch(&self) -> u64 {
-        self.epoch.0.load(SeqCst)
+        self.epoch.load(SeqCst)
     }
 
     /// Takes the position of a write for `core`, which must log it in the same turn (R3).
@@ -152,38 +187,44 @@ impl Order {
     /// Advances the counter and returns its previous value. The core gets a bound *before* that, so
     /// that the watermark never passes a position that was just taken.
     fn take(&self, core: CoreId, step: u64) -> Position {
-        let bound = &self.bounds[usize::from(core.0)].0;
+        let bound = &self.bounds[usize::from(core.0)];
         // Only this core writes the bound, so the load and store need not be atomic together.
         if bound.load(Relaxed) == NONE {
             bound.store(pack(self.counter()), SeqCst);
         }
-        self.unpack(self.counter.0.fetch_add(step, SeqCst))
+        let previous = self.unpack(self.counter.fetch_add(step, SeqCst));
+        debug_assert!(self.position() <= previous, "W has reached an unfinished position");
+        previous
     }
 
-    /// Sets the position before the oldest unfinished one of `core`, if there is any. Must be
-    /// called in every turn: the bound from taking a position is too low if another core took one
-    /// at the same moment.
+    /// Publishes the *bound* of `core`: the position before its oldest unfinished one, or `None` if
+    /// all are finished. Must be called in every turn: the bound from taking a position is too low
+    /// if another core took one at the same moment.
     ///
     /// If the bound has changed, advances the leader's watermark as far as all bounds allow, and
     /// returns whether it has moved. The counter is loaded before the bounds. A position taken in
     /// between is above the loaded counter, so a stale bound for its core does no harm.
     pub fn hold(&self, core: CoreId, bound: Option<Position>) -> bool {
-        let (published, word) = (&self.bounds[usize::from(core.0)].0, bound.map_or(NONE, pack));
+        let published = &self.bounds[usize::from(core.0)];
+        let word = bound.map_or(NONE, pack);
         if published.load(Relaxed) == word {
             return false;
         }
         published.store(word, SeqCst);
         let counter = self.counter();
-        let bounds = self.bounds.iter().map(|bound| bound.0.load(SeqCst));
+        debug_assert!(bound.is_none_or(|bound| bound <= counter), "a bound exceeds the counter");
+        let bounds = self.bounds.iter().map(|bound| bound.load(SeqCst));
         let bounds = bounds.filter(|word| *word != NONE).map(|word| self.unpack(word));
         self.advance(bounds.fold(counter, Position::min))
     }
 
+    /// Raises W to `to`, unless it is already there or beyond. Returns whether W has moved.
     fn advance(&self, to: Position) -> bool {
-        let raised = |word| (self.unpack(word) < to).then(|| pack(to));
-        let has_moved = self.watermark.0.fetch_update(SeqCst, SeqCst, raised).is_ok();
+        debug_assert!(to <= self.counter(), "W would exceed the counter");
+        let raised = |word| if self.unpack(word) < to { Some(pack(to)) } else { None };
+        let has_moved = self.watermark.fetch_update(SeqCst, SeqCst, raised).is_ok();
         if has_moved {
-            self.reference.0.follow(to);
+            self.reference.follow(to);
         }
         has_moved
     }
@@ -191,41 +232,49 @@ impl Order {
     /// On a follower, records that all records up to `upto` are dispatched, and that `cores` have
     /// been sent some of those since the last call. Returns whether the watermark has moved.
     pub fn dispatch(&self, cores: impl Iterator<Item = CoreId>, upto: Position) -> bool {
-        let before = self.counter.0.load(SeqCst);
+        let before = self.counter.load(SeqCst);
+        debug_assert!(self.unpack(before) <= upto, "records are dispatched in order");
         for core in cores {
-            let Dispatched { sent, applied } = &self.applying_cores[usize::from(core.0)].0;
-            // A core that has applied everything does not write to `applied`.
+            let CoreProgress { sent, applied } = &*self.applying_cores[usize::from(core.0)];
+            // An idle core's `applied` is outdated, so raise it to just before the new records. That
+            // is no race, because a core that has applied everything does not write to `applied`.
             if applied.load(SeqCst) == sent.load(SeqCst) {
                 applied.store(before, SeqCst);
             }
             sent.store(pack(upto), SeqCst);
         }
-        self.counter.0.store(pack(upto), SeqCst);
+        self.counter.store(pack(upto), SeqCst);
         self.advance_follower()
     }
 
     /// Records that a follower's `core` has applied its records up to `upto`, a position passed to
     /// [`Order::dispatch`], and queued their events. Returns whether the watermark has moved.
     pub fn apply(&self, core: CoreId, upto: Position) -> bool {
-        self.applying_cores[usize::from(core.0)].0.applied.store(pack(upto), SeqCst);
+        debug_assert!(upto <= self.counter(), "a core applied records that were not dispatched");
+        self.applying_cores[usize::from(core.0)].applied.store(pack(upto), SeqCst);
         self.advance_follower()
     }
 
-    /// Like the leader, loads the counter before the cores' progress.
+    /// Raises a follower's W to the lowest `applied` among the cores with unapplied records, or
+    /// else to the counter. Loads the counter first, so that records dispatched meanwhile are above
+    /// it.
     fn advance_follower(&self) -> bool {
-        let counter = self.counter();
-        let bounds = self.applying_cores.iter().filter_map(|core| {
-            let (sent, applied) = (core.0.sent.load(SeqCst), core.0.applied.load(SeqCst));
-            (sent != applied).then(|| self.unpack(applied))
-        });
-        self.advance(bounds.fold(counter, Position::min))
+        let mut lowest = self.counter();
+        for core in &self.applying_cores {
+            let sent = core.sent.load(SeqCst);
+            let applied = core.applied.load(SeqCst);
+            if sent != applied {
+                lowest = lowest.min(self.unpack(applied));
+            }
+        }
+        self.advance(lowest)
     }
 
     /// Sets the position that `core` is waiting for, if any. Before it sleeps, the core must call
-    /// this and then load the watermark once more, or it could miss its wakeup. That also covers a
-    /// reader that sees only one of the two stores.
+    /// this and then load the watermark once more, or it could miss its wakeup. The extra load also
+    /// makes it harmless if another core sees only one half of the new position.
     pub fn await_from(&self, core: CoreId, at: Option<Position>) {
-        let (revision, others) = &self.awaited[usize::from(core.0)].0;
+        let AwaitedPosition { revision, others } = &*self.awaited[usize::from(core.0)];
         let at = at.unwrap_or(Revision::MAX.into());
         if others.load(Relaxed) != at.others {
             others.store(at.others, SeqCst);
@@ -237,7 +286,7 @@ impl Order {
 
     /// Whether the watermark has reached the position that `core` waits for.
     pub fn is_awaited(&self, core: CoreId) -> bool {
-        let (revision, others) = &self.awaited[usize::from(core.0)].0;
+        let AwaitedPosition { revision, others } = &*self.awaited[usize::from(core.0)];
         let at =
             Position { revision: Revision(revision.load(SeqCst)), others: others.load(SeqCst) };
         at <= self.position()
@@ -248,8 +297,8 @@ impl Order {
         self.feeds.lock().expect("nothing panics with the lock").pop().expect("one for each core")
     }
 
-    /// Keeps all lanes' cuts where they are, or releases them. A core checks this after it has
-    /// loaded its position, so no cut is beyond a position that is loaded after this call.
+    /// Stops all lanes' cuts from advancing, or lets them advance again. A core checks the flag
+    /// after it has loaded W, so no held cut is beyond a W that is loaded after this call.
     pub fn hold_cuts(&self, holds: bool) {
         self.holds_cuts.store(holds, SeqCst);
     }
@@ -261,44 +310,48 @@ impl Order {
     /// Publishes the commit index of `lane`. Must be called before the watermark can reach any
     /// position in the newly committed entries.
     pub fn set_committed(&self, lane: LaneId, index: u64) {
-        self.committed[usize::from(lane.0)].0.store(index, SeqCst);
+        self.committed[usize::from(lane.0)].store(index, SeqCst);
     }
 
     pub fn set_replicated(&self, lane: LaneId, index: u64) {
-        self.replicated[usize::from(lane.0)].0.store(index, SeqCst);
+        self.replicated[usize::from(lane.0)].store(index, SeqCst);
     }
 
     /// Returns each lane's commit index, and each lane's fully replicated index.
     pub fn commits(&self) -> (Arc<[u64]>, Arc<[u64]>) {
-        let load =
-            |of: &[CachePadded<AtomicU64>]| of.iter().map(|index| index.0.load(SeqCst)).collect();
+        let load = |indexes: &[CachePadded<AtomicU64>]| {
+            indexes.iter().map(|index| index.load(SeqCst)).collect()
+        };
         (load(&self.committed), load(&self.replicated))
     }
 
     /// Starts following, with everything up to W applied on all cores.
     pub fn follow(&self) {
-        self.counter.0.store(pack(self.position()), SeqCst);
+        self.counter.store(pack(self.position()), SeqCst);
     }
 
     /// Starts serving `epoch` at W, with nothing in flight (R6, last step).
     pub fn serve(&self, epoch: u64) {
-        self.bounds.iter().for_each(|bound| bound.0.store(NONE, SeqCst));
-        self.counter.0.store(pack(self.position()), SeqCst);
-        self.epoch.0.store(epoch, SeqCst);
+        assert!(epoch > 0, "epoch 0 is never served");
+        for bound in &self.bounds {
+            bound.store(NONE, SeqCst);
+        }
+        self.counter.store(pack(self.position()), SeqCst);
+        self.epoch.store(epoch, SeqCst);
     }
 
     pub fn set_evicted(&self, lane: LaneId, index: u64) {
-        let forgotten = &self.forgotten[usize::from(lane.0)].0;
+        let evicted = &self.evicted[usize::from(lane.0)];
         // Called in every turn but rarely changes, so avoid the store.
-        if forgotten.load(Relaxed) != index {
-            forgotten.store(index, SeqCst);
+        if evicted.load(Relaxed) != index {
+            evicted.store(index, SeqCst);
         }
     }
 
     /// Whether all entries after `cuts` (one index per lane) are still in memory, so that another
     /// member can continue from a checkpoint with these cuts.
     pub fn has_all_after(&self, cuts: impl IntoIterator<Item = u64>) -> bool {
-        self.forgotten.iter().zip(cuts).all(|(forgotten, cut)| forgotten.0.load(SeqCst) <= cut)
+        self.evicted.iter().zip(cuts).all(|(evicted, cut)| evicted.load(SeqCst) <= cut)
     }
 
     pub fn set_entry_bytes(&self, core: CoreId, bytes: u64) {
@@ -339,10 +392,11 @@ impl Order {
         now_ms < self.stalled_until_ms.load(Relaxed)
     }
 
-    /// Records that a core has applied a part of the large revision `at`.
+    /// Records that a core has applied a part of the large revision `at`. `applying` reports that
+    /// revision until W reaches it, or until `until_ms`.
     pub fn note_applying(&self, at: Revision, until_ms: u64) {
-        self.applying.0.store(at.0, SeqCst);
-        self.applying.1.fetch_max(until_ms, SeqCst);
+        self.applying_revision.store(at.0, SeqCst);
+        self.applying_until_ms.fetch_max(until_ms, SeqCst);
     }
 
     /// Records that a follower has received or applied a part of a large revision.
@@ -357,8 +411,9 @@ impl Order {
 
     /// The partly applied large revision, if any.
     pub fn applying(&self, now_ms: u64) -> Option<Revision> {
-        let (at, until_ms) = (Revision(self.applying.0.load(SeqCst)), &self.applying.1);
-        (now_ms < until_ms.load(SeqCst) && self.watermark() < at).then_some(at)
+        let at = Revision(self.applying_revision.load(SeqCst));
+        let until_ms = self.applying_until_ms.load(SeqCst);
+        if now_ms < until_ms && self.watermark() < at { Some(at) } else { None }
     }
 
     pub fn usage(&self) -> &Arc<Usage> {
@@ -378,12 +433,13 @@ impl Order {
     }
 
     pub fn roles(&self) -> &RoleChanges {
-        &self.roles.0
+        &self.roles
     }
 
-    /// Ends `epoch` on all cores, as the first step of R7. Does nothing if it has already ended.
+    /// Ends `epoch` on all cores, as the first step of a change of role (R7). Does nothing if that
+    /// epoch has already ended.
     pub fn end_epoch(&self, epoch: u64) {
-        let _ = self.epoch.0.compare_exchange(epoch, 0, SeqCst, SeqCst);
+        let _ = self.epoch.compare_exchange(epoch, 0, SeqCst, SeqCst);
     }
 }
 

@@ -34,7 +34,8 @@ pub struct OutOfOrder {
 pub struct Merge {
     /// The position of the last record taken.
     at: Position,
-    /// The epoch of `at`, followed by those whose records were received but not taken yet.
+    /// The epoch of `at`, followed by those whose epoch records were received but not taken yet. An
+    /// epoch's `resume` is P in the design: the last position of the history before it.
     epochs: VecDeque<Epoch>,
     lanes: Vec<Lane>,
     /// The term and revision of each large revision whose last part was received but not taken yet.
@@ -50,7 +51,8 @@ struct Lane {
     last: Cut,
 }
 
-/// The entry that holds a record, and the record's bytes in it.
+/// The data of the entry that holds a record, and the record's byte range in it. Both are empty for
+/// an epoch record.
 pub type RecordLocation<'a> = (&'a Bytes, Range<usize>);
 
 /// The place of a record in a lane's `entries`.
@@ -104,7 +106,9 @@ impl Merge {
             assert_eq!(entry.index, last.index + 1, "entries of a lane come without a gap");
             *last = Cut { index: entry.index, term: entry.term };
             if let Some((revision, part)) = redo::part_in(&entry.data) {
-                self.complete.extend(part.is_last.then_some((entry.term, revision)));
+                if part.is_last {
+                    self.complete.insert((entry.term, revision));
+                }
             } else if lane == LaneId(0)
                 && let Some(RecordRef::Other(Record::Control { control, .. })) =
                     redo::records_in(&entry.data).next()
@@ -120,7 +124,7 @@ impl Merge {
     fn add_epoch(&mut self, epoch: Epoch) -> Result<(), OutOfOrder> {
         let last = self.last_epoch();
         if epoch.number < last.number || epoch == *last {
-            // The state that the merge resumed from already contains it.
+            // The state that the merge resumed from already contains this epoch.
             return Ok(());
         }
         if epoch.number == last.number || epoch.resume < self.at.max(last.resume) {
@@ -150,17 +154,19 @@ impl Merge {
         mut visit: impl FnMut(RecordRef<'_>, RecordLocation<'_>) -> bool,
     ) -> bool {
         while self.step_in_epoch(upto, &mut visit) {
-            let Some(epoch) = self.epochs.get(1).filter(|it| it.resume == self.at) else {
+            let Some(epoch) = self.epochs.get(1) else { return true };
+            if epoch.resume != self.at {
                 return true;
-            };
-            // The cuts of the epoch's positions are its barriers or later entries, so they must be
-            // in this member's log (R16).
+            }
+            // Wait for the epoch's barrier in every lane. The cuts of its positions are those
+            // barriers or later entries, and a cut must be in this member's log (R16).
             let has_barriers = self.lanes.iter().all(|lane| lane.last.term >= epoch.number);
             probe_if("an epoch record arrives before a barrier", !has_barriers);
             if self.at >= upto || !has_barriers || !self.has_received(&epoch.barriers) {
                 return true;
             }
-            let (at, control) = (self.at.next_control(), Control::Epoch(epoch.clone()));
+            let at = self.at.next_control();
+            let control = Control::Epoch(epoch.clone());
             self.at = at;
             self.epochs.pop_front();
             if !visit(RecordRef::Other(Record::Control { at, control }), (&Bytes::new(), 0..0)) {
@@ -177,16 +183,18 @@ impl Merge {
         visit: &mut impl FnMut(RecordRef<'_>, RecordLocation<'_>) -> bool,
     ) -> bool {
         let term = self.epoch().number;
+        // This epoch's records above the next epoch's P are void.
         let end = self.epochs.get(1).map_or(Position::MAX, |next| next.resume);
         let in_use = self.lanes.iter().filter(|lane| !lane.entries.is_empty());
         let mut heads: Vec<_> = in_use.map(|lane| Head::new(lane, term, self.at)).collect();
-        let mut is_done = true;
-        while is_done && self.at < end {
+        let mut wants_more = true;
+        while wants_more && self.at < end {
             let Some(head) = heads.iter_mut().find(|head| head.follows(self.at)) else { break };
-            let (record, after) = head.record.take().expect("it follows");
-            let at = record.at().expect("it follows");
+            let (record, after) = head.record.take().expect("the head has the next record");
+            let at = record.at().expect("the next record has a position");
             match record {
                 RecordRef::Write { writes, .. } if !writes.is_last_part() => {
+                    // Only the last part advances the position. The others wait until it is received.
                     if !self.complete.contains(&(term, at.revision)) {
                         probe("a large revision lacks its last part");
                         break;
@@ -195,7 +203,7 @@ impl Merge {
                 _ if at > upto => break,
                 _ => self.at = at,
             }
-            is_done =
+            wants_more =
                 visit(record, (&head.entries[after.entry].data, head.offset.byte..after.byte));
             head.offset = after;
             head.read(term, self.at);
@@ -207,7 +215,7 @@ impl Merge {
             lane.byte = offset.byte;
         }
         self.complete.retain(|large| *large > (term, self.at.revision));
-        is_done
+        wants_more
     }
 }
 
@@ -227,6 +235,7 @@ impl<'a> Head<'a> {
         head
     }
 
+    /// Whether this record has the position directly after `taken`.
     fn follows(&self, taken: Position) -> bool {
         match &self.record {
             Some((RecordRef::Write { at, .. }, _)) => *at == taken.next_write(),
@@ -237,7 +246,9 @@ impl<'a> Head<'a> {
 
     /// Moves to the first record of `term` whose position is above `taken`.
     fn read(&mut self, term: u64, taken: Position) {
-        while let Some(entry) = self.entries.get(self.offset.entry).filter(|it| it.term <= term) {
+        while let Some(entry) = self.entries.get(self.offset.entry)
+            && entry.term <= term
+        {
             let mut reader = Reader::from(&entry.data, self.offset.byte);
             // Entries were validated when they were received or read from the log.
             while entry.term == term
@@ -245,7 +256,8 @@ impl<'a> Head<'a> {
             {
                 let after = Offset { byte: reader.at(), ..self.offset };
                 if record.at() > Some(taken) {
-                    return self.record = Some((record, after));
+                    self.record = Some((record, after));
+                    return;
                 }
                 self.offset = after;
             }

@@ -24,8 +24,12 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
 pub fn force_new_cluster(recovery: Recovery, configuration: &Configuration) -> Vec<RecoveredLane> {
     let Recovery { start, mut lanes, .. } = recovery;
     let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + 1;
-    lanes.iter_mut().for_each(|lane| lane.truncate_after(start.committed.exposed.0));
-    let (mut data, release) = (Vec::new(), start.control.version.release);
+    let (last_usable_epoch, _) = start.committed.exposed;
+    for lane in &mut lanes {
+        lane.truncate_after(last_usable_epoch);
+    }
+    let mut data = Vec::new();
+    let release = start.control.version.release;
     redo::encode(&mut data, &Record::Members(configuration.clone()), release);
     lanes[0].commit(term, data);
     lanes

@@ -48,10 +48,10 @@ impl RecoverError {
 pub struct CheckpointState {
     /// The position whose state the checkpoint holds.
     pub at: Position,
-    /// Each lane's cut at that position. It contains nothing of unlisted lanes.
+    /// Each lane's cut at that position. The checkpoint contains no entry of an unlisted lane.
     pub lanes: Vec<Cut>,
     pub control: ControlState,
-    /// The membership has no position, so it may be from a later one.
+    /// The membership has no position, so it may have been committed after `at`.
     pub members: Option<Configuration>,
 }
 
@@ -65,8 +65,11 @@ impl Default for CheckpointState {
 impl CheckpointState {
     /// Decodes a manifest's control state. Fails if this release cannot read it.
     pub fn of(manifest: &Manifest) -> Result<CheckpointState, DecodeError> {
-        let (at, lanes) = (manifest.position(), manifest.cuts.clone());
-        let mut checkpoint = CheckpointState { at, lanes, ..CheckpointState::default() };
+        let mut checkpoint = CheckpointState {
+            at: manifest.position(),
+            lanes: manifest.cuts.clone(),
+            ..CheckpointState::default()
+        };
         let mut records = Reader::new(&manifest.control);
         while let Some(record) = records.record()? {
             match record {
@@ -96,9 +99,9 @@ pub struct CommittedState {
     /// The epoch and the end of the gap-free history among all entries. A member exposes only what
     /// is durable in its own logs, so clients have seen no more than this.
     pub exposed: (u64, Position),
-    /// Whether a serializable read gives the same result at both positions.
+    /// Whether a serializable read gives the same result at `proven` and at `exposed`.
     pub is_all_proven: bool,
-    /// Whether users and roles are the same at both positions.
+    /// Whether users and roles are the same at `proven` and at `exposed`.
     pub is_auth_proven: bool,
 }
 
@@ -135,12 +138,13 @@ impl Recovery {
         mut lanes: Vec<RecoveredLane>,
         checkpoint: &CheckpointState,
     ) -> Result<Recovery, RecoverError> {
-        let (mut members, mut memberships) = (checkpoint.members.clone(), Vec::new());
-        for (lane, past) in (0..).zip(&mut lanes) {
-            past.finish().map_err(|source| RecoverError::Lane { lane, source })?;
-            for (index, logged) in validate(lane, past)? {
-                if index <= past.committed()
-                    && members.as_ref().is_none_or(|it| it.version < logged.version)
+        let mut members = checkpoint.members.clone();
+        let mut memberships = Vec::new();
+        for (lane, recovered) in (0..).zip(&mut lanes) {
+            recovered.finish().map_err(|source| RecoverError::Lane { lane, source })?;
+            for (index, logged) in validate(lane, recovered)? {
+                if index <= recovered.committed()
+                    && members.as_ref().is_none_or(|latest| latest.version < logged.version)
                 {
                     members = Some(logged.clone());
                 }
@@ -151,12 +155,14 @@ impl Recovery {
         let CheckpointState { at, control, .. } = checkpoint.clone();
         let cuts: Vec<_> = lanes.iter().map(RecoveredLane::cut).collect();
 
+        // Merge the entries known to be committed first, and then see what the others change.
         let mut held = Merge::new(at, control.epoch.clone(), &cuts);
-        push(&mut held, &lanes, true)?;
+        push_upto(&mut held, &lanes, RecoveredLane::committed)?;
         held.step(Position::MAX, |_, _| true);
-        let (proven, mut is_all_proven) = (held.at(), true);
+        let proven = held.at();
+        let mut is_all_proven = true;
         let mut is_auth_proven = true;
-        push(&mut held, &lanes, false)?;
+        push_upto(&mut held, &lanes, RecoveredLane::last_index)?;
         held.step(Position::MAX, |record, _| {
             is_all_proven &= !is_visible(&record);
             is_auth_proven &= !changes_auth(&record);
@@ -166,7 +172,8 @@ impl Recovery {
         let exposed = (held.epoch().number, held.at());
         let committed = CommittedState { proven, exposed, is_all_proven, is_auth_proven };
 
-        // The next epoch takes its number from lane 0's next term, which must exceed all others.
+        // The next epoch takes its number from lane 0's next term, which must therefore exceed
+        // every lane's term and every earlier epoch's number.
         let term = lanes.iter().map(RecoveredLane::term).fold(held.last_epoch().number, u64::max);
         lanes[0].raise_term(term);
         let start = InitialState { at, control, cuts, members, committed };
@@ -180,54 +187,66 @@ impl Recovery {
     /// [`RecoverError::Lost`], or [`RecoverError::Lane`] if the checkpoint and a log disagree at the
     /// cut.
     pub fn check_complete(self) -> Result<Recovery, RecoverError> {
-        if self.memberships.iter().any(|it| it.members.len() > 1) {
+        if self.memberships.iter().any(|membership| membership.members.len() > 1) {
             return Ok(self);
         }
-        for (lane, past) in (0..).zip(&self.lanes) {
-            past.check_cut().map_err(|source| RecoverError::Lane { lane, source })?;
+        for (lane, recovered) in (0..).zip(&self.lanes) {
+            recovered.check_cut().map_err(|source| RecoverError::Lane { lane, source })?;
         }
-        match self.held.last_epoch() {
-            last if last == self.held.epoch() => Ok(self),
-            last => Err(RecoverError::Lost { served: last.resume, held: self.held.at() }),
+        let last = self.held.last_epoch();
+        if last != self.held.epoch() {
+            return Err(RecoverError::Lost { served: last.resume, held: self.held.at() });
         }
+        Ok(self)
     }
 }
 
 /// Checks that a lane's entries can be decoded and that their positions ascend within each term.
 /// Returns its memberships, each with its entry's index.
-fn validate(lane: u16, past: &RecoveredLane) -> Result<Vec<(u64, Configuration)>, RecoverError> {
-    let (mut memberships, mut latest) = (Vec::new(), (0, Position::default()));
-    for (index, term, data) in past.entries() {
+fn validate(
+    lane: u16,
+    recovered: &RecoveredLane,
+) -> Result<Vec<(u64, Configuration)>, RecoverError> {
+    let mut memberships = Vec::new();
+    let mut latest = (0, Position::default());
+    for (index, term, data) in recovered.entries() {
         let mut reader = Reader::new(data);
         let malformed = |source| RecoverError::Entry { lane, index, source };
         while let Some(record) = reader.record().map_err(malformed)? {
-            match (record.at(), record) {
-                (_, RecordRef::Other(Record::Members(members))) => {
-                    memberships.push((index, members))
-                }
-                (Some(at), _) if (term, at) <= latest => {
-                    return Err(RecoverError::Order { lane, index, at });
-                }
-                (_, RecordRef::Write { writes, .. }) if !writes.is_last_part() => {}
-                (at, _) => latest = (term, at.expect("only a membership has no position")),
+            if let RecordRef::Other(Record::Members(members)) = record {
+                memberships.push((index, members));
+                continue;
+            }
+            let at = record.at().expect("only a membership has no position");
+            if (term, at) <= latest {
+                return Err(RecoverError::Order { lane, index, at });
+            }
+            match record {
+                // All parts of a large revision have the same position.
+                RecordRef::Write { writes, .. } if !writes.is_last_part() => {}
+                _ => latest = (term, at),
             }
         }
     }
     Ok(memberships)
 }
 
-/// Adds the lanes' entries that are known to be committed, or else the others.
-fn push(merge: &mut Merge, lanes: &[RecoveredLane], is_committed: bool) -> Result<(), OutOfOrder> {
-    (0..).map(LaneId).zip(lanes).try_for_each(|(lane, past)| {
-        let entries =
-            past.entries().filter(|(index, ..)| (*index <= past.committed()) == is_committed);
-        let entry = |(index, term, data): (_, _, &bytes::Bytes)| CommittedEntry {
-            index,
-            term,
-            data: data.clone(),
-        };
-        merge.push(lane, &entries.map(entry).collect::<Vec<_>>())
-    })
+/// Adds the entries that `merge` has not received yet, up to the `last_index` of each lane.
+fn push_upto(
+    merge: &mut Merge,
+    lanes: &[RecoveredLane],
+    last_index: fn(&RecoveredLane) -> u64,
+) -> Result<(), OutOfOrder> {
+    for (lane, recovered) in (0..).map(LaneId).zip(lanes) {
+        let mut entries = Vec::new();
+        for (index, term, data) in recovered.entries() {
+            if index > merge.received(lane) && index <= last_index(recovered) {
+                entries.push(CommittedEntry { index, term, data: data.clone() });
+            }
+        }
+        merge.push(lane, &entries)?;
+    }
+    Ok(())
 }
 
 fn changes_auth(record: &RecordRef<'_>) -> bool {

@@ -62,7 +62,8 @@ macro_rules! subset {
     };
 }
 
-/// Gives a request its type: the one that its variant wraps, or else a struct with its name and fields.
+/// Implements `TypedRequest` for the type that a request's variant wraps, or else for a new struct
+/// with the variant's name and fields.
 macro_rules! typed {
     ($reply:ty, $name:ident($inner:ty)) => {
         typed!($reply, $inner, request => Request::$name(request));

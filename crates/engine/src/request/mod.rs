@@ -22,14 +22,14 @@ use cored_store::types::{LeaseId, Revision};
 pub use slice::{LargeRange, ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 pub use table::*;
 
-/// Identifies a request among those of its client connection's core.
+/// Identifies a request on the core of its client's connection. It is unique only on that core.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId {
     /// Never reused.
     pub number: u64,
     /// The auth revision at which the request was authorized. Checked again on execution.
     pub permit: Permit,
-    /// For a write: what its client's member has reserved.
+    /// For a write: the memory that the client's member has reserved for it.
     pub allowance: Allowance,
 }
 
@@ -38,6 +38,7 @@ impl RequestId {
         RequestId { number, permit, allowance: Allowance::NONE }
     }
 
+    /// The ID of a request that the member makes itself, which is exempt from authorization (R13).
     pub fn of_member(number: u64) -> RequestId {
         RequestId::new(number, Permit::MEMBER)
     }
@@ -73,7 +74,7 @@ pub(crate) enum Route {
 pub(crate) enum Responder {
     /// This member, from local data.
     This,
-    /// Likewise, but it can take minutes, so a leadership transfer does not wait for it.
+    /// Like `This`, but the request can take minutes, so a leadership transfer does not wait for it.
     ThisSlowly,
     /// This member, once it has applied a revision confirmed by the leader.
     ThisConfirmed,
@@ -97,11 +98,12 @@ pub struct Import {
     /// Leases with their granted TTL at the source in seconds, or 0 if they are gone there. They take
     /// effect before the revisions.
     pub leases: Vec<(LeaseId, i64)>,
-    /// All of the source's limits.
+    /// All of the source's limits per user and prefix. `None` leaves the local ones unchanged.
     pub limits: Option<Vec<Limit>>,
-    /// Replaces the source record. After one that has diverged, only the last import is accepted.
+    /// Replaces the record that identifies the source. Once that record says that the two histories
+    /// have diverged, imports with `revisions`, `users` or `source` are rejected.
     pub source: Option<Arc<SourceRecord>>,
-    /// Whether this is the last import, which promotes the standby.
+    /// Whether this is the last import, which promotes the standby. Ignored if `users` is set.
     pub is_last: bool,
 }
 
@@ -143,7 +145,7 @@ impl Request {
         }
     }
 
-    /// An estimate of the work for the cores and the disk, in small requests.
+    /// The estimated cost for the cores and the disk, where a small single-key request counts as 1.
     pub fn work(&self, allowance: Allowance) -> usize {
         match self {
             Request::Put(put) => cost::put_work(put),
@@ -155,7 +157,7 @@ impl Request {
         }
     }
 
-    /// An estimate of the rows in the reply to a write, which few replies exceed.
+    /// The estimated size of the rows in the reply to a write. Few replies exceed it.
     #[inline]
     pub fn rows_bytes(&self) -> usize {
         match self {
@@ -176,7 +178,8 @@ impl Request {
         }
     }
 
-    /// The bytes that it may write within `allowance`, including the values that it keeps.
+    /// The bytes that the request may write within `allowance`, including the existing values that
+    /// its puts with `ignore_value` write again.
     pub fn written_bytes(&self, allowance: Allowance) -> usize {
         let Some(cost_bytes) = self.cost_bytes() else { return 0 };
         cost_bytes as usize + cost::kept_bytes(self.kept_values(), allowance)
@@ -270,7 +273,7 @@ pub enum ReplyBody {
     Members(Vec<pb::Member>),
     Roster(Vec<RosterEntry>),
     Defragmented(DefragmentResult),
-    /// For a [`Request::Checkpoint`] whose build has failed. The member retries that.
+    /// For a [`Request::Checkpoint`] whose build has failed. The member retries the build.
     CheckpointFailed,
 }
 
@@ -376,9 +379,10 @@ pub enum CheckpointResult {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DefragmentResult {
     Done,
-    /// Garbage is left, because the free space does not hold the live data of any file that has some.
+    /// Garbage is left: no file with garbage can be rewritten, because its live data exceeds the
+    /// free disk space.
     NoRoom,
-    /// The member retries it, and then continues.
+    /// A checkpoint has failed. The member retries it, and then continues the defragmentation.
     CheckpointFailed,
 }
 

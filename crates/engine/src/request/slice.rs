@@ -20,7 +20,8 @@ pub struct ReadLimits {
 impl ReadLimits {
     /// For a single-key request.
     pub const KEY: ReadLimits = ReadLimits { keys: 1, bytes: 64 << 10 };
-    /// For any other range. Takes about half a millisecond; 1,000 keys of 256 bytes take 300 µs.
+    /// For a request with a `range_end`. Such a step takes about half a millisecond: 1,000 keys of
+    /// 256 bytes take 300 µs.
     pub const RANGE: ReadLimits = ReadLimits { keys: 2048, bytes: 1 << 20 };
 
     pub fn of(range: &pb::RangeRequest) -> ReadLimits {

@@ -74,7 +74,8 @@ requests! {
             /// The caller, toward whose limit the lease counts.
             user: Option<Arc<str>>,
         } -> i64, LeaderWriting, Some(cost::LEASE_BYTES);
-        /// Revoke a lease and delete its keys in one revision. Rejected if one of them is forbidden.
+        /// Revoke a lease and delete its keys, in one revision unless there are too many (R9).
+        /// Rejected if one of the keys is in `forbidden`.
         LeaseRevoke { id: LeaseId, forbidden: Arc<ForbiddenKeys> } -> (), Leader, Some(0);
         /// Renew leases to their full TTL, and return each one's TTL in seconds, or 0 if it does
         /// not exist. `ids` may contain duplicates.
@@ -88,7 +89,7 @@ requests! {
         /// Compute etcd's HashKV digest. Revision 0 means the current one.
         HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
         Hash -> HashReply, ThisSlowly, None;
-        /// Like [`Request::HashKv`], with a hash that no choice of values makes blind.
+        /// Like [`Request::HashKv`], with a hash that detects a difference whatever the values are.
         HashContent { revision: i64 } -> HashReply, ThisSlowly, None;
         /// List alarms, or raise or clear one and return it. The action has been validated.
         Alarm(alarm: pb::AlarmRequest) -> Vec<pb::AlarmMember>, Leader, None;
@@ -111,9 +112,10 @@ requests! {
     }
 }
 
-// How a request is forwarded to another member; see `codec`. Each member reads slices for its own
-// clients, at a locally pinned revision. `PeerHash` is sent as its hash, and `ConfirmPermit` as
-// `ReadIndex`, whose permit a leader of release 0.4 checks too.
+// The tags of forwarded requests; see `codec`. Those after `never` have no encoding. Each member
+// reads slices for its own clients, at a locally pinned revision. `PeerHash` is sent as `HashKv` or
+// `HashContent`, and `ConfirmPermit` as `ReadIndex`, whose permit a leader of release 0.4 checks
+// too.
 variants! { Request {
     1 Range(range),
     2 Put(put),
@@ -144,6 +146,7 @@ variants! { Request {
 impl Request {
     /// Whether members that run `release` know [`Request::HashContent`].
     pub fn can_hash_content(release: Release) -> bool {
+        // 26 is the tag of `HashContent` above.
         release.knows(REQUESTS, 26)
     }
 }

@@ -56,11 +56,11 @@ fn operations(
     levels: usize,
 ) -> Result<(), InvalidRequest> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
-    // A nested transaction gets whatever its parent leaves of the operation limit.
-    let left = max_txn_ops.checked_sub(longest);
-    let Some((left, levels)) = left.zip(levels.checked_sub(1)) else {
+    if longest > max_txn_ops || levels == 0 {
         return Err(InvalidRequest::TooManyOps);
-    };
+    }
+    // A nested transaction gets whatever its parent leaves of the operation limit.
+    let ops_left = max_txn_ops - longest;
     for compare in &request.compare {
         reject_if(compare.key.is_empty(), InvalidRequest::EmptyKey)?;
     }
@@ -69,7 +69,7 @@ fn operations(
             Some(Request::RequestRange(nested)) => range(nested)?,
             Some(Request::RequestPut(nested)) => put(nested)?,
             Some(Request::RequestDeleteRange(nested)) => delete_range(nested)?,
-            Some(Request::RequestTxn(nested)) => operations(nested, left, levels)?,
+            Some(Request::RequestTxn(nested)) => operations(nested, ops_left, levels - 1)?,
             None => return Err(InvalidRequest::KeyNotFound),
         }
     }

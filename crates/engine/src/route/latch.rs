@@ -53,12 +53,14 @@ pub enum Grant {
 /// granted.
 #[derive(Debug)]
 pub struct Latches<W> {
-    /// All claims, held and waiting, in order of arrival.
+    /// All claims, held and waiting, by *number*. Numbers ascend in order of arrival.
     claims: BTreeMap<u64, ClaimEntry<W>>,
+    /// The number of the latest claim.
     last: u64,
+    /// The numbers of each operation's claims.
     operations: BTreeMap<ClaimId, Vec<u64>>,
     index: ClaimIndex,
-    /// Waiting claims to recheck because their blocker was released.
+    /// Waiting claims with no recorded blocker: they are new, or their blocker was released.
     unchecked: BTreeSet<u64>,
 }
 
@@ -81,6 +83,7 @@ struct ClaimIndex {
     binds: BTreeMap<LeaseId, Claims>,
 }
 
+/// The claims on one key range or lease, by number.
 #[derive(Debug, Default)]
 struct Claims {
     held: BTreeMap<u64, ClaimId>,
@@ -124,7 +127,7 @@ impl<W> Latches<W> {
     ) -> Grant {
         let is_free =
             self.is_idle() || self.index.blocker(&claim, Some(id), kind, u64::MAX).is_none();
-        let waiter = (!is_free).then(waiter);
+        let waiter = if is_free { None } else { Some(waiter()) };
         self.add(ClaimEntry { id: Some(id), claim, kind, waiter, blocks: Vec::new() });
         if is_free { Grant::Now } else { Grant::Later }
     }
@@ -141,8 +144,13 @@ impl<W> Latches<W> {
 
     /// Queues a single-shard write that may not run yet.
     pub fn wait(&mut self, claim: Claim, waiter: W) {
-        let (kind, waiter) = (ClaimKind::First, Some(waiter));
-        self.add(ClaimEntry { id: None, claim, kind, waiter, blocks: Vec::new() });
+        self.add(ClaimEntry {
+            id: None,
+            claim,
+            kind: ClaimKind::First,
+            waiter: Some(waiter),
+            blocks: Vec::new(),
+        });
     }
 
     /// Releases all claims of operation `id`, including waiting ones.
@@ -233,7 +241,8 @@ impl ClaimIndex {
         }
     }
 
-    /// Finds a claim that blocks claim `number` of operation `id`.
+    /// Returns the number of a claim that blocks claim `number` of operation `id`. A claim that is
+    /// not queued yet passes `u64::MAX`, so that all waiting claims count as earlier.
     fn blocker(
         &self,
         claim: &Claim,
@@ -245,10 +254,13 @@ impl ClaimIndex {
         let revoked = claim.binds.iter().chain(&claim.revokes);
         let revoked = revoked.filter_map(|lease| self.revokes.get(lease));
         let bound = claim.revokes.iter().filter_map(|lease| self.binds.get(lease));
-        let mut ranges = claim.ranges.iter();
-        let of_keys =
-            || ranges.find_map(|range| self.ranges.find_overlapping(range, &mut |_, c| blocker(c)));
-        revoked.chain(bound).find_map(blocker).or_else(of_keys)
+        if let Some(other) = revoked.chain(bound).find_map(blocker) {
+            return Some(other);
+        }
+        claim
+            .ranges
+            .iter()
+            .find_map(|range| self.ranges.find_overlapping(range, &mut |_, claims| blocker(claims)))
     }
 }
 
@@ -278,8 +290,11 @@ impl Claims {
             ClaimKind::First => self.waiting.range(..number).next_back(),
             ClaimKind::Later => None,
         };
-        let mut held = self.held.iter().filter(|(_, holder)| Some(**holder) != id);
-        earlier.or_else(|| held.next().map(|(number, _)| number)).copied()
+        if let Some(earlier) = earlier {
+            return Some(*earlier);
+        }
+        let (held, _) = self.held.iter().find(|(_, holder)| Some(**holder) != id)?;
+        Some(*held)
     }
 }
 

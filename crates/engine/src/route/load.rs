@@ -9,7 +9,7 @@ use cored_store::types::KeyRange;
 /// The most keys in one [`Load`].
 pub const SAMPLES_MAX: usize = 1024;
 
-/// A shard that shares the keys with many others still samples up to this many.
+/// The lowest limit on a shard's samples per second, however many ranges the map has.
 const SAMPLES_MIN: usize = 128;
 
 /// The target for all shards' samples of one second together, which the coordinator sorts.
@@ -77,18 +77,20 @@ impl Sampler {
     /// Takes the load since the last call, if there was any. The more `ranges` the range map has,
     /// the fewer samples are taken from now on.
     pub fn take(&mut self, ranges: usize) -> Option<Load> {
-        (self.distance, self.until_next) = (1, 1);
+        self.distance = 1;
+        self.until_next = 1;
         self.keys_max = (SAMPLES_TOTAL / ranges).clamp(SAMPLES_MIN, SAMPLES_MAX);
         let mut load = std::mem::take(&mut self.load);
-        // This leaves the coordinator only sorted runs to merge.
+        // Sort here, so that the coordinator only has to merge the shards' sorted lists.
         load.keys.sort_unstable();
-        (!load.keys.is_empty()).then_some(load)
+        if load.keys.is_empty() { None } else { Some(load) }
     }
 
     #[cold]
     fn sample(&mut self, key: &[u8]) {
         let keys = &mut self.load.keys;
         if keys.len() == self.keys_max {
+            // Drop every second sample, and sample half as often from now on.
             let mut keep = false;
             keys.retain(|_| {
                 keep = !keep;
@@ -100,6 +102,8 @@ impl Sampler {
         // Vary the distance between samples, so that periodic loads are sampled evenly. The linear
         // congruential generator keeps runs reproducible.
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        // Draw from 1 to 2 × `distance` - 1, whose mean is `distance`. The shift drops the
+        // generator's low bits, which have short periods.
         let spread = u64::from(2 * self.distance - 1);
         self.until_next = 1 + ((self.random >> 33) % spread) as u32;
     }
@@ -136,7 +140,11 @@ impl Distribution {
     /// key space. O(log samples).
     pub fn share_below(&self, end: Option<&[u8]>) -> f64 {
         let below = end.map_or(self.samples.len(), |end| self.count_below(end));
-        below.checked_sub(1).map_or(0.0, |last| self.samples[last].1 / self.operations().max(1.0))
+        if below == 0 {
+            return 0.0;
+        }
+        let (_, operations_below) = self.samples[below - 1];
+        operations_below / self.operations().max(1.0)
     }
 
     /// The sampled keys in `range`, ascending.
@@ -147,7 +155,7 @@ impl Distribution {
 
     /// One load with evenly spaced quantiles as its keys. `None` if there are no operations.
     pub fn summary(&self) -> Option<Load> {
-        let operations = self.samples.last()?.1;
+        let &(_, operations) = self.samples.last()?;
         let count = (operations as usize / OPERATIONS_PER_SUMMARY_KEY).clamp(1, SAMPLES_MAX);
         let quantile = |at: usize| {
             let wanted = operations * (at as f64 + 0.5) / count as f64;

@@ -48,13 +48,21 @@ impl RangeMap {
 
     /// The lane that owns `key`. O(log ranges).
     pub fn lane_of(&self, key: &[u8]) -> LaneId {
-        self.starts[self.slot_of(key)].1
+        self.owner(self.slot_of(key))
     }
 
+    /// The lane that owns the range with this index.
+    pub(super) fn owner(&self, index: usize) -> LaneId {
+        let (_, lane) = self.starts[index];
+        lane
+    }
+
+    /// The index of the range that contains `key`.
     fn slot_of(&self, key: &[u8]) -> usize {
         self.starts[1..].partition_point(|(start, _)| start.as_ref() <= key)
     }
 
+    /// The keys of the range with index `at`.
     pub(super) fn slot(&self, at: usize) -> KeyRange {
         KeyRange {
             start: self.starts[at].0.to_vec(),
@@ -69,7 +77,7 @@ impl RangeMap {
             return Vec::new();
         }
         (self.slot_of(&range.start)..self.starts.len())
-            .map_while(|at| Some((self.slot(at).intersect(range)?, self.starts[at].1)))
+            .map_while(|at| Some((self.slot(at).intersect(range)?, self.owner(at))))
             .collect()
     }
 
@@ -84,12 +92,13 @@ impl RangeMap {
     pub fn sole_owner(&self, range: &KeyRange) -> Option<LaneId> {
         let slot = self.slot_of(&range.start);
         let whole = range.is_empty() || self.slot(slot).covers(range);
-        whole.then(|| self.starts[slot].1)
+        if whole { Some(self.owner(slot)) } else { None }
     }
 
     /// The lane that would give `range` to lane `to`, or `None` if that is not a valid move.
     pub fn source(&self, range: &KeyRange, to: LaneId) -> Option<LaneId> {
-        self.sole_owner(range).filter(|from| *from != to && !range.is_empty())
+        let from = self.sole_owner(range)?;
+        if from == to || range.is_empty() { None } else { Some(from) }
     }
 
     pub fn owns(&self, lane: LaneId, range: &KeyRange) -> bool {
@@ -97,7 +106,7 @@ impl RangeMap {
     }
 
     pub fn of_lane(&self, lane: LaneId) -> impl Iterator<Item = KeyRange> + '_ {
-        let owned = move |at: &usize| self.starts[*at].1 == lane;
+        let owned = move |at: &usize| self.owner(*at) == lane;
         (0..self.starts.len()).filter(owned).map(|at| self.slot(at))
     }
 
@@ -110,7 +119,8 @@ impl RangeMap {
             }
         };
         for at in 0..self.starts.len() {
-            let (slot, lane) = (self.slot(at), self.starts[at].1);
+            let slot = self.slot(at);
+            let lane = self.owner(at);
             let Some(inside) = slot.intersect(range) else {
                 push(slot.start.into(), lane);
                 continue;

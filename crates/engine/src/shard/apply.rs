@@ -6,9 +6,10 @@ use cored_store::redo::{ChangeRef, Part, Write};
 use cored_store::types::{CoreId, KeyRange, LeaseId, Revision};
 use cored_store::watch::{Event, MatchedEvent, WatcherId};
 
-use super::Shard;
+use super::{KeyBounds, Shard};
 
-/// Matching this many bytes of a key with a watcher's range takes as long as a delivery.
+/// Comparing this many bytes of a key with a watcher's range takes as long as a *delivery*: passing
+/// one event to one watcher.
 const DELIVERY_KEY_BYTES: usize = 256;
 
 /// Events for the cores whose clients watch the keys, in the order of the changes.
@@ -16,10 +17,11 @@ const DELIVERY_KEY_BYTES: usize = 256;
 pub struct OutgoingEvents {
     /// Each event with its destination core and the matching watchers there.
     pub events: Vec<(CoreId, MatchedEvent)>,
-    /// Watchers × events in this turn.
+    /// The deliveries (watchers × events) in this turn. An event with a long key counts as several.
     pub deliveries: usize,
     /// Bytes of previous values in this turn's events.
     previous_bytes: usize,
+    /// The watchers of the current event, each with whether it wants the previous value.
     matching: Vec<(WatcherId, bool)>,
 }
 
@@ -78,7 +80,9 @@ impl Shard {
     pub fn apply_large(&mut self, at: VersionId, key: &[u8], change: ChangeRef<'_>) {
         self.store.apply(at, key, change);
         self.attached.bind(key, change.lease());
-        let (lowest, highest) = self.large_keys.get_or_insert_with(|| (key.to_vec(), key.to_vec()));
+        let KeyBounds { lowest, highest } = self
+            .large_keys
+            .get_or_insert_with(|| KeyBounds { lowest: key.to_vec(), highest: key.to_vec() });
         if key > &highest[..] {
             key.clone_into(highest);
         } else if key < &lowest[..] {
@@ -89,7 +93,7 @@ impl Shard {
     /// Finishes the large revision `at`, and tells potentially affected watchers to read it from
     /// the history.
     pub fn finish_large(&mut self, at: Revision, outgoing: &mut OutgoingEvents) {
-        let Some((start, highest)) = self.large_keys.take() else { return };
+        let Some(KeyBounds { lowest: start, highest }) = self.large_keys.take() else { return };
         outgoing.matching.clear();
         let keys = KeyRange { start, ..KeyRange::single(&highest) };
         self.registry.overlapping(&keys, &mut outgoing.matching);
@@ -136,16 +140,22 @@ impl Shard {
             return;
         }
         if self.limits.exceeds_deliveries(outgoing.deliveries, matching.len()) {
-            matching.iter().for_each(|(watcher, _)| self.registry.remove(*watcher));
-            return outgoing.push(&Event::overflow(at.0));
+            // The turn's budget is used up, so these watchers catch up from the history (R11).
+            for (watcher, _) in matching.iter() {
+                self.registry.remove(*watcher);
+            }
+            let (revision, _) = at;
+            outgoing.push(&Event::overflow(revision));
+            return;
         }
-        // Each watcher's range was compared with the key.
+        // A long key costs extra deliveries, because it was compared with each watcher's range.
         outgoing.deliveries += matching.len() * (1 + key.len() / DELIVERY_KEY_BYTES);
         let wants_previous = matching.iter().any(|(_, previous)| *previous);
         // Do not use the key's latest version: a transaction can write a key and then delete it.
         let version = self.store.version_at(key, at).expect("just applied");
         let before = if wants_previous { self.store.before(key, at) } else { None };
-        // A change cannot wait for the disk. Watchers that need the value read it from the history.
+        // Omit the previous value if this turn's budget for those is used up, or if it is not in
+        // memory: a change cannot wait for the disk. Watchers that need it read the history.
         let complete = match before {
             Some(_) if outgoing.previous_bytes > self.limits.turn_previous_bytes => None,
             Some(before) => {
@@ -186,8 +196,9 @@ impl Shard {
 }
 
 fn event(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
-    match version.is_tombstone() {
-        true => Event::delete(version.key, version.modified, version.sub, before),
-        false => Event::put(version, before),
+    if version.is_tombstone() {
+        Event::delete(version.key, version.modified, version.sub, before)
+    } else {
+        Event::put(version, before)
     }
 }

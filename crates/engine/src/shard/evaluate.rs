@@ -18,14 +18,14 @@ use super::{OutgoingEvents, Shard};
 use crate::order::Usage;
 use crate::request::{Error, ReplyBody, Request};
 
-/// Writing a key costs as much as visiting this many.
+/// Writing one key costs as much time as visiting this many keys.
 pub const WRITE_KEYS: usize = 4;
 
 /// What evaluation needs besides the shard's keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
     pub leases: &'a lease::Table,
-    /// For the quota.
+    /// The store's size, to check a write against the quota.
     pub usage: &'a Usage,
     pub compacted: Revision,
     /// The latest revision a client can know of: the watermark, or the highest revision applied
@@ -39,7 +39,7 @@ pub struct Outcome {
     pub body: ReplyBody,
     /// The request's position, if it wrote anything.
     pub at: Option<Position>,
-    /// See [`Growth::kept_bytes`].
+    /// The bytes of the existing values that puts with `ignore_value` have stored again.
     pub kept_bytes: i64,
 }
 
@@ -71,22 +71,27 @@ impl Shard {
         let mut reply = pb::PutResponse::default();
         let mut kept = None;
         let mut lease = LeaseId(put.lease);
-        if put.prev_kv || put.ignore_value || put.ignore_lease {
-            let before = self.store.latest(&put.key);
-            if let Some(before) = before.filter(|_| put.prev_kv || put.ignore_value) {
+        if (put.prev_kv || put.ignore_value || put.ignore_lease)
+            && let Some(before) = self.store.latest(&put.key)
+        {
+            if put.prev_kv || put.ignore_value {
                 if put.prev_kv
                     && context.allowance.is_limited()
                     && txn::row_bytes(&before) > context.allowance.rows_bytes()
                 {
                     return Err(TxnError::ResponseTooLarge);
                 }
-                let Some(kv) = self.store.read_loaded(before, |it| it.to_kv()) else {
+                let Some(kv) = self.store.read_loaded(before, |row| row.to_kv()) else {
                     return Ok(None);
                 };
-                kept = put.ignore_value.then(|| kv.value.clone());
-                reply.prev_kv = put.prev_kv.then_some(kv);
+                if put.ignore_value {
+                    kept = Some(kv.value.clone());
+                }
+                if put.prev_kv {
+                    reply.prev_kv = Some(kv);
+                }
             }
-            if let Some(before) = before.filter(|_| put.ignore_lease) {
+            if put.ignore_lease {
                 lease = before.lease;
             }
         }
@@ -99,7 +104,7 @@ impl Shard {
         Ok(Some(Outcome { body: ReplyBody::Put(reply), at: Some(at), kept_bytes }))
     }
 
-    /// The work of the evaluations since the last call, in keys.
+    /// The cost of the evaluations since the last call, in keys visited.
     pub fn take_work_keys(&mut self) -> usize {
         std::mem::take(&mut self.work_keys)
     }
@@ -109,10 +114,12 @@ impl Shard {
     pub fn has_large_delete(&mut self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {
-            !delete.range_end.is_empty() && {
-                let keys = KeyRange::from_request(&delete.key, &delete.range_end);
-                budget.list(&self.store, &keys, &mut |_| {}).is_some()
+            if delete.range_end.is_empty() {
+                return false;
             }
+            let keys = KeyRange::from_request(&delete.key, &delete.range_end);
+            let unlisted = budget.list(&self.store, &keys, &mut |_| {});
+            unlisted.is_some()
         };
         let is_large = match request {
             Request::DeleteRange(delete) => exceeds(delete),
@@ -145,10 +152,15 @@ impl Shard {
             growth.add(&self.store, &plan.operations(request), &[KeyRange::all()], &self.limits);
             growth.check(|bytes| context.usage.make_space(bytes))?;
         }
-        let (mut view, kept_bytes) = (ShardState::new(self, context), growth.kept_bytes);
+        let mut view = ShardState::new(self, context);
+        let kept_bytes = growth.kept_bytes;
         let mut taken = None;
-        let mut executed =
-            txn::execute(&mut view, request, &plan, &mut || taken.insert(take()).revision);
+        let mut take_revision = || {
+            let at = take();
+            taken = Some(at);
+            at.revision
+        };
+        let mut executed = txn::execute(&mut view, request, &plan, &mut take_revision);
         let changed = view.changed;
         self.note_reads(request, executed.response.succeeded);
         let Some(at) = taken else {
@@ -240,10 +252,10 @@ impl State for ShardState<'_, '_> {
     }
 
     fn meter_count(&self, range: &KeyRange, at: Option<Revision>, writes: usize, meter: &Meter) {
-        // Other counts take a search or two, which the size of the request pays for.
+        // A count at the latest revision takes only a search or two, so it is not metered.
         if at.is_some() {
             self.shard.store.count_metered(range, at, meter);
-            // It undoes the transaction's own writes too.
+            // A count at a past revision must undo the transaction's own writes too.
             meter.keys(if range.is_empty() || range.as_single().is_some() { 0 } else { writes });
         }
     }
@@ -272,7 +284,8 @@ impl State for ShardState<'_, '_> {
     }
 
     fn delete(&mut self, at: &mut dyn FnMut() -> Revision, range: &KeyRange) -> usize {
-        let (store, first) = (&mut self.shard.store, self.changed.len());
+        let store = &mut self.shard.store;
+        let first = self.changed.len();
         store.scan(range, None, &mut |row| {
             self.changed
                 .push(Write { key: Bytes::copy_from_slice(row.key), change: Change::Delete });

@@ -36,9 +36,16 @@ pub struct Shard {
     registry: Registry,
     sampler: Sampler,
     /// The lowest and highest key changed so far by the large revision being applied.
-    large_keys: Option<(Vec<u8>, Vec<u8>)>,
+    large_keys: Option<KeyBounds>,
     /// See [`Shard::take_work_keys`].
     work_keys: usize,
+}
+
+/// Both bounds are inclusive.
+#[derive(Debug)]
+struct KeyBounds {
+    lowest: Vec<u8>,
+    highest: Vec<u8>,
 }
 
 /// A bounded chunk of a range that is moving to another shard.
@@ -66,12 +73,13 @@ impl Shard {
         &self.store
     }
 
-    /// See [`Store::hold`].
+    /// Provides the values that an operation lacked, for its next attempt; see [`Store::hold`].
     pub fn hold(&mut self, values: HeldValues) {
         self.store.hold(values);
     }
 
-    /// See [`Store::end_attempt`].
+    /// Drops the values held for an operation, and returns those that it lacked; see
+    /// [`Store::end_attempt`].
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
         self.store.end_attempt()
@@ -87,12 +95,12 @@ impl Shard {
         self.store.collect(upto, budget)
     }
 
-    /// See [`Store::set_tenants`].
+    /// Sets the prefixes whose usage is counted; see [`Store::set_tenants`].
     pub fn set_tenants(&mut self, tenants: &Tenants) {
         self.store.set_tenants(tenants);
     }
 
-    /// See [`Store::count_prefixes`].
+    /// Counts about `keys_max` more keys toward their prefixes; see [`Store::count_prefixes`].
     pub fn count_prefixes(&mut self, keys_max: usize) {
         self.store.count_prefixes(keys_max);
     }
@@ -171,24 +179,28 @@ impl Shard {
     /// If anything was applied before.
     pub fn begin(&mut self, owned: Vec<KeyRange>, checkpoint: Option<&Arc<Checkpoint>>) {
         self.own(owned);
-        checkpoint
-            .into_iter()
-            .for_each(|checkpoint| self.store.set_checkpoint(Arc::clone(checkpoint)));
+        if let Some(checkpoint) = checkpoint {
+            self.store.set_checkpoint(Arc::clone(checkpoint));
+        }
     }
 
     /// Loads the leases of the owned keys from the checkpoint.
     pub fn load_leases(&mut self) {
         self.store.leased(&mut |key, lease| {
-            let checkpoint =
-                self.store.checkpoint().filter(|_| key.len() > self.limits.copied_key_bytes);
-            match checkpoint.and_then(|checkpoint| checkpoint.held_key(key)) {
-                Some(key) => self.attached.insert((lease::AttachedKey::held(key), lease)),
-                None => self.attached.bind(key, lease),
+            // A long key shares the checkpoint's bytes instead of being copied.
+            if key.len() > self.limits.copied_key_bytes
+                && let Some(checkpoint) = self.store.checkpoint()
+                && let Some(held) = checkpoint.held_key(key)
+            {
+                self.attached.insert((lease::AttachedKey::held(held), lease));
+            } else {
+                self.attached.bind(key, lease);
             }
         });
     }
 
-    /// Has some long leased keys use the checkpoint's bytes; see [`lease::AttachedKeys::share`].
+    /// Replaces the copies of some long leased keys by references into the checkpoint; see
+    /// [`lease::AttachedKeys::share`].
     pub fn share_leased_keys(&mut self) {
         self.attached
             .share(self.limits.copied_key_bytes, |key| self.store.checkpoint()?.held_key(key));
@@ -206,10 +218,14 @@ impl Shard {
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
-        // A step keeps the blocks of the earlier steps. Visiting their keys again would delay those
-        // that still hold old blocks in memory.
-        let earlier = self.store.checkpoint().filter(|_| checkpoint.is_partial());
-        self.attached.restart_sharing(earlier.map_or(&[], |it| it.merged_end()));
+        // A partial checkpoint keeps the blocks that its predecessor has merged, so sharing resumes
+        // after them. Visiting their keys again would delay the keys that keep old blocks in memory.
+        match self.store.checkpoint() {
+            Some(earlier) if checkpoint.is_partial() => {
+                self.attached.restart_sharing(earlier.merged_end())
+            }
+            _ => self.attached.restart_sharing(&[]),
+        }
         self.store.swap(checkpoint)
     }
 }

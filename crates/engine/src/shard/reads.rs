@@ -26,8 +26,9 @@ const LARGE_ROW_BYTES: usize = 4 << 20;
 /// A history read skips at most this many versions of keys outside its range.
 const SKIPPED_MAX: usize = 1 << 16;
 
-/// Limit for the steps of a count, which then takes 1 to 2 ms. That is enough to undo about 60,000
-/// creations and deletions in memory, or 15,000 writes to the range in the checkpoint.
+/// Limit on the steps (keys read) to count a range, which then takes 1 to 2 ms. A count at a past
+/// revision must undo the later changes. The limit suffices for about 60,000 creations and
+/// deletions in memory, or 15,000 writes to the range in the checkpoint.
 const COUNT_STEPS_MAX: usize = 16 << 10;
 
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
@@ -72,6 +73,14 @@ pub struct HistoryReply {
     pub next: VersionId,
 }
 
+/// How the scan for a range's rows ended.
+struct ScanEnd {
+    /// Whether the rows are within the limits of one step.
+    fits: bool,
+    /// The key at which the scan would resume.
+    next: Option<Vec<u8>>,
+}
+
 impl Shard {
     /// Reads a request at revision `at`. This shard must own all its keys.
     pub fn whole_range(
@@ -93,7 +102,7 @@ impl Shard {
             return Err(RangeTooLarge { count: Some(1) });
         }
         let mut kvs = BytesMut::with_capacity(field_bytes(len) as usize);
-        self.store.read_loaded(version, |it| it.put_field(KVS_TAG, len, &mut kvs));
+        self.store.read_loaded(version, |row| row.put_field(KVS_TAG, len, &mut kvs));
         Ok(Rows { kvs, rows: 1, count: 1, ..Rows::default() })
     }
 
@@ -127,13 +136,17 @@ impl Shard {
         let mut rows = Rows { count, count_steps: COUNT_STEPS_MAX - steps, ..Rows::default() };
         let wanted = found.min(rows_max);
         rows.more = wanted < found && !request.count_only;
-        let (fits, next) = if rows_max > 0 && txn::is_sorted_or_filtered(request) {
-            let is_short = found.min(txn::read_max(request)) <= limits.keys;
-            (is_short && self.arranged(request, keys, at, coverage, limits, &mut rows), None)
+        let ScanEnd { fits, next } = if rows_max > 0 && txn::is_sorted_or_filtered(request) {
+            let fits = if found.min(txn::read_max(request)) <= limits.keys {
+                self.add_sorted_or_filtered(request, keys, at, coverage, limits, &mut rows)
+            } else {
+                false
+            };
+            ScanEnd { fits, next: None }
         } else if (1..=limits.keys).contains(&wanted) {
-            self.first(request, keys, at, wanted, limits, &mut rows)
+            self.add_first_rows(request, keys, at, wanted, limits, &mut rows)
         } else {
-            (wanted == 0, None)
+            ScanEnd { fits: wanted == 0, next: None }
         };
         self.sampler.read(rows.rows);
         // The client will probably ask for the rest of the range, whose count is known now.
@@ -147,9 +160,8 @@ impl Shard {
         if fits { Ok(rows) } else { Err(RangeTooLarge { count: Some(count) }) }
     }
 
-    /// Adds the first `wanted` rows, at least one. Returns whether they are within `limits`, and
-    /// the key at which the scan would resume.
-    fn first(
+    /// Adds the first `wanted` rows, at least one.
+    fn add_first_rows(
         &self,
         request: &pb::RangeRequest,
         keys: &KeyRange,
@@ -157,8 +169,9 @@ impl Shard {
         wanted: usize,
         limits: ReadLimits,
         rows: &mut Rows,
-    ) -> (bool, Option<Vec<u8>>) {
-        let (mut fits, mut bytes) = (true, 0);
+    ) -> ScanEnd {
+        let mut fits = true;
+        let mut bytes = 0;
         let mut add = |version: VersionRef<'_>| {
             let version = txn::visible_row(request, version);
             let len = version.kv_len();
@@ -167,25 +180,26 @@ impl Shard {
                 return false;
             }
             bytes += field_bytes(len) as usize;
-            self.store.read_loaded(version, |it| it.put_field(KVS_TAG, len, &mut rows.kvs));
+            self.store.read_loaded(version, |row| row.put_field(KVS_TAG, len, &mut rows.kvs));
             rows.rows += 1;
             if rows.rows == 1 {
-                // Reserve assuming the other rows are the same size, to avoid repeated
+                // Reserve space for the other rows at this row's size plus 1/16, to avoid repeated
                 // reallocation.
                 let more = rows.kvs.len().saturating_mul(wanted - 1);
                 rows.kvs.reserve((more + more / 16).min(limits.bytes));
             }
             rows.rows < wanted
         };
-        // Scan beyond the limit, to allow for keys that are deleted or were created later.
+        // Examine up to twice the key limit, because the scan also counts keys that do not exist at
+        // revision `at`.
         let next = self.store.scan_some(keys, at, 2 * ReadLimits::RANGE.keys, &mut add);
-        // With fewer rows than `wanted`, either the scan has reached its limit, or it has reached the
-        // end of the range because a block is corrupt. The caller detects the latter.
-        (fits && (rows.rows == wanted || next.is_none()), next)
+        // If the scan reached its key limit before it found `wanted` rows, the range must be read
+        // in slices. `next` is `None` if the scan reached the end of the range.
+        ScanEnd { fits: fits && (rows.rows == wanted || next.is_none()), next }
     }
 
     /// Adds the rows of a request that sorts or filters. Returns whether they are within `limits`.
-    fn arranged(
+    fn add_sorted_or_filtered(
         &self,
         request: &pb::RangeRequest,
         keys: &KeyRange,
@@ -195,18 +209,21 @@ impl Shard {
         rows: &mut Rows,
     ) -> bool {
         let mut response = pb::RangeResponse::default();
-        let (most, needs_values) = (txn::read_max(request), RowOrder::of(request).needs_values());
-        let (mut bytes, mut found) = (0, 0);
+        let most = txn::read_max(request);
+        let needs_values = RowOrder::of(request).needs_values();
+        let mut bytes = 0;
+        let mut found = 0;
         let next = self.store.scan_some(keys, at, 2 * limits.keys, &mut |version| {
             if txn::passes_filters(request, version.create, version.modified) {
                 let version =
                     if needs_values { version } else { txn::visible_row(request, version) };
-                (bytes, found) = (bytes + version.kv_len(), found + 1);
-                response.kvs.extend(self.store.read_loaded(version, |it| it.to_kv()));
+                bytes += version.kv_len();
+                found += 1;
+                response.kvs.extend(self.store.read_loaded(version, |row| row.to_kv()));
             }
             bytes <= limits.bytes && found < most
         });
-        if bytes > limits.bytes || next.is_some() && found < most {
+        if bytes > limits.bytes || (next.is_some() && found < most) {
             return false;
         }
         if coverage == Coverage::Whole {
@@ -221,84 +238,87 @@ impl Shard {
     /// Reads the next slice of a large range. This shard must own all its keys.
     pub fn slice(&mut self, slice: &Slice) -> SliceReply {
         self.sampler.record(&slice.keys.start);
-        let mut sliced = match &slice.output {
+        let mut reply = match &slice.output {
             SliceOutput::Length => self.slice_by_key(slice, false),
             SliceOutput::Encoded => self.slice_by_key(slice, true),
             SliceOutput::Sorted(between) => self.slice_sorted(slice, between),
         };
-        sliced.next = sliced.next.or_else(|| slice.keys.end.clone());
+        reply.next = reply.next.or_else(|| slice.keys.end.clone());
         if matches!(slice.output, SliceOutput::Length) {
-            let counted = KeyRange { start: slice.keys.start.clone(), end: sliced.next.clone() };
-            self.store.extend_count(counted, slice.at, sliced.keys);
+            let counted = KeyRange { start: slice.keys.start.clone(), end: reply.next.clone() };
+            self.store.extend_count(counted, slice.at, reply.keys);
         }
-        self.sampler.read(sliced.keys);
-        sliced
+        self.sampler.read(reply.keys);
+        reply
     }
 
     /// Measures the next rows in key order, and with `encodes` also returns them.
     fn slice_by_key(&self, slice: &Slice, encodes: bool) -> SliceReply {
-        let mut sliced = SliceReply::default();
+        let mut reply = SliceReply::default();
         let keys_max = ReadLimits::RANGE.keys;
         let next = self.store.scan_some(&slice.keys, slice.at, keys_max, &mut |version| {
-            sliced.keys += 1;
+            reply.keys += 1;
             if txn::passes_filters(&slice.request, version.create, version.modified) {
-                sliced.rows += 1;
-                if sliced.rows <= slice.rows_max {
+                reply.rows += 1;
+                if reply.rows <= slice.rows_max {
                     let version = txn::visible_row(&slice.request, version);
                     let len = version.kv_len();
-                    sliced.bytes += field_bytes(len);
+                    reply.bytes += field_bytes(len);
                     if encodes {
                         if len > LARGE_ROW_BYTES && !slice.allows_large_rows {
-                            sliced.has_large_row = true;
+                            reply.has_large_row = true;
                             return false;
                         }
-                        self.store
-                            .read_loaded(version, |it| it.put_field(KVS_TAG, len, &mut sliced.kvs));
+                        self.store.read_loaded(version, |row| {
+                            row.put_field(KVS_TAG, len, &mut reply.kvs)
+                        });
                     }
                 }
             }
-            let is_full = sliced.rows >= slice.rows_max || sliced.bytes >= SLICE_BYTES as u64;
+            let is_full = reply.rows >= slice.rows_max || reply.bytes >= SLICE_BYTES as u64;
             // Without encoding, the scan continues in order to count the remaining rows.
             !(encodes && is_full)
         });
-        SliceReply { next, cost_bytes: sliced.kvs.len(), ..sliced }
+        SliceReply { next, cost_bytes: reply.kvs.len(), ..reply }
     }
 
     /// Scans the next keys, and returns the rows that sort first among those `between` the bounds.
     fn slice_sorted(&self, slice: &Slice, between: &SortBounds) -> SliceReply {
-        let (order, limits) = (RowOrder::of(&slice.request), ReadLimits::RANGE);
+        let order = RowOrder::of(&slice.request);
+        let limits = ReadLimits::RANGE;
         let after = between.after.as_ref().map(txn::version_of);
         let before = between.before.as_ref().map(txn::version_of);
-        let (mut sliced, mut rows) = (SliceReply::default(), Vec::new());
+        let mut reply = SliceReply::default();
+        let mut rows = Vec::new();
         let next = self.store.scan_some(&slice.keys, slice.at, limits.keys, &mut |version| {
-            sliced.keys += 1;
+            reply.keys += 1;
             if !txn::passes_filters(&slice.request, version.create, version.modified) {
                 return true;
             }
             let shown = txn::visible_row(&slice.request, version);
             let row = if order.needs_values() { version } else { shown };
-            sliced.cost_bytes += row.key.len() + row.value.len();
+            reply.cost_bytes += row.key.len() + row.value.len();
             let row = if order.needs_values() { self.store.load(row) } else { Some(row) };
             if let Some(row) = row
                 && after.is_none_or(|after| order.compare(&after, &row).is_lt())
             {
-                sliced.rows += 1;
-                sliced.bytes += field_bytes(shown.kv_len());
+                reply.rows += 1;
+                reply.bytes += field_bytes(shown.kv_len());
                 if before.is_none_or(|before| order.compare(&row, &before).is_lt()) {
                     rows.push(row);
                 }
             }
-            sliced.cost_bytes < limits.bytes
+            reply.cost_bytes < limits.bytes
         });
         if rows.len() > slice.rows_max {
             rows.select_nth_unstable_by(slice.rows_max, |a, b| order.compare(a, b));
             rows.truncate(slice.rows_max);
         }
         if !slice.allows_large_rows && rows.iter().any(|row| row.kv_len() > LARGE_ROW_BYTES) {
-            return SliceReply { has_large_row: true, ..sliced };
+            return SliceReply { has_large_row: true, ..reply };
         }
-        let sorted = rows.iter().filter_map(|row| self.store.read_loaded(*row, |it| it.to_kv()));
-        SliceReply { next, sorted: sorted.collect(), ..sliced }
+        let sorted = rows.iter().filter_map(|row| self.store.read_loaded(*row, |row| row.to_kv()));
+        SliceReply { next, sorted: sorted.collect(), ..reply }
     }
 
     /// Returns the events in `range` from version `from` through revision `through`, up to about
@@ -314,19 +334,25 @@ impl Shard {
         limits: ReadLimits,
     ) -> HistoryReply {
         let mut events: Vec<Event> = Vec::new();
-        let (mut count, mut bytes, mut of_revision, mut revision) = (0, 0, 0, from.0);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut revision_events = 0;
+        let mut revision = from.0;
         let next = self.store.history_some(range, from, through, SKIPPED_MAX, &mut |version| {
-            if std::mem::replace(&mut revision, version.modified) != revision {
-                of_revision = 0;
+            if version.modified != revision {
+                revision = version.modified;
+                revision_events = 0;
             }
-            // A full reply ends before the next revision. Only a large revision is split.
-            let is_large = of_revision >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
+            // A full reply ends before the next revision. A revision is split only if it alone
+            // reaches the key limit, or takes the reply over four chunks beyond the byte limit.
+            let is_large = revision_events >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
             let is_full = count >= limits.keys || bytes > limits.bytes;
-            if is_large || is_full && of_revision == 0 {
+            if is_large || (is_full && revision_events == 0) {
                 return false;
             }
             let (event, event_bytes) = self.past_event(version, previous, pinned);
-            (count, of_revision) = (count + 1, of_revision + 1);
+            count += 1;
+            revision_events += 1;
             bytes += event.as_ref().map_or(event_bytes + size_of::<Event>(), Event::bytes);
             events.extend(event);
             true
@@ -337,7 +363,7 @@ impl Shard {
     /// Reads what a cross-shard transaction needs from `owned`, the ranges it has latched on this
     /// shard.
     ///
-    /// Returns the work, in keys.
+    /// Returns the cost of this step, in keys visited.
     pub fn read_for_txn(
         &self,
         reads: &mut TxnReads,
@@ -352,7 +378,7 @@ impl Shard {
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
         let before = reads.work_keys();
         reads.visit_shard(&self.store, owned);
-        // A step that lists the keys to delete pauses after one chunk.
+        // A paused step has listed one chunk of keys to delete, so add those to its cost.
         let listed = if reads.is_paused() { self.limits.chunk_writes } else { 0 };
         reads.work_keys() - before + listed
     }

@@ -28,19 +28,21 @@ enum Stage {
     /// Any checkpoint in progress was frozen before the request.
     #[default]
     Requested,
+    /// The first checkpoint is in progress, and reveals the garbage.
     First,
-    /// Concerns the files of the checkpoints up to this number.
+    /// Further checkpoints empty the files of the checkpoints up to this number.
     Through(u64),
 }
 
 impl Defragmentation {
-    /// Starts over, because the client may have compacted since this began.
+    /// Starts over, because the client may have compacted since the defragmentation began.
     pub fn add_client(&mut self, origin: Origin) {
         self.clients.push(origin);
         self.stage = Stage::Requested;
     }
 
-    /// Called when a checkpoint is frozen. Returns the number up to which it defragments the files.
+    /// Called when a checkpoint is frozen. It will defragment the files of the checkpoints up to
+    /// the returned number. The first step returns `u64::MAX`, which means all files.
     pub fn begin_step(&mut self) -> u64 {
         match self.stage {
             Stage::Through(number) => number,
@@ -61,7 +63,7 @@ impl Defragmentation {
             && !previous.is_partial()
         {
             self.was_fragmented =
-                matches!(self.stage, Stage::Through(it) if previous.is_fragmented(it));
+                matches!(self.stage, Stage::Through(number) if previous.is_fragmented(number));
         }
         if built.is_partial() {
             return None;
@@ -73,14 +75,15 @@ impl Defragmentation {
             Stage::Through(number) => number,
         };
         self.stage = Stage::Through(through);
-        let mut old = previous.into_iter().flat_map(|it| it.files().keys());
-        let has_removed = old.any(|file| {
+        let mut old_files = previous.into_iter().flat_map(|previous| previous.files().keys());
+        let has_removed = old_files.any(|file| {
             (is_first || file.checkpoint <= through) && !built.files().contains_key(file)
         });
-        if has_removed || is_first && built.is_fragmented(through) {
+        if has_removed || (is_first && built.is_fragmented(through)) {
             return None;
         }
-        // Garbage that only `built` has revealed comes from writes after the request.
+        // This step removed no file, so if `previous` was fragmented, there was no room. Garbage
+        // that only `built` has revealed comes from writes after the request, and does not count.
         if self.was_fragmented {
             Some(DefragmentResult::NoRoom)
         } else {

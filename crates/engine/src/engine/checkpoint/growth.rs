@@ -14,36 +14,37 @@ const REPORT_BYTES: u64 = 1 << 20;
 /// Measures one core's growth and reports it to the coordinator.
 #[derive(Default)]
 pub struct GrowthMeter {
-    /// Usage since startup.
-    total: Growth,
-    /// The part of `total` that was already reported or belongs to an earlier checkpoint.
+    /// Log usage since startup. The shards count their memory themselves.
+    log_bytes: u64,
+    /// The part of the total usage that was already reported or belongs to an earlier checkpoint.
     reported: Growth,
 }
 
 impl GrowthMeter {
     /// `found_bytes` is the size of the logs that no checkpoint covered at startup.
     pub fn new(found_bytes: u64) -> GrowthMeter {
-        let total = Growth { log_bytes: found_bytes, ..Growth::default() };
-        GrowthMeter { total, reported: Growth::default() }
+        GrowthMeter { log_bytes: found_bytes, reported: Growth::default() }
     }
 
     pub fn logged(&mut self, bytes: u64) {
-        self.total.log_bytes += bytes;
+        self.log_bytes += bytes;
     }
 
     /// Reports the growth since the last report. `last` is set at shutdown.
     pub fn report(&mut self, core: &mut Core, last: bool, fx: &mut Effects) {
         let growth = self.take(core);
-        // An idle core does not wake the coordinator, whose own reports update the write limit.
+        // An idle core sends nothing, so as not to wake the coordinator. The coordinator reports
+        // even zero growth to itself, because each report recomputes the write limit.
         if last || core.is_coordinator() || growth.log_bytes > 0 || growth.memory_bytes > 0 {
             core.send(CoreId(0), Message::Grown { growth, last }, fx);
         }
     }
 
     pub fn report_if_large(&mut self, core: &mut Core, fx: &mut Effects) {
-        let (now, before) = (self.now(core), self.reported);
-        let is_large = now.log_bytes >= before.log_bytes + REPORT_BYTES
-            || now.memory_bytes >= before.memory_bytes + REPORT_BYTES;
+        let total = self.total(core);
+        let before = self.reported;
+        let is_large = total.log_bytes >= before.log_bytes + REPORT_BYTES
+            || total.memory_bytes >= before.memory_bytes + REPORT_BYTES;
         if is_large && !core.is_stopping() {
             self.report(core, false, fx);
         }
@@ -55,19 +56,16 @@ impl GrowthMeter {
     }
 
     fn take(&mut self, core: &Core) -> Growth {
-        let now = self.now(core);
-        let before = std::mem::replace(&mut self.reported, now);
+        let total = self.total(core);
+        let before = std::mem::replace(&mut self.reported, total);
         Growth {
-            log_bytes: now.log_bytes - before.log_bytes,
-            memory_bytes: now.memory_bytes - before.memory_bytes,
+            log_bytes: total.log_bytes - before.log_bytes,
+            memory_bytes: total.memory_bytes - before.memory_bytes,
         }
     }
 
-    fn now(&self, core: &Core) -> Growth {
-        let stores = || core.lanes.iter().map(|state| state.shard.store());
-        Growth {
-            log_bytes: self.total.log_bytes,
-            memory_bytes: stores().map(Store::grown_bytes).sum(),
-        }
+    fn total(&self, core: &Core) -> Growth {
+        let stores = core.lanes.iter().map(|state| state.shard.store());
+        Growth { log_bytes: self.log_bytes, memory_bytes: stores.map(Store::grown_bytes).sum() }
     }
 }

@@ -1,10 +1,8 @@
 //! Checkpoint creation (see "Checkpoints" in `docs/storage.md`). A checkpoint is the state at one
-//! position n, and its [cuts](crate::lane::Cuts) follow from n (R16). W is the watermark.
+//! position n, and its [cuts](crate::lane::Cuts) follow from n (R16).
 //!
-//! [`director`] starts a checkpoint (see the callers of `decide`) when the logs or memory have
-//! grown, half of the last checkpoint is garbage, the disk is full, a client or another member
-//! requests one, a large range is about to move, the cluster is being downgraded, or the member is
-//! shutting down.
+//! A checkpoint usually starts because the logs or the memory have grown. [`reason::Reason`] lists
+//! all causes.
 //!
 //! ```text
 //! core 0   holds all cuts           n is its next position, so no lane's cut is beyond n
@@ -24,16 +22,20 @@
 //! restart.
 //!
 //! ```text
-//! director   on core 0: decides when a checkpoint starts and coordinates the steps
-//! steps      on every core: executes the steps
-//! growth     log and memory usage since the last checkpoint
+//! director          on core 0: coordinates the steps, through each `stage`
+//! policy            decides when a checkpoint is due, and for which `reason`
+//! throttle          slows clients down, at the rate that `write_limit` computes
+//! defragmentation   a series of checkpoints that removes the garbage from the files
+//! steps             on every core: executes the steps
+//! growth            on every core: log and memory usage since the last checkpoint
 //! ```
-//!
-//! During a build, `write_limit` throttles clients to keep the log and memory within their limits.
 
 mod defragmentation;
 pub mod director;
 pub mod growth;
+mod policy;
+mod reason;
 mod stage;
 pub mod steps;
+mod throttle;
 pub mod write_limit;

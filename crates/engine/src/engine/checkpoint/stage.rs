@@ -10,9 +10,10 @@ use crate::engine::turn::CheckpointBuild;
 use crate::lane::Cut;
 use crate::order::Pin;
 
+/// `missing` counts the cores that have not responded yet.
 pub(super) enum Stage {
     Idle,
-    /// Waiting to freeze the shards.
+    /// The lanes' cuts are held. A later turn chooses the position and freezes the shards.
     Wanted,
     /// Waiting for all cores to freeze their shards. The pin keeps the checkpoint's history
     /// until then, in case a core applies a later compaction first.
@@ -45,7 +46,12 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    /// Whether a build is making progress.
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self, Stage::Idle)
+    }
+
+    /// Whether a build is running, or will continue after the swap of a partial checkpoint. False
+    /// while a failed build waits for its retry.
     pub(super) fn is_building(&self) -> bool {
         match self {
             Stage::Building { retry_at_ms, .. } => retry_at_ms.is_none(),

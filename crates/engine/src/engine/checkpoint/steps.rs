@@ -18,7 +18,8 @@ use crate::lane::Cut;
 /// Freezes the state at position `at` of `epoch` in all shards of this core, and reports it with
 /// the cuts of their lanes.
 pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
-    let (mut layers, mut cuts) = (Vec::new(), Vec::new());
+    let mut layers = Vec::new();
+    let mut cuts = Vec::new();
     probe_if("a core is past the position that it freezes", core.position() > at);
     for state in &mut core.lanes {
         state.shard.freeze(at.revision);
@@ -28,13 +29,15 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     core.send(CoreId(0), Message::Frozen { layers, cuts }, fx);
 }
 
-/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. For the
-/// sake of other members, the lanes may keep up to `copied_bytes_max` of older entries in memory.
-/// A partial checkpoint is not durable, so it frees no entries.
+/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. While a
+/// peer copies a checkpoint, or if this one `is_early`, the lanes keep their older entries for
+/// lagging peers, unless the entries in memory exceed `copied_bytes_max`. A partial checkpoint is
+/// not durable, so it frees no entries.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
-    (checkpoint, cuts): (&Arc<Checkpoint>, Arc<[Cut]>),
+    checkpoint: &Arc<Checkpoint>,
+    cuts: Arc<[Cut]>,
     is_early: bool,
     copied_bytes_max: u64,
     fx: &mut Effects,
@@ -51,9 +54,10 @@ pub fn swap(
     for state in &mut core.lanes {
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks them.
-        // Unless memory is short, do not advance it while a peer is copying a checkpoint, or after
-        // an early checkpoint. Those are so frequent that a briefly paused peer would have to copy.
+        // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks
+        // them. Unless the entries use too much memory, do not advance it while a peer is copying a
+        // checkpoint, or after an early checkpoint. Early checkpoints are so frequent that a
+        // briefly paused peer would have to copy one.
         if !(is_copied || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
@@ -65,7 +69,8 @@ pub fn swap(
 /// Frees some copies of long keys in a shard's lease index, which can refer to the keys in the new
 /// checkpoint instead. Takes several turns.
 pub fn share_leased_keys(core: &mut Core) {
-    let Some(state) = core.lanes.active_mut().find(|it| it.shard.attached().has_unshared()) else {
+    let Some(state) = core.lanes.active_mut().find(|state| state.shard.attached().has_unshared())
+    else {
         return;
     };
     state.shard.share_leased_keys();
@@ -78,17 +83,20 @@ pub fn share_leased_keys(core: &mut Core) {
 /// that contains it (R16). In a cluster, all members must also have it, unless it is so old that
 /// the second-latest checkpoint contains it.
 pub fn evict_entries(core: &mut Core) {
-    let (at, is_held) = (core.position(), core.order.holds_cuts());
+    let at = core.position();
+    let is_held = core.order.holds_cuts();
     for state in core.lanes.active_mut() {
         // A checkpoint that is being frozen still needs the cuts at its own position.
         if !is_held {
             state.cuts.advance(state.group.lane(), &core.control.epoch, at);
         }
-        let upto = state.cuts.current().index;
-        let unneeded = state.replicated_index.max(state.older_checkpoint_index);
-        // A downgraded member cannot read the newer formats. It gets a checkpoint instead.
-        let unneeded = unneeded.max(state.newer_formats_index);
-        let upto = if core.members.is_alone { upto } else { upto.min(unneeded) };
+        let mut upto = state.cuts.current().index;
+        if !core.members.is_alone {
+            let unneeded = state.replicated_index.max(state.older_checkpoint_index);
+            // A downgraded member cannot read entries in the newer formats, so evict those even if
+            // it lacks them. It copies a checkpoint instead.
+            upto = upto.min(unneeded.max(state.newer_formats_index));
+        }
         state.group.evict(upto);
         core.order.set_evicted(state.lane(), state.group.evicted_index());
     }

@@ -9,20 +9,22 @@ use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
 const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// The write rate is set so that the remaining memory and log space last this long. A higher value
-/// throttles earlier but more gently. With small values the space lasts about twice as long,
-/// because the limit uses the quota's size estimate, which overstates them.
+/// throttles earlier but more gently. If clients write small values, the space lasts about twice as
+/// long, because the limit uses the quota's estimate of their size, which is too high.
 const HEADROOM_MS: u64 = 2_000;
 
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory
-/// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. `None` if there is
-/// enough headroom.
+/// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. `None` while `grown`
+/// is below half of its allowance in both memory and log space.
 ///
 /// `due` is the growth that triggers a checkpoint, `frozen` is what the current build will replace,
 /// and `grown` is the usage since it started.
 pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Option<u64> {
     let Growth { log_bytes, memory_bytes } = grown;
+    // Frozen and new versions together may use 3 × `due`, and the new ones alone 1.5 × `due`.
     let memory_max = (due.memory_bytes.saturating_mul(3).saturating_sub(frozen.memory_bytes))
         .min(due.memory_bytes.saturating_add(due.memory_bytes / 2));
+    // Frozen and new logs together may use 2 × `due`, or `due` plus the headroom if that is more.
     let log_max = due.log_bytes.saturating_add(due.log_bytes.max(LOG_HEADROOM_BYTES));
     let log_max = log_max.saturating_sub(frozen.log_bytes);
     if memory_bytes < memory_max / 2 && log_bytes < log_max / 2 {

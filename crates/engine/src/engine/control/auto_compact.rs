@@ -68,6 +68,7 @@ impl AutoCompact {
         }
     }
 
+    /// Abandons the compaction in progress, whose result will not be reported.
     pub fn stop(&mut self) {
         self.running = false;
     }
@@ -82,24 +83,27 @@ impl AutoCompact {
             self.watch(now_ms, current);
             return None;
         }
-        let at = match self.retention {
+        if let Some(target) = self.target(now_ms, current)
+            && target != self.last
+        {
+            self.wait_ms = self.wait_ms.min(PERIOD_INTERVAL_MAX_MS);
+            self.running = true;
+            return Some(target);
+        }
+        self.schedule_next_check(now_ms, current);
+        None
+    }
+
+    /// The revision that the retention allows to compact now, if any.
+    fn target(&self, now_ms: u64, current: Revision) -> Option<Revision> {
+        match self.retention {
             Retention::Period { .. } => {
-                let oldest = self.samples.front().copied();
-                oldest.filter(|_| now_ms - self.last_ms >= self.wait_ms)
+                let oldest = *self.samples.front()?;
+                if now_ms - self.last_ms >= self.wait_ms { Some(oldest) } else { None }
             }
             Retention::Revisions(kept) => {
-                Some(Revision(current.0.saturating_sub(kept))).filter(|at| *at > Revision::ZERO)
-            }
-        };
-        match at.filter(|at| *at != self.last) {
-            Some(at) => {
-                self.wait_ms = self.wait_ms.min(PERIOD_INTERVAL_MAX_MS);
-                self.running = true;
-                Some(at)
-            }
-            None => {
-                self.schedule_next_check(now_ms, current);
-                None
+                let target = Revision(current.0.saturating_sub(kept));
+                if target > Revision::ZERO { Some(target) } else { None }
             }
         }
     }
@@ -109,7 +113,8 @@ impl AutoCompact {
     pub fn ended(&mut self, at: Revision, done: bool, now_ms: u64, current: Revision) {
         self.running = false;
         if done {
-            (self.last, self.last_ms) = (at, now_ms);
+            self.last = at;
+            self.last_ms = now_ms;
         }
         self.schedule_next_check(now_ms, current);
     }

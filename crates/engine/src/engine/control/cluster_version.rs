@@ -35,28 +35,30 @@ impl VersionChanges {
         releases: &BTreeMap<u64, Release>,
         records: &mut ControlRecords,
     ) {
-        let now = core.control.version;
-        let release = |member: u64| {
-            let last = releases.get(&member).copied();
-            let is_reachable = member == core.members.id || core.lanes[0].has_responded(member);
-            // An absent member may come back with the older release, which could not rejoin after
-            // an upgrade.
-            match now.downgrade {
-                Downgrade::No if !is_reachable => last.map(|last| last.min(now.release)),
-                _ => last,
+        if !records.is_empty() {
+            return;
+        }
+        let current = core.control.version;
+        let mut supported = Vec::new();
+        for member in &core.members.configuration.members {
+            // A member that has never connected may run any release.
+            let Some(&release) = releases.get(&member.id) else { return };
+            let is_reachable =
+                member.id == core.members.id || core.lanes[0].has_responded(member.id);
+            if current.downgrade == Downgrade::No && !is_reachable {
+                // An absent member may come back with the older release, which could not rejoin
+                // after an upgrade.
+                supported.push(release.min(current.release));
+            } else {
+                supported.push(release);
             }
-        };
-        let members = core.members.configuration.members.iter();
-        // A member that has never connected may run any release.
-        let releases: Option<Vec<Release>> = members.map(|member| release(member.id)).collect();
-        if records.is_empty()
-            && let Some(next) = releases.and_then(|all| next(now, &all))
-        {
-            self.log(core, records, next, None);
+        }
+        if let Some(next) = next(current, &supported) {
+            self.log(core, records, next, OnEffect::Nothing);
         }
     }
 
-    /// Starts a downgrade to release `to`, or cancels it if `to` is `None`.
+    /// Starts a downgrade to release `to`, or cancels the downgrade in progress if `to` is `None`.
     pub fn change(
         &mut self,
         core: &mut Core,
@@ -64,14 +66,14 @@ impl VersionChanges {
         origin: Origin,
         to: Option<Release>,
     ) {
-        let now = self.logged.unwrap_or(core.control.version);
+        let current = self.logged.unwrap_or(core.control.version);
         let next = match to {
             Some(to) => {
-                ClusterVersion { release: to.min(now.release), downgrade: Downgrade::Begun }
+                ClusterVersion { release: to.min(current.release), downgrade: Downgrade::Begun }
             }
-            None => ClusterVersion { downgrade: Downgrade::No, ..now },
+            None => ClusterVersion { downgrade: Downgrade::No, ..current },
         };
-        self.log(core, records, next, Some(origin));
+        self.log(core, records, next, OnEffect::Reply(origin, Ok(ReplyBody::Done)));
     }
 
     fn log(
@@ -79,24 +81,24 @@ impl VersionChanges {
         core: &mut Core,
         records: &mut ControlRecords,
         version: ClusterVersion,
-        origin: Option<Origin>,
+        then: OnEffect,
     ) {
         self.logged = Some(version);
-        let then = origin.map_or(OnEffect::Nothing, |it| OnEffect::Reply(it, Ok(ReplyBody::Done)));
         records.log(core, Control::Version(version), then);
     }
 }
 
 /// The next cluster version, given the members' releases, or `None` if it does not change.
-fn next(now: ClusterVersion, releases: &[Release]) -> Option<ClusterVersion> {
-    let (lowest, highest) = (*releases.iter().min()?, *releases.iter().max()?);
-    match now.downgrade {
-        Downgrade::No if lowest > now.release => {
+fn next(current: ClusterVersion, releases: &[Release]) -> Option<ClusterVersion> {
+    let lowest = *releases.iter().min()?;
+    let highest = *releases.iter().max()?;
+    match current.downgrade {
+        Downgrade::No if lowest > current.release => {
             Some(ClusterVersion { release: lowest, ..ClusterVersion::default() })
         }
-        Downgrade::Begun => Some(ClusterVersion { downgrade: Downgrade::Written, ..now }),
-        Downgrade::Written if highest <= now.release => {
-            Some(ClusterVersion { downgrade: Downgrade::No, ..now })
+        Downgrade::Begun => Some(ClusterVersion { downgrade: Downgrade::Written, ..current }),
+        Downgrade::Written if highest <= current.release => {
+            Some(ClusterVersion { downgrade: Downgrade::No, ..current })
         }
         Downgrade::No | Downgrade::Written => None,
     }
@@ -111,8 +113,8 @@ mod tests {
         let old = Release::default();
         let new = Release::from_number(old.number() + 1);
         let version = |release, downgrade| ClusterVersion { release, downgrade };
-        let steps = |mut now: ClusterVersion, releases: &[Release]| {
-            let step = || next(now, releases).inspect(|next| now = *next);
+        let steps = |mut current: ClusterVersion, releases: &[Release]| {
+            let step = || next(current, releases).inspect(|next| current = *next);
             std::iter::from_fn(step).collect::<Vec<_>>()
         };
         // An upgrade.

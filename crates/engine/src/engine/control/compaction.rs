@@ -13,6 +13,7 @@ use crate::engine::{core::Core, message::Origin};
 use crate::request::{Error, Reply, ReplyBody, Request};
 
 pub struct Compaction {
+    /// On the leader, the latest compaction that was logged. It may not be in effect yet.
     latest: Revision,
     /// Physical compactions, whose clients are waiting for garbage collection, with their
     /// revisions.
@@ -45,7 +46,7 @@ impl Compaction {
         }
     }
 
-    /// Keeps the schedule up to date while another member is responsible for compacting.
+    /// Keeps the schedule up to date without compacting, on a follower or a standby.
     pub fn watch(&mut self, core: &Core) {
         if let Some(schedule) = &mut self.schedule {
             schedule.watch(core.now_ms(), core.revision());
@@ -61,9 +62,10 @@ impl Compaction {
         at: Revision,
         physical: bool,
     ) {
-        let then = match physical {
-            true => OnEffect::Collect(at, origin),
-            false => OnEffect::Reply(origin, Ok(ReplyBody::Done)),
+        let then = if physical {
+            OnEffect::Collect(at, origin)
+        } else {
+            OnEffect::Reply(origin, Ok(ReplyBody::Done))
         };
         if let Err(error) = self.log(core, records, at, then) {
             // The rejection may be due to a compaction that is still in flight.
@@ -92,41 +94,44 @@ impl Compaction {
 
     /// Starts an automatic compaction if one is due.
     pub fn tick(&mut self, core: &mut Core, records: &mut ControlRecords, fx: &mut Effects) {
-        let (now_ms, current) = (core.now_ms(), core.revision());
+        let now_ms = core.now_ms();
+        let current = core.revision();
         if core.control.standby.is_active {
             return self.watch(core);
         }
         let Some(schedule) = &mut self.schedule else { return };
         let Some(at) = schedule.due(now_ms, current) else { return };
-        self.log_step(at, Step::Starting, fx);
+        self.report_step(at, Step::Starting, fx);
         let request = Request::Compact { revision: at.0, physical: false };
         let logged = match core.control.rejection(&request) {
             Some(error) => Err(error),
-            None => self.log(core, records, at, OnEffect::AutoCompacted(at, now_ms)),
+            None => self.log(core, records, at, OnEffect::AutoCompacted { at, began_ms: now_ms }),
         };
         match logged {
             Ok(()) => {}
             // A client has already compacted up to this revision or a later one.
             Err(Error::Rejected(TxnError::Compacted)) => self.auto_compacted(core, at, now_ms, fx),
             Err(error) => {
-                let schedule = self.schedule.as_mut().expect("just used");
+                let schedule =
+                    self.schedule.as_mut().expect("the schedule started this compaction");
                 schedule.ended(at, false, now_ms, current);
                 let retry_ms = schedule.interval_ms();
-                self.log_step(at, Step::Failed { error, retry_ms }, fx);
+                self.report_step(at, Step::Failed { error, retry_ms }, fx);
             }
         }
     }
 
     /// Called when the automatic compaction started at `began_ms` has taken effect.
     pub fn auto_compacted(&mut self, core: &Core, at: Revision, began_ms: u64, fx: &mut Effects) {
-        let (now_ms, current) = (core.now_ms(), core.revision());
+        let now_ms = core.now_ms();
+        let current = core.revision();
         if let Some(schedule) = &mut self.schedule {
             schedule.ended(at, true, now_ms, current);
         }
-        self.log_step(at, Step::Completed { took_ms: now_ms - began_ms }, fx);
+        self.report_step(at, Step::Completed { took_ms: now_ms - began_ms }, fx);
     }
 
-    fn log_step(&self, at: Revision, step: Step, fx: &mut Effects) {
+    fn report_step(&self, at: Revision, step: Step, fx: &mut Effects) {
         if let Some(schedule) = &self.schedule {
             fx.log_events.push(LogEvent::AutoCompaction {
                 at,

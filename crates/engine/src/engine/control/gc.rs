@@ -14,23 +14,29 @@ pub struct GarbageCollection {
     /// Whether there may be garbage.
     pub is_due: bool,
     /// Whether some garbage was kept because pinned reads still need it.
-    is_read: bool,
-    /// Set from then on, until that garbage is gone and the bytes in use show it.
+    is_pinned: bool,
+    /// Whether `Pins::set_behind` has recorded that this core keeps garbage for pinned reads. Stays
+    /// set until that garbage is gone and the bytes in use show it.
     is_behind: bool,
+    /// The number of versions removed since startup.
     pub collected: u64,
 }
 
 impl GarbageCollection {
     pub fn new(is_due: bool) -> GarbageCollection {
-        GarbageCollection { is_due, is_read: false, is_behind: false, collected: 0 }
+        GarbageCollection { is_due, is_pinned: false, is_behind: false, collected: 0 }
     }
 
     /// Schedules another pass if pinned reads held garbage back.
     pub fn tick(&mut self, core: &Core) {
-        if !self.is_read && !self.is_due && std::mem::take(&mut self.is_behind) {
+        if !self.is_pinned && !self.is_due && self.is_behind {
+            self.is_behind = false;
             core.order.pins().set_behind(false);
         }
-        self.is_due |= std::mem::take(&mut self.is_read);
+        if self.is_pinned {
+            self.is_pinned = false;
+            self.is_due = true;
+        }
     }
 
     /// Removes some garbage from each shard, and notifies the coordinator when none is left.
@@ -42,8 +48,9 @@ impl GarbageCollection {
         }
         let wanted = core.control.compacted;
         let upto = core.order.pins().limit_collection(wanted);
-        self.is_read = upto < wanted;
-        if self.is_read && !std::mem::replace(&mut self.is_behind, true) {
+        self.is_pinned = upto < wanted;
+        if self.is_pinned && !self.is_behind {
+            self.is_behind = true;
             core.order.pins().set_behind(true);
         }
         self.is_due = false;

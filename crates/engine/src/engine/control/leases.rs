@@ -19,17 +19,19 @@ use crate::request::{Error, ReplyBody, TimeToLiveReply};
 /// Maximum number of leases in one remaining-TTL record.
 const REMAINING_MAX: usize = 1000;
 
-/// The limit for a user who has none and may write no key. Its leases can never have keys, and must
-/// not use up the others' quota.
-const READERS_LEASES_MAX: i64 = 1000;
+/// The default limit on the leases of a user who may write no key. Such leases can never have keys,
+/// and must not use up the other users' quota.
+const READERS_LEASES_MAX: usize = 1000;
 
 /// The leader's lease state.
 #[derive(Default)]
 pub struct Leases {
     /// Leases whose grant is logged but not yet in effect.
     granting: BTreeSet<LeaseId>,
-    /// For users with a limit, how many of their leases are logged but do not count yet.
+    /// For users with a limit, how many of their leases have a `LeaseOwner` record that is logged
+    /// but not yet in effect. The control state does not count these yet.
     uncounted: BTreeMap<Bytes, usize>,
+    /// The expiry times and the pending revocations.
     pub ends: LeaseRevocations,
 }
 
@@ -56,26 +58,27 @@ impl Leases {
         user: Option<Arc<str>>,
     ) {
         if core.control.leases.contains(lease) || self.granting.contains(&lease) {
-            // The other grant may still be in flight.
+            // The earlier grant may not be committed yet, so the error waits until it is (R1).
             return core.reply_after_writes(origin, Err(Error::LeaseExists));
         }
-        let limit = user.and_then(|user| {
-            let max = core.tenants.get(user.as_bytes()).and_then(|it| it.max(Kind::Leases));
-            let is_reader = || !core.control.auth.may_write_any(&user);
-            let max = max.or_else(|| is_reader().then_some(READERS_LEASES_MAX))?;
-            Some((Bytes::copy_from_slice(user.as_bytes()), max as usize))
-        });
-        if let Some((user, max)) = &limit
-            && core.control.leases.owned_by(user) + self.uncounted.get(user).unwrap_or(&0) >= *max
+        // A lease's owner is recorded only if that user has a limit.
+        let mut owner = None;
+        if let Some(user) = user
+            && let Some(max) = leases_max(core, &user)
         {
-            return core.reply_after_writes(origin, Err(TxnError::TooManyLeases.into()));
-        }
-        if limit.is_some() && self.owners_bytes(core) >= core.order.usage().control_bytes_max() {
-            return core.reply_state(origin, Err(Error::NoSpace));
+            let user = Bytes::copy_from_slice(user.as_bytes());
+            let uncounted = self.uncounted.get(&user).unwrap_or(&0);
+            if core.control.leases.owned_by(&user) + uncounted >= max {
+                return core.reply_after_writes(origin, Err(TxnError::TooManyLeases.into()));
+            }
+            if self.owners_bytes(core) >= core.order.usage().control_bytes_max() {
+                return core.reply_state(origin, Err(Error::NoSpace));
+            }
+            owner = Some(user);
         }
         self.granting.insert(lease);
         let mut at = core.log_control(Control::Grant { lease, ttl_s });
-        if let Some((user, _)) = limit {
+        if let Some(user) = owner {
             *self.uncounted.entry(user.clone()).or_default() += 1;
             at = core.log_control(Control::LeaseOwner { lease, user });
         }
@@ -96,13 +99,18 @@ impl Leases {
                 self.ends.clock.grant(*lease, *ttl_s, 0, core.now_ms());
             }
             Control::LeaseOwner { user, .. } => {
-                self.uncounted.entry(user.clone()).and_modify(|count| *count -= 1);
-                if self.uncounted.get(user) == Some(&0) {
+                let Some(count) = self.uncounted.get_mut(user) else { return };
+                *count -= 1;
+                if *count == 0 {
                     self.uncounted.remove(user);
                 }
             }
             Control::Remaining(leases) => self.ends.clock.logged(leases),
-            Control::Revoke(leases) => leases.iter().for_each(|lease| self.ends.gone(core, *lease)),
+            Control::Revoke(leases) => {
+                for lease in leases {
+                    self.ends.gone(core, *lease);
+                }
+            }
             _ => {}
         }
     }
@@ -111,24 +119,28 @@ impl Leases {
     /// the reply; otherwise a restart would fall back to the shorter one.
     pub fn keep_alive(&mut self, core: &mut Core, origin: Origin, leases: &[LeaseId]) {
         if core.control.alarms.is_fenced() {
-            // The lease now expires in the cluster that takes over, which would not learn of this.
+            // A standby has fenced this cluster to take over. It will expire the leases, and would
+            // miss this renewal.
             return core.reply_state(origin, Err(Error::Corrupt));
         }
         let mut to_log = Vec::new();
-        let renew = |&lease: &LeaseId| {
+        // As in etcd, a lease that cannot be renewed gets a TTL of 0.
+        let mut ttls_s = vec![0; leases.len()];
+        for (&lease, ttl_s) in leases.iter().zip(&mut ttls_s) {
             if self.ends.is_ending(lease) {
-                return 0;
+                continue;
             }
-            let Some(renewed) = self.ends.clock.renew(lease, core.now_ms()) else { return 0 };
+            let Some(renewed) = self.ends.clock.renew(lease, core.now_ms()) else { continue };
             if renewed.must_log {
+                // In the log, 0 stands for the full TTL.
                 to_log.push((lease, 0));
             }
-            renewed.ttl_s
-        };
-        let ttls_s = leases.iter().map(renew).collect();
-        let at = match to_log.is_empty() {
-            true => core.position(),
-            false => core.log_control(Control::Remaining(to_log)),
+            *ttl_s = renewed.ttl_s;
+        }
+        let at = if to_log.is_empty() {
+            core.position()
+        } else {
+            core.log_control(Control::Remaining(to_log))
         };
         core.reply_at(at, origin, Ok(ReplyBody::Ttls(ttls_s)));
     }
@@ -144,6 +156,7 @@ impl Leases {
     ) -> Option<ShardsOperation> {
         let time = self.ends.clock.time_to_live(lease, core.now_ms());
         let Some((granted_s, ttl_s)) = time else {
+            // As in etcd, a TTL of -1 means that the lease does not exist.
             let gone = ReplyBody::TimeToLive(TimeToLiveReply {
                 ttl_s: -1,
                 granted_s: 0,
@@ -175,4 +188,14 @@ impl Leases {
             core.log_control(Control::Remaining(remaining));
         }
     }
+}
+
+/// How many leases `user` may own, if there is a limit.
+fn leases_max(core: &Core, user: &Arc<str>) -> Option<usize> {
+    if let Some(tenant) = core.tenants.get(user.as_bytes())
+        && let Some(max) = tenant.max(Kind::Leases)
+    {
+        return Some(max as usize);
+    }
+    if core.control.auth.may_write_any(user) { None } else { Some(READERS_LEASES_MAX) }
 }

@@ -12,9 +12,11 @@
 //! leases       grants and renewals             revocation       revokes leases, deletes keys (R9)
 //! compaction   client compactions              auto_compact     the automatic schedule
 //! gc           removes old versions            cluster_version  which formats may be written
+//! tenants      limits per user and prefix
 //! ```
 //!
-//! All but `gc` run on core 0. Each core applies the records in `dispatch::control_records`.
+//! All but `gc` and `tenants` run on core 0. Each core applies the records in
+//! `dispatch::control_records`.
 
 pub mod auto_compact;
 pub mod cluster_version;

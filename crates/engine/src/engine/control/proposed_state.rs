@@ -16,7 +16,8 @@ use crate::control_state::Alarms;
 use crate::engine::{core::Core, message::Origin};
 use crate::request::{Error, ReplyBody};
 
-/// A client may raise alarms of any kind for any ID, and every status response lists them all.
+/// The limit on raised alarms. It is needed because a client may raise alarms of any kind for any
+/// ID, and every status response lists them all.
 const ALARMS_MAX: usize = 64;
 
 /// The state as it will be once all logged records are in effect.
@@ -111,8 +112,9 @@ impl ProposedState {
             return core.reply_state(origin, Err(Error::TooManyRequests));
         }
         let changes = self.alarms.set(alarm, member_id, on);
-        let reported = (on || changes).then_some(pb::AlarmMember { member_id, alarm });
-        let reply = Ok(ReplyBody::Alarms(reported.into_iter().collect()));
+        let reported =
+            if on || changes { vec![pb::AlarmMember { member_id, alarm }] } else { Vec::new() };
+        let reply = Ok(ReplyBody::Alarms(reported));
         // While earlier changes are pending, log a record even if it changes nothing, so that the
         // reply waits until they are in effect.
         if changes || !records.is_empty() {
@@ -123,7 +125,8 @@ impl ProposedState {
         }
     }
 
-    /// Whether `new` may be raised. An alarm that protects data always may.
+    /// Whether `new` may be raised. `ALARMS_MAX` does not apply to the first fence of a takeover,
+    /// to `NOSPACE` or `CORRUPT` for an actual member, or to an alarm that is already raised.
     fn has_room_for(&self, core: &Core, new: pb::AlarmMember) -> bool {
         if self.alarms.logged().count() < ALARMS_MAX {
             return true;
@@ -131,9 +134,11 @@ impl ProposedState {
         if is_fence(&new) && !self.alarms.is_fenced() {
             return true;
         }
-        let is_member = core.members.configuration.members.iter().any(|it| it.id == new.member_id);
+        let is_member =
+            core.members.configuration.members.iter().any(|member| member.id == new.member_id);
         let stops_writes = matches!(new.alarm(), AlarmType::Nospace | AlarmType::Corrupt);
-        is_member && stops_writes || self.alarms.of(new.alarm).any(|raised| raised == new)
+        let is_raised = self.alarms.of(new.alarm).any(|raised| raised == new);
+        (is_member && stops_writes) || is_raised
     }
 
     /// Changes users or roles, if the client is permitted to. Permission is checked against all
@@ -149,8 +154,8 @@ impl ProposedState {
         let mut permitted = self.auth.check_admin(by);
         // A follower of release 0.4 forwards this request with the member's permit, so only the
         // principal shows whether the caller's password has changed since.
-        if origin.id.permit == Permit::MEMBER {
-            permitted = permitted.and_then(|()| self.auth.check_credential(by));
+        if permitted.is_ok() && origin.id.permit == Permit::MEMBER {
+            permitted = self.auth.check_credential(by);
         }
         let change = permitted.and_then(|()| self.auth.change(command));
         let bytes_max = core.order.usage().control_bytes_max();

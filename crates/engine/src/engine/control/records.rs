@@ -19,17 +19,26 @@ pub enum OnEffect {
     Reply(Origin, Result<ReplyBody, Error>),
     /// Respond to a physical compaction, after garbage collection.
     Collect(Revision, Origin),
-    /// Report the completion of an automatic compaction that started at this time in milliseconds.
-    AutoCompacted(Revision, u64),
+    /// Report the completion of an automatic compaction that started at `began_ms`.
+    AutoCompacted {
+        at: Revision,
+        began_ms: u64,
+    },
     Nothing,
 }
 
-/// The records that some core has not applied yet, each with the number of such cores.
+/// The records that some core has not applied yet.
 #[derive(Default)]
 pub struct ControlRecords {
-    pending: BTreeMap<Position, (u16, OnEffect)>,
+    pending: BTreeMap<Position, PendingRecord>,
     /// The cores were asked to report the records up to this position.
     requested: Position,
+}
+
+struct PendingRecord {
+    /// The number of cores that have not applied the record. Never 0.
+    missing: u16,
+    then: OnEffect,
 }
 
 impl ControlRecords {
@@ -38,7 +47,8 @@ impl ControlRecords {
     }
 
     pub fn log(&mut self, core: &mut Core, control: Control, then: OnEffect) {
-        self.pending.insert(core.log_control(control), (core.core_count, then));
+        let at = core.log_control(control);
+        self.pending.insert(at, PendingRecord { missing: core.core_count, then });
     }
 
     /// Asks all cores to report when they have applied this turn's records.
@@ -51,8 +61,11 @@ impl ControlRecords {
 
     /// Counts one core's report. After the last one, returns the record's follow-up action.
     pub fn applied(&mut self, at: Position) -> Option<OnEffect> {
-        let (missing, _) = self.pending.get_mut(&at).expect("a pending record");
-        *missing -= 1;
-        (*missing == 0).then(|| self.pending.remove(&at).expect("just seen").1)
+        let record = self.pending.get_mut(&at).expect("cores report only pending records");
+        record.missing -= 1;
+        if record.missing > 0 {
+            return None;
+        }
+        self.pending.remove(&at).map(|record| record.then)
     }
 }

@@ -56,6 +56,10 @@ pub struct Revoker {
 
 /// Lease expiry times, and the leases that are pending revocation because they expired or a client
 /// revoked them.
+///
+/// Invariants:
+/// - At most one operation runs, and only while `is_under_way` is set.
+/// - A lease is queued once. Further clients that revoke it wait in `ending`.
 #[derive(Default)]
 pub struct LeaseRevocations {
     /// Expiry times of all leases. Maintained only on the leader.
@@ -68,6 +72,7 @@ pub struct LeaseRevocations {
     /// Whether an operation has been requested. It may still be queued behind a range move.
     is_under_way: bool,
     operation: Option<RevokeOperation>,
+    /// The number of leases that have expired since startup.
     pub expired: u64,
 }
 
@@ -77,7 +82,8 @@ struct RevokeOperation {
     /// The shards have returned keys for the first `listed` leases. The rest wait for the next
     /// operation.
     listed: usize,
-    /// The same for all shards and rounds, although the members' memory can change.
+    /// The limit on the listed keys. Fixed when the operation starts, so that all shards and rounds
+    /// truncate their lists alike.
     limit: KeyLimit,
     round: Round,
 }
@@ -106,7 +112,8 @@ enum Round {
 }
 
 impl RevokeOperation {
-    /// Adds one shard's keys, which may cover only a prefix of the leases.
+    /// Adds one shard's keys, one list per lease in the order of `leases`. A shard that reaches the
+    /// limit omits the last leases.
     fn add_keys(&mut self, keys: Vec<Vec<Bytes>>) {
         self.listed = self.listed.min(keys.len());
         for (lease, mut keys) in self.leases.iter_mut().zip(keys) {
@@ -118,7 +125,9 @@ impl RevokeOperation {
     fn start_round(&mut self, round: Round) -> Want {
         self.round = round;
         self.listed = self.leases.len();
-        self.leases.iter_mut().for_each(|lease| lease.keys.clear());
+        for lease in &mut self.leases {
+            lease.keys.clear();
+        }
         Want::KeysOf(self.leases.iter().map(|lease| lease.id).collect(), self.limit)
     }
 }
@@ -162,6 +171,7 @@ impl LeaseRevocations {
     }
 
     fn add(&mut self, lease: LeaseId, revoker: Option<Revoker>) {
+        debug_assert!(!self.is_ending(lease), "a lease was queued for revocation twice");
         self.ending.insert(lease, Vec::new());
         self.waiting.push_back((lease, revoker));
     }
@@ -198,11 +208,13 @@ impl LeaseRevocations {
 
     /// Starts the operation by latching the queued leases in all shards.
     pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
-        let waiting = &mut self.waiting;
-        let count = waiting.len().min(LEASES_MAX);
-        let ending =
-            |(id, revoker)| PendingRevocation { id, revoker, keys: Vec::new(), has_more: false };
-        let leases: Vec<PendingRevocation> = waiting.drain(..count).map(ending).collect();
+        debug_assert!(self.is_under_way, "a revocation began that was not requested");
+        debug_assert!(self.is_idle(), "a revocation began during another");
+        let count = self.waiting.len().min(LEASES_MAX);
+        let mut leases = Vec::with_capacity(count);
+        for (id, revoker) in self.waiting.drain(..count) {
+            leases.push(PendingRevocation { id, revoker, keys: Vec::new(), has_more: false });
+        }
         let revokes: Vec<LeaseId> = leases.iter().map(|lease| lease.id).collect();
         let steps =
             ClaimStep::for_all(core, &Claim { revokes, ..Claim::default() }, &Want::Latches);
@@ -214,14 +226,14 @@ impl LeaseRevocations {
     }
 
     pub fn is_operation(&self, op: ClaimId) -> bool {
-        self.operation.as_ref().is_some_and(|ending| ending.claims.op == op)
+        self.operation.as_ref().is_some_and(|operation| operation.claims.op == op)
     }
 
     pub fn claimed(&mut self, core: &mut Core, result: ClaimResult, fx: &mut Effects) {
-        let ending = self.operation.as_mut().expect("a running operation");
+        let operation = self.operation.as_mut().expect("a running operation");
         match result {
             ClaimResult::Latches => {}
-            ClaimResult::Keys(keys) => ending.add_keys(keys),
+            ClaimResult::Keys(keys) => operation.add_keys(keys),
             ClaimResult::WrongOwner => unreachable!("no range moves during a revocation"),
             ClaimResult::Reads(_) | ClaimResult::Corrupt => {
                 unreachable!("only transactions read rows")
@@ -232,35 +244,41 @@ impl LeaseRevocations {
 
     /// Issues the next claim, or starts the next round once all claims of this one are granted.
     fn next_claim(&mut self, core: &mut Core, fx: &mut Effects) {
-        let ending = self.operation.as_mut().expect("a running operation");
-        if ending.claims.claim_next(core, fx) {
+        let operation = self.operation.as_mut().expect("a running operation");
+        if operation.claims.claim_next(core, fx) {
             return;
         }
-        if let Round::Leases = ending.round {
-            let want = ending.start_round(Round::Query);
-            ending.claims.add(ClaimStep::for_all(core, &Claim::default(), &want));
+        if let Round::Leases = operation.round {
+            let want = operation.start_round(Round::Query);
+            operation.claims.add(ClaimStep::for_all(core, &Claim::default(), &want));
             return self.next_claim(core, fx);
         }
-        let left = ending.leases.split_off(ending.listed);
-        probe_if("a revocation batch is cut short", !left.is_empty());
-        for PendingRevocation { id, revoker, .. } in left.into_iter().rev() {
+        // Requeue the leases for which some shard has not listed the keys.
+        let unlisted = operation.leases.split_off(operation.listed);
+        probe_if("a revocation batch is cut short", !unlisted.is_empty());
+        for PendingRevocation { id, revoker, .. } in unlisted.into_iter().rev() {
             self.waiting.push_front((id, revoker));
         }
-        ending.leases.iter_mut().for_each(|lease| lease.keep_first_keys(ending.limit));
+        for lease in &mut operation.leases {
+            lease.keep_first_keys(operation.limit);
+        }
         self.reject_revokers(core);
-        let ending = self.operation.as_mut().expect("a running operation");
-        if let Round::Query = ending.round {
-            let keys = ending.leases.iter_mut().flat_map(|lease| std::mem::take(&mut lease.keys));
-            let keys = keys.collect();
-            let want = ending.start_round(Round::Keys);
-            ending.claims.add(key_steps(core, keys, &want));
-            if ending.claims.claim_next(core, fx) {
+        let operation = self.operation.as_mut().expect("a running operation");
+        if let Round::Query = operation.round {
+            let mut keys = Vec::new();
+            for lease in &mut operation.leases {
+                keys.extend(std::mem::take(&mut lease.keys));
+            }
+            let want = operation.start_round(Round::Keys);
+            operation.claims.add(key_steps(core, keys, &want));
+            if operation.claims.claim_next(core, fx) {
                 return;
             }
         }
-        let records = log_revocations(std::mem::take(&mut ending.leases), &mut self.waiting, core);
+        let records =
+            log_revocations(std::mem::take(&mut operation.leases), &mut self.waiting, core);
         if !records.is_empty() {
-            ending.claims.apply(core, LaneId(0), records, fx);
+            operation.claims.apply(core, LaneId(0), records, fx);
         }
         core.notify_coordinator_at(core.order.counter(), Message::Revoked);
     }
@@ -269,17 +287,16 @@ impl LeaseRevocations {
     /// client's member has already checked this, but the keys may have changed since. By now they
     /// are known and no more can be attached.
     fn reject_revokers(&mut self, core: &mut Core) {
-        let Some(ending) = &mut self.operation else { return };
+        let Some(operation) = &mut self.operation else { return };
         let mut rejected = Vec::new();
-        ending.leases.retain(|lease| {
-            match (check_revoke_permission(core, lease), &lease.revoker) {
-                (Err(rejection), Some(by)) => {
-                    rejected.push((lease.id, by.origin, rejection));
-                    false
-                }
-                _ => true,
+        for lease in &operation.leases {
+            if let Some(by) = &lease.revoker
+                && let Err(rejection) = check_revoke_permission(core, by, &lease.keys)
+            {
+                rejected.push((lease.id, by.origin, rejection));
             }
-        });
+        }
+        operation.leases.retain(|lease| rejected.iter().all(|(id, ..)| *id != lease.id));
         for (lease, origin, rejection) in rejected {
             self.revocation_rejected(core, lease, origin, rejection);
         }
@@ -327,8 +344,9 @@ impl LeaseRevocations {
     }
 }
 
-/// Leases must expire however full the members are, so an operation is no larger than the range
-/// deletion that always works. It holds twice as many copies of its keys.
+/// The most keys that one operation deletes. Leases must expire even if the memory is full, so the
+/// limit derives from the size of a range deletion that is always admitted. A revocation holds
+/// twice as many copies of each key as a range deletion, and so gets half of the bytes.
 fn key_limit(core: &Core) -> KeyLimit {
     let memory_bytes = reads::guaranteed_deletion_bytes(core.order.usage().deleted_key_bytes());
     KeyLimit {
@@ -337,16 +355,17 @@ fn key_limit(core: &Core) -> KeyLimit {
     }
 }
 
-/// Checks that the revoking client may write the lease's keys. Expired leases and leases without
-/// keys always pass.
-fn check_revoke_permission(core: &Core, lease: &PendingRevocation) -> Result<(), auth::AuthError> {
-    match &lease.revoker {
-        Some(Revoker { origin, forbidden, has_begun: false }) if !lease.keys.is_empty() => {
-            core.control.auth.admit(origin.id.permit)?;
-            forbidden.check(&lease.keys)
-        }
-        _ => Ok(()),
+/// Checks that the revoking client may write a lease's `keys`.
+fn check_revoke_permission(
+    core: &Core,
+    by: &Revoker,
+    keys: &[Bytes],
+) -> Result<(), auth::AuthError> {
+    if by.has_begun || keys.is_empty() {
+        return Ok(());
     }
+    core.control.auth.admit(by.origin.id.permit)?;
+    by.forbidden.check(keys)
 }
 
 /// Builds claims for `keys` in ascending order: within each range of the range map, one span from
@@ -380,9 +399,10 @@ fn log_revocations(
     waiting: &mut VecDeque<(LeaseId, Option<Revoker>)>,
     core: &mut Core,
 ) -> Vec<RecordToApply> {
-    let (keyless, leases): (Vec<_>, Vec<_>) = leases.into_iter().partition(|it| it.is_keyless());
+    let (keyless, leases): (Vec<_>, Vec<_>) =
+        leases.into_iter().partition(|lease| lease.is_keyless());
     if !keyless.is_empty() {
-        let at = core.log_control(Control::Revoke(keyless.iter().map(|it| it.id).collect()));
+        let at = core.log_control(Control::Revoke(keyless.iter().map(|lease| lease.id).collect()));
         for Revoker { origin, .. } in keyless.into_iter().filter_map(|lease| lease.revoker) {
             core.reply_at(at, origin, Ok(ReplyBody::Done));
         }
@@ -394,7 +414,9 @@ fn log_revocations(
             // The lease keeps some keys for now. With a TTL of 0, no later leader renews it, and
             // the next one completes the revocation as an expiry.
             core.log_control(Control::Grant { lease: id, ttl_s: 0 });
-            records.extend((!keys.is_empty()).then(|| log_deletion(core, keys, None)));
+            if !keys.is_empty() {
+                records.push(log_deletion(core, keys, None));
+            }
             waiting.push_back((id, revoker.map(|by| Revoker { has_begun: true, ..by })));
             continue;
         }
@@ -411,10 +433,13 @@ fn log_revocations(
 /// given.
 fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
     let at = core.order.take_write(core.id);
-    ends.into_iter().for_each(|lease| core.append_control(at, Control::Revoke(vec![lease])));
+    if let Some(lease) = ends {
+        core.append_control(at, Control::Revoke(vec![lease]));
+    }
     let writes: Vec<_> =
         keys.into_iter().map(|key| Write { key, change: Change::Delete }).collect();
-    let (record, release) = (Record::Write { at, ends, writes: writes.clone() }, core.release());
+    let record = Record::Write { at, ends, writes: writes.clone() };
+    let release = core.release();
     let state = core.lane(LaneId(0));
     redo::encode(state.proposals.batch(), &record, release);
     state.add_write(at, false);

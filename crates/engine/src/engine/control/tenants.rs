@@ -11,24 +11,33 @@ use crate::engine::core::{Core, LaneState};
 const COUNTED_KEYS_MAX: usize = 1024;
 
 impl Core {
-    /// Must be called at startup, and after `changes` were applied to the control state. With
-    /// default limits, also after a change to the users.
+    /// Rebuilds this core's tenants from the control state. Must be called at startup, and after
+    /// `changes` were applied to the control state. With default limits, also after a change to the
+    /// users.
     pub fn update_tenants(&mut self, changes: &[Limit]) {
         let users =
-            self.control.auth.users().filter(|it| !it.roles.iter().any(|role| role == ROOT));
-        let (limits, meters) = (&self.control.limits, &self.order.usage().meters);
+            self.control.auth.users().filter(|user| !user.roles.iter().any(|role| role == ROOT));
+        let limits = &self.control.limits;
+        let meters = &self.order.usage().meters;
         self.tenants = Arc::new(Tenants::new(limits, meters, users.map(|user| &user.name)));
-        self.lanes.iter_mut().for_each(|state| state.shard.set_tenants(&self.tenants));
+        for state in &mut self.lanes {
+            state.shard.set_tenants(&self.tenants);
+        }
         for limit in changes {
-            let tenants = self.tenants.bound_by(&limit.subject, limit.kind());
-            tenants.iter().for_each(|it| it.meters[limit.kind()].reset_rate());
+            for tenant in self.tenants.bound_by(&limit.subject, limit.kind()) {
+                tenant.meters[limit.kind()].reset_rate();
+            }
         }
         self.meter_leases();
     }
 
-    /// Must be called after a lease has got an owner or was revoked.
+    /// On the coordinator, updates each user's lease count. Must be called after a lease has got an
+    /// owner or was revoked.
     pub fn meter_leases(&self) {
-        for (user, tenant) in self.tenants.iter().take_while(|_| self.is_coordinator()) {
+        if !self.is_coordinator() {
+            return;
+        }
+        for (user, tenant) in self.tenants.iter() {
             tenant.meters[Kind::Leases].set(self.control.leases.owned_by(user) as i64);
         }
     }
@@ -38,8 +47,9 @@ impl Core {
         if self.tenants.iter().next().is_none() {
             return;
         }
-        let is_due =
-            |it: &LaneState| it.moving.is_none() && it.shard.store().is_counting_prefixes();
+        let is_due = |state: &LaneState| {
+            state.moving.is_none() && state.shard.store().is_counting_prefixes()
+        };
         if let Some(index) = self.lanes.iter().position(is_due) {
             self.lanes[index].shard.count_prefixes(COUNTED_KEYS_MAX);
             self.want_turn();

@@ -1,12 +1,13 @@
-//! The coordinator's reaction to a value that its checkpoint has lost.
+//! The coordinator's reaction to *lost* values: those that are corrupt in this member's checkpoint.
 //!
 //! ```text
 //! if there are peers     the drive loop gets the lost values from one, for the next checkpoint to store
 //! on the leader          transfer the leadership, so that an intact member serves the data
 //! ```
 //!
-//! Meanwhile the engine rejects the requests that need the value, and the API retries them at the
-//! leader. No other request is affected, so no alarm is raised.
+//! Meanwhile the engine rejects the requests that need a lost value, and the API retries them at
+//! the leader (`crates/api/src/admission/repair.rs`). No other request is affected, so no alarm is
+//! raised.
 
 use cored_store::mvcc::checkpoint::FileId;
 
@@ -14,16 +15,16 @@ use super::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::turn::{BackgroundWork, Effects, LogEvent};
 
-/// How often this member tries to transfer its leadership. If a majority is intact, one of the
-/// attempts reaches an intact member, which keeps it.
+/// How many times this member tries to transfer its leadership. If a majority is intact, one of the
+/// attempts reaches an intact member, which stays the leader.
 const TRANSFERS_MAX: usize = 5;
 
-/// How often a peer is asked for the values before moving on to the next peer. It may have to
-/// create a newer one first.
+/// How many times a peer is asked for the values before moving on to the next peer. The peer may
+/// have to create a newer checkpoint first.
 const REPAIR_ATTEMPTS_PER_MEMBER: usize = 5;
 
 /// The interval between those requests: `REPAIR_RETRY_MS`, or `REPAIR_BACKOFF_MS` once
-/// [`FAST_RETRIES_MAX`] have repaired no file.
+/// [`FAST_RETRIES_MAX`] requests in a row have not repaired the first corrupt file.
 const REPAIR_RETRY_MS: u64 = 1000;
 
 const REPAIR_BACKOFF_MS: u64 = 30_000;
@@ -43,6 +44,7 @@ pub struct CorruptionHandler {
 /// When to ask which peer for the lost values.
 #[derive(Default)]
 struct RepairSchedule {
+    /// The number of requests so far, which selects the peer.
     requests: usize,
     due_ms: u64,
     /// The first file with lost values, and the number of requests since it became the first.
@@ -54,14 +56,18 @@ impl Coordinator {
     /// Applies the policy in the module documentation. Called on every tick.
     pub fn check_corruption(&mut self, core: &mut Core, fx: &mut Effects) {
         let Some(fault) = self.checkpoint.fault() else {
-            let before = std::mem::take(&mut self.corruption);
-            return fx.log_events.extend(before.is_corrupt.then_some(LogEvent::Repaired));
+            if self.corruption.is_corrupt {
+                fx.log_events.push(LogEvent::Repaired);
+            }
+            self.corruption = CorruptionHandler::default();
+            return;
         };
-        if !std::mem::replace(&mut self.corruption.is_corrupt, true) {
+        if !self.corruption.is_corrupt {
+            self.corruption.is_corrupt = true;
             fx.log_events.push(LogEvent::Corrupt { fault });
         }
         if core.is_leading() {
-            self.give_way(core);
+            self.transfer_to_intact_member(core);
         }
         let peers: Vec<u64> = core.members.others().collect();
         if let Some(peer) = self.corruption.repairs.next(fault.file, &peers, core.now_ms()) {
@@ -69,19 +75,22 @@ impl Coordinator {
         }
     }
 
-    fn give_way(&mut self, core: &mut Core) {
+    fn transfer_to_intact_member(&mut self, core: &mut Core) {
         let CorruptionHandler { transfers, transfer_due_ms, .. } = &mut self.corruption;
         if core.now_ms() < *transfer_due_ms {
             return;
         }
         let others: Vec<u64> =
-            core.members.others().filter(|it| core.members.is_voter(*it)).collect();
+            core.members.others().filter(|member| core.members.is_voter(*member)).collect();
         if !others.is_empty() && *transfers < TRANSFERS_MAX {
-            // The best successor may be corrupt too, and pass the leadership back.
-            let to = Some(others[*transfers % others.len()]).filter(|_| *transfers > 0);
-            core.order.leader().hand_to(to.filter(|to| core.lanes[0].has_responded(*to)));
-            (*transfers, *transfer_due_ms) =
-                (*transfers + 1, core.now_ms() + core.timeouts.transfer_retry_ms);
+            // The first attempt goes to the best successor. That member may be corrupt too and pass
+            // the leadership back, so later attempts try each voter in turn.
+            let next = others[*transfers % others.len()];
+            let to =
+                if *transfers > 0 && core.lanes[0].has_responded(next) { Some(next) } else { None };
+            core.order.leader().hand_to(to);
+            *transfers += 1;
+            *transfer_due_ms = core.now_ms() + core.timeouts.transfer_retry_ms;
         }
     }
 }
@@ -89,7 +98,8 @@ impl Coordinator {
 impl RepairSchedule {
     /// Returns the peer that should be asked now, if any. `file` is the first with lost values.
     fn next(&mut self, file: FileId, peers: &[u64], now_ms: u64) -> Option<u64> {
-        if self.file.replace(file) != Some(file) {
+        if self.file != Some(file) {
+            self.file = Some(file);
             self.requests_for_file = 0;
         }
         if peers.is_empty() || now_ms < self.due_ms {

@@ -12,8 +12,8 @@
 //! Deletions continue, and every member applies them, so the smallest memory limits their size.
 //!
 //! A member whose disk stays full keeps logging into its reserved space. Once that is used up, a
-//! log write fails and the process exits. It returns once the disk has space. One that has more
-//! keys than memory could not even start again, which is why it alone stops the writes.
+//! log write fails and the process exits. It can restart once the disk has space. A member with
+//! more keys than memory could not restart at all, so one such member is enough to stop writes.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +28,10 @@ const REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// A voter that has not reported for this long counts as having no disk space: writes cannot rely
 /// on it for a quorum.
-const SILENT_MS: u64 = 30_000;
+const DISK_SILENT_MS: u64 = 30_000;
 
-/// A member that has not reported for this long no longer stops the writes with its memory.
+/// A report of full memory expires after this long, so that a member that is down does not keep the
+/// alarm raised.
 const MEMORY_SILENT_MS: u64 = 5_000;
 
 /// Delay before another leadership transfer is attempted. The target may be unable to lead.
@@ -51,6 +52,7 @@ impl Default for SpaceReport {
     }
 }
 
+/// This member's own state, and when it next reports that state or transfers the leadership.
 #[derive(Default)]
 pub struct OwnSpace {
     pub space: SpaceReport,
@@ -65,6 +67,7 @@ pub struct OwnSpace {
 pub struct SpaceReports {
     /// Each member's last report, and when it arrived.
     reported: BTreeMap<u64, (SpaceReport, u64)>,
+    /// When this member became the leader.
     since_ms: u64,
 }
 
@@ -88,15 +91,15 @@ impl SpaceReports {
         self.reported.get(&member).is_some_and(|(report, _)| report.is_disk_full)
     }
 
-    /// The lowest limit that another member has reported. A silent one counts, because it will
-    /// apply the same records when it returns.
+    /// The lowest limit on the index size that another member has reported, or `u64::MAX` if none
+    /// has. A silent member counts, because it will apply the same records when it returns.
     fn index_bytes_max(&self, core: &Core) -> u64 {
         let reports = core.members.others().filter_map(|member| self.reported.get(&member));
         reports.map(|(report, _)| report.index_bytes_max).min().unwrap_or(u64::MAX)
     }
 
     fn disk(&self, member: u64, now_ms: u64) -> Space {
-        self.space(member, now_ms, SILENT_MS, |report| report.is_disk_full)
+        self.space(member, now_ms, DISK_SILENT_MS, |report| report.is_disk_full)
     }
 
     fn memory(&self, member: u64, now_ms: u64) -> Space {
@@ -122,10 +125,12 @@ impl SpaceReports {
 
 impl OwnSpace {
     fn report(&mut self, core: &Core, fx: &mut Effects) {
-        let leader = core.lanes[0].group.leader().filter(|leader| *leader != core.members.id);
-        let Some(leader) = leader else {
-            self.reported = None;
-            return;
+        let leader = match core.lanes[0].group.leader() {
+            Some(leader) if leader != core.members.id => leader,
+            _ => {
+                self.reported = None;
+                return;
+            }
         };
         if self.reported == Some((self.space, leader)) && core.now_ms() < self.report_at_ms {
             return;
@@ -194,7 +199,7 @@ impl Coordinator {
             core.order.usage().set_memory_full(full.is_some());
             fx.log_events.push(LogEvent::OwnMemory { full });
         }
-        self.own.space.index_bytes_max = self.checkpoint.index_bytes_max();
+        self.own.space.index_bytes_max = self.checkpoint.policy().memory.index_bytes_max;
         let others_bytes = self.leading.spaces.index_bytes_max(core);
         core.order.usage().set_index_bytes_max(self.own.space.index_bytes_max.min(others_bytes));
         if !core.is_leading() {
@@ -215,16 +220,20 @@ impl Coordinator {
         }
 
         let voters = core.members.voters.voters.clone();
-        let count = |wanted| voters.iter().filter(|it| spaces.disk(**it, now_ms) == wanted).count();
+        let count =
+            |wanted| voters.iter().filter(|voter| spaces.disk(**voter, now_ms) == wanted).count();
         let free = count(Space::Free);
         let quorum = core.members.quorum();
         if free >= quorum {
+            // Disk and memory share one kind of alarm, which stays while the memory may be full.
             let is_over =
                 |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
             proposed.clear(core, records, FULL_MEMBER, is_over);
         } else if free + count(Space::Unknown) < quorum {
-            for member in voters.iter().filter(|it| spaces.disk(**it, now_ms) == Space::Full) {
-                proposed.raise(core, records, *member, FULL_MEMBER);
+            for &voter in &voters {
+                if spaces.disk(voter, now_ms) == Space::Full {
+                    proposed.raise(core, records, voter, FULL_MEMBER);
+                }
             }
         }
     }

@@ -17,31 +17,45 @@ use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Import, ReplyBody};
 use crate::route::ClaimId;
 
-/// A lease that has ended at the source keeps its keys for this long after a takeover, so that the
-/// cluster first serves the revision that it has reported.
+/// A lease that no longer exists at the source, and so was imported with a TTL of 0, keeps its keys
+/// for this long after a takeover, so that the cluster serves the source's last revision before the
+/// deletion creates a new one.
 const ENDED_LEASE_MS: u64 = 1000;
 
 /// The import being applied, if any. Only one runs at a time.
 #[derive(Default)]
-pub struct Imports(Option<Claims>);
+pub struct Imports {
+    running: Option<Claims>,
+}
 
 impl Imports {
     pub fn is_operation(&self, op: ClaimId) -> bool {
-        self.0.as_ref().is_some_and(|claims| claims.op == op)
+        self.running.as_ref().is_some_and(|claims| claims.op == op)
     }
 
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
-        let applied = self.0.take_if(|claims| claims.proceed(core, fx));
-        if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
+        let Some(claims) = &mut self.running else { return OperationProgress::Waits };
+        let is_applied = claims.proceed(core, fx);
+        if !is_applied {
+            return OperationProgress::Waits;
+        }
+        self.running = None;
+        OperationProgress::Ended
     }
 
     pub fn on_applied(&mut self, core: &mut Core) -> OperationProgress {
-        let applied = self.0.take_if(|claims| claims.applied(core));
-        if applied.is_some() { OperationProgress::Ended } else { OperationProgress::Waits }
+        let Some(claims) = &mut self.running else { return OperationProgress::Waits };
+        let is_applied = claims.applied(core);
+        if !is_applied {
+            return OperationProgress::Waits;
+        }
+        self.running = None;
+        OperationProgress::Ended
     }
 }
 
 impl Coordinator {
+    /// Logs an import's leases, limits, revisions and users, in that order.
     pub fn import(
         &mut self,
         core: &mut Core,
@@ -49,50 +63,35 @@ impl Coordinator {
         origin: Origin,
         fx: &mut Effects,
     ) -> OperationProgress {
-        let Import { epoch, first, revisions, users, leases, limits, source, is_last } = import;
-        // Not `core.control`: the last import may be logged but not yet in effect.
-        let standby = self.leading.proposed.standby();
-        let is_next = standby.is_active && first == core.order.counter().revision.next();
-        let changes = !revisions.is_empty() || users.is_some() || source.is_some();
-        let rejected = if epoch != core.epoch() {
-            Some(Error::NoLeader)
-        } else if !is_next || standby.source.has_diverged() && changes {
-            Some(TxnError::FutureRevision.into())
-        } else if self.imports.0.is_some()
-            // Wait for lease revocations: the import could attach keys to such a lease.
-            || self.leases.ends.is_any_ending()
-            || !core.lane(LaneId(0)).proposals.has_capacity()
-        {
-            Some(Error::TooManyRequests)
-        } else {
-            None
-        };
-        if let Some(error) = rejected {
+        if let Err(error) = self.check_import(core, &import) {
             core.reply_state(origin, Err(error));
             return OperationProgress::Ended;
         }
+        let Import { revisions, users, leases, limits, source, is_last, .. } = import;
         for (lease, ttl_s) in leases {
-            if core.control.leases.get(lease).is_none_or(|it| it.ttl_s != ttl_s) {
+            if core.control.leases.get(lease).is_none_or(|known| known.ttl_s != ttl_s) {
                 core.log_control(Control::Grant { lease, ttl_s });
             }
         }
-        let limits = limits.map(|limits| core.control.limits.changes_to(&limits));
-        if let Some(changes) = limits.filter(|changes| !changes.is_empty()) {
-            self.leading.proposed.copy_limits(core, changes);
+        if let Some(limits) = limits {
+            let changes = core.control.limits.changes_to(&limits);
+            if !changes.is_empty() {
+                self.leading.proposed.copy_limits(core, changes);
+            }
         }
         if let Some(source) = source {
             self.leading.proposed.replace_source(core, source);
         }
-        let take = |writes| (core.order.take_write(core.id), writes);
-        let revisions: Vec<_> = revisions.into_iter().map(take).collect();
-        let last = revisions.last().map(|(at, _)| *at);
-        if last.is_some() {
-            self.imports.0.insert(Claims::new(core, Vec::new())).log(
-                core,
-                LaneId(0),
-                revisions,
-                fx,
-            );
+        let mut progress = OperationProgress::Ended;
+        if !revisions.is_empty() {
+            let mut records = Vec::with_capacity(revisions.len());
+            for writes in revisions {
+                records.push((core.order.take_write(core.id), writes));
+            }
+            let mut claims = Claims::new(core, Vec::new());
+            claims.log(core, LaneId(0), records, fx);
+            self.imports.running = Some(claims);
+            progress = OperationProgress::Waits;
         }
         if let Some(users) = users {
             self.leading.proposed.replace_users(core, &mut self.leading.records, origin, &users);
@@ -100,14 +99,39 @@ impl Coordinator {
             // From now on, leases expire here. Each starts with its full TTL, as after a leader
             // change.
             self.leases.begin(core);
-            for (lease, _) in core.control.leases.iter().filter(|(_, it)| it.ttl_s == 0) {
+            for (lease, _) in core.control.leases.iter().filter(|(_, lease)| lease.ttl_s == 0) {
                 self.leases.ends.clock.grant(lease, 0, 0, core.now_ms() + ENDED_LEASE_MS);
             }
             self.leading.proposed.end_following(core, &mut self.leading.records, origin);
         } else {
-            // Also after those of an earlier import whose caller has given up, so that it can resume.
+            // Wait for all writes, including those of an earlier import that timed out, so that the
+            // caller can resume from the revision in the response.
             core.reply_after_writes(origin, Ok(ReplyBody::Done));
         }
-        if last.is_some() { OperationProgress::Waits } else { OperationProgress::Ended }
+        progress
+    }
+
+    /// Checks that `import` continues this cluster's history, and can be logged now.
+    fn check_import(&self, core: &mut Core, import: &Import) -> Result<(), Error> {
+        if import.epoch != core.epoch() {
+            return Err(Error::NoLeader);
+        }
+        // Not `core.control`: the last import may be logged but not yet in effect.
+        let standby = self.leading.proposed.standby();
+        let is_next = standby.is_active && import.first == core.order.counter().revision.next();
+        let has_changes =
+            !import.revisions.is_empty() || import.users.is_some() || import.source.is_some();
+        if !is_next || (standby.source.has_diverged() && has_changes) {
+            return Err(TxnError::FutureRevision.into());
+        }
+        // The import could attach keys to a lease that is being revoked.
+        let is_revoking = self.leases.ends.is_any_ending();
+        if self.imports.running.is_some()
+            || is_revoking
+            || !core.lane(LaneId(0)).proposals.has_capacity()
+        {
+            return Err(Error::TooManyRequests);
+        }
+        Ok(())
     }
 }

@@ -59,8 +59,13 @@ pub(super) struct Leadership {
 }
 
 /// Core 0's extra state. `leading` is reset when an epoch ends; the other fields outlive it.
+///
+/// Invariants:
+/// - No operation over all shards starts while a range moves, and the leader starts no move while
+///   such an operation runs.
+/// - No keys are handed over while the shards are being frozen or swapped.
 pub(super) struct Coordinator {
-    /// The releases of this member and of every peer that it has connected to.
+    /// By member ID, the cored release of this member and of every peer that it has connected to.
     pub(super) releases: BTreeMap<u64, Release>,
     pub(super) leading: Leadership,
     pub(super) members: MemberChanges,
@@ -72,7 +77,7 @@ pub(super) struct Coordinator {
     pub(super) checkpoint: CheckpointDirector,
     pub(super) corruption: CorruptionHandler,
     pub(super) own: OwnSpace,
-    pub(super) silent_cores: StallDetector,
+    pub(super) stall_detector: StallDetector,
     pub(super) follower: Follower,
     pub(super) epoch_start: EpochStart,
     pub(super) replacement: LeaderReplacement,
@@ -102,7 +107,7 @@ impl Coordinator {
             checkpoint,
             corruption: CorruptionHandler::default(),
             own: OwnSpace::default(),
-            silent_cores: StallDetector::new(core.core_count),
+            stall_detector: StallDetector::new(core.core_count),
             follower,
             epoch_start: EpochStart::default(),
             replacement: LeaderReplacement::new(core),
@@ -142,6 +147,7 @@ impl Coordinator {
             && self.checkpoint.is_quiet(core.core_count)
     }
 
+    /// Executes a request that only the coordinator can serve.
     pub(super) fn command(
         &mut self,
         core: &mut Core,
@@ -203,6 +209,7 @@ impl Coordinator {
             Command::HashKv { revision } => hash(core, origin, revision, Digest::hash_kv()),
             Command::HashContent { revision } => hash(core, origin, revision, Digest::content()),
             Command::Import(import) => Some(ShardsOperation::Import { import, origin }),
+            // Revision 0 stands for the current revision.
             Command::Hash => hash(core, origin, 0, Digest::hash_kv()),
         };
         if let Some(operation) = operation {
@@ -218,7 +225,7 @@ impl Coordinator {
             Some(OnEffect::Collect(at, origin)) => {
                 self.compaction.reply_when_collected(core, at, origin, fx);
             }
-            Some(OnEffect::AutoCompacted(at, began_ms)) => {
+            Some(OnEffect::AutoCompacted { at, began_ms }) => {
                 self.compaction.auto_compacted(core, at, began_ms, fx);
             }
         }
@@ -253,16 +260,17 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
-    /// Starts the operations that were waiting for a move that has finished or cannot start yet.
+    /// Starts the operations that were queued. Those that still have to wait are queued again.
     fn begin_waiting_operations(&mut self, core: &mut Core, fx: &mut Effects) {
         for operation in std::mem::take(&mut self.operations.waiting) {
             self.begin_operation(core, operation, fx);
         }
     }
 
-    /// If an operation has finished, starts the range move that was waiting for it, or restarts it.
+    /// If an operation has finished, starts the range move or the operations that waited for it.
     fn check_ended(&mut self, core: &mut Core, progress: OperationProgress, fx: &mut Effects) {
         if progress == OperationProgress::Ended {
+            debug_assert!(self.operations.running > 0, "an operation ended that never began");
             self.operations.running -= 1;
             self.begin_waiting_move(core, fx);
             self.begin_waiting_operations(core, fx);
@@ -288,18 +296,22 @@ impl Coordinator {
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
         probe("the coordinator waits for a large revision");
-        if self.awaited_large.replace(at) != Some(at) {
+        if self.awaited_large != Some(at) {
+            self.awaited_large = Some(at);
             core.waiting.push(at.into(), WaitAction::Turn);
         }
         true
     }
 
-    /// Continues an import with a large revision, and resumes operations that were waiting for one.
+    /// Continues an import with a large revision, and resumes the operations that were waiting for
+    /// a large revision to be applied.
     pub(super) fn continue_large_revisions(&mut self, core: &mut Core, fx: &mut Effects) {
         let progress = self.imports.proceed(core, fx);
         self.check_ended(core, progress, fx);
-        let is_over = |at: &mut Revision| core.order.applying(core.now_ms()) != Some(*at);
-        if self.awaited_large.take_if(is_over).is_some() {
+        if let Some(awaited) = self.awaited_large
+            && core.order.applying(core.now_ms()) != Some(awaited)
+        {
+            self.awaited_large = None;
             self.begin_waiting_operations(core, fx);
         }
     }
@@ -311,6 +323,7 @@ impl Coordinator {
             || self.imports.is_operation(op)
     }
 
+    /// Called when a shard has granted a claim of a range move or a lease revocation.
     pub(super) fn claimed(
         &mut self,
         core: &mut Core,
@@ -318,9 +331,10 @@ impl Coordinator {
         result: ClaimResult,
         fx: &mut Effects,
     ) {
-        match self.moves.is_operation(op) {
-            true => self.moves.claimed(core),
-            false => self.leases.ends.claimed(core, result, fx),
+        if self.moves.is_operation(op) {
+            self.moves.claimed(core);
+        } else {
+            self.leases.ends.claimed(core, result, fx);
         }
     }
 
@@ -353,14 +367,17 @@ impl Coordinator {
         to: LaneId,
         fx: &mut Effects,
     ) {
-        if !self.moves.has_move() && core.is_leading() && self.moves.plan(core, range, to) {
+        if self.moves.has_move() || !core.is_leading() {
+            return;
+        }
+        if self.moves.plan(core, range, to) {
             self.begin_waiting_move(core, fx);
         }
     }
 
     /// Starts the balancer's next move, if one is due.
     pub(super) fn balance(&mut self, core: &mut Core, fx: &mut Effects) {
-        match self.moves.balance(core, self.checkpoint.has_large_backlog()) {
+        match self.moves.balance(core, self.checkpoint.policy().is_due_before_move()) {
             Balance::Nothing => {}
             Balance::Move => self.begin_waiting_move(core, fx),
             Balance::Checkpoint => self.checkpoint.begin_before_move(core, fx),
@@ -377,6 +394,7 @@ impl Coordinator {
     /// exclude each other, and none of them needs a quorum. Must directly follow `Engine::catch_up`.
     pub(super) fn rearrange_shards(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.moves.is_handing_over() {
+            debug_assert!(!self.checkpoint.excludes_hand_overs(), "keys move in a freeze or swap");
             probe_if("a checkpoint waits for a hand-over", self.checkpoint.is_wanted());
             return;
         }
@@ -398,12 +416,12 @@ impl Coordinator {
         if core.is_stopping() {
             return self.checkpoint.stop_tick(core);
         }
-        self.silent_cores.tick(core, fx);
+        self.stall_detector.tick(core, fx);
         self.moves.tick(core, fx);
-        // Let other members win an election first.
+        // A member that would be a poor leader campaigns late, so that another one wins.
         let lags = self.follower.is_lagging(core);
         let is_unfit = self.own.space.is_disk_full || self.corruption.is_corrupt;
-        let should_follow = lags || is_unfit || self.silent_cores.has_stalled_core();
+        let should_follow = lags || is_unfit || self.stall_detector.has_stalled_core();
         core.lanes[0].group.set_campaigns_late(should_follow);
         self.priorities.tick(core, fx);
         self.check_corruption(core, fx);

@@ -38,6 +38,7 @@ pub enum MoveRole {
     Receiving(RangeMove),
 }
 
+/// A lane, and the shard whose writes it logs.
 pub(in crate::engine) struct LaneState {
     pub shard: Shard,
     pub group: Group,
@@ -46,10 +47,11 @@ pub(in crate::engine) struct LaneState {
     pub proposals: Proposals,
     pub latches: Latches<LatchWaiter>,
     pub moving: Option<MoveRole>,
-    /// Messages for keys that have not arrived here yet.
+    /// Messages, with their senders, for keys that are still moving to this shard.
     pub awaiting_keys: Vec<(CoreId, Message)>,
     pub election: LaneElection,
-    /// The first entry of the latest term in which this member committed entries as leader.
+    /// The barrier (first entry) of the latest term in which this member committed entries as
+    /// leader.
     pub opened: Cut,
     /// All members have the entries up to this index, except unresponsive ones that will need a
     /// checkpoint.
@@ -93,7 +95,9 @@ impl LaneState {
 
     /// The term in which this member won the lane, if it no longer leads it.
     pub fn lost(&self) -> Option<u64> {
-        self.election.won.filter(|won| !self.group.is_leader() || self.group.term() != *won)
+        let won = self.election.won?;
+        let still_leads = self.group.is_leader() && self.group.term() == won;
+        if still_leads { None } else { Some(won) }
     }
 
     /// Abandons the election or the leadership, with all in-flight records and latches.
@@ -133,7 +137,7 @@ impl LaneState {
     /// not enough, because it is reset after every election timeout.
     pub fn has_responded(&self, member: u64) -> bool {
         self.group.has_heard_from(member)
-            || self.group.matched(member) > 0 && !self.is_silent(member)
+            || (self.group.matched(member) > 0 && !self.is_silent(member))
     }
 
     /// Whether this leader has not heard from `member` for more than an election timeout.
@@ -156,16 +160,21 @@ impl LaneState {
             && !self.shard.attached().has_unshared()
     }
 
-    /// Whether the lane needs every Raft tick. Lane 0 does, for elections (R5). Other lanes do only
-    /// on the leader, until all members have all their entries.
+    /// Whether the lane needs every Raft tick. Lane 0 always does, because it alone starts
+    /// elections (R5). Any other lane does only on the leader, until all members have all its
+    /// entries.
     pub fn needs_ticks(&self) -> bool {
+        if self.lane() == LaneId(0) {
+            return true;
+        }
+        if !self.group.is_leader() {
+            return false;
+        }
         let last = self.group.last_index();
-        let is_replicated = || self.group.followers().all(|(_, matched)| matched == last);
-        self.lane() == LaneId(0)
-            || self.group.is_leader() && (self.replicated_index < last || !is_replicated())
+        self.replicated_index < last || self.group.followers().any(|(_, matched)| matched != last)
     }
 
-    /// Whether some of its keys are moving to another lane.
+    /// Whether some of the shard's keys are moving to another lane.
     pub fn is_sending(&self) -> bool {
         matches!(self.moving, Some(MoveRole::Sending(_)))
     }

@@ -15,7 +15,7 @@ use crate::lane::{CommittedEntry, Cut, Group};
 #[derive(Default)]
 pub struct LaneElection {
     /// Set while this member leads lane 0 and is trying to win this lane.
-    taking: Option<ElectionAttempt>,
+    attempt: Option<ElectionAttempt>,
     /// The term in which this member won the lane, until it gives up all lanes.
     pub won: Option<u64>,
 }
@@ -35,13 +35,16 @@ impl LaneElection {
         if group.is_leader() && group.term() < term {
             group.step_down();
         }
-        let not_ahead = BTreeSet::new();
-        self.taking =
-            Some(ElectionAttempt { term, retry_at_ms: 0, not_ahead, has_campaigned: false });
+        self.attempt = Some(ElectionAttempt {
+            term,
+            retry_at_ms: 0,
+            not_ahead: BTreeSet::new(),
+            has_campaigned: false,
+        });
     }
 
     pub fn is_running(&self) -> bool {
-        self.taking.is_some()
+        self.attempt.is_some()
     }
 
     /// Advances the election if the lane is not won yet. Returns whether another turn is needed
@@ -50,64 +53,73 @@ impl LaneElection {
         &mut self,
         group: &mut Group,
         members: &Membership,
-        (now_ms, retry_ms): (u64, u64),
+        now_ms: u64,
+        retry_ms: u64,
         fx: &mut Effects,
     ) -> bool {
-        let Some(take) = &mut self.taking else { return false };
+        let Some(attempt) = &mut self.attempt else { return false };
         // Only a term's leader writes entries in it, so such an entry proves that this member won
         // the lane. It may have lost it since.
-        let was_won = group.last().term == take.term;
-        if was_won || group.term() > take.term {
-            self.won = was_won.then_some(take.term);
-            self.taking = None;
+        let was_won = group.last().term == attempt.term;
+        if was_won || group.term() > attempt.term {
+            self.won = was_won.then_some(attempt.term);
+            self.attempt = None;
             // If the lane is already lost, request a turn, so that the epoch ends promptly.
             probe_if("a lane is lost during its election", !group.is_leader());
             return was_won && !group.is_leader();
         }
         let quorum = members.quorum();
-        let is_first = take.not_ahead.len() + 1 >= quorum && !take.has_campaigned;
-        if is_first && group.campaign_in(take.term) {
-            take.has_campaigned = true;
-            return true;
+        // This member counts toward the quorum too.
+        let is_up_to_date = attempt.not_ahead.len() + 1 >= quorum;
+        if is_up_to_date && !attempt.has_campaigned {
+            attempt.has_campaigned = group.campaign_in(attempt.term);
+            if attempt.has_campaigned {
+                return true;
+            }
         }
-        if now_ms < take.retry_at_ms {
+        if now_ms < attempt.retry_at_ms {
             return false;
         }
-        take.retry_at_ms = now_ms + retry_ms;
-        take.has_campaigned = false;
-        take.not_ahead.clear();
-        let (lane, term) = (group.lane(), take.term);
-        let (commit, last) = (group.commit_index(), group.last());
-        let query = PeerMessage::FetchEntries { lane, term, commit, last };
+        attempt.retry_at_ms = now_ms + retry_ms;
+        attempt.has_campaigned = false;
+        attempt.not_ahead.clear();
+        let query = PeerMessage::FetchEntries {
+            lane: group.lane(),
+            term: attempt.term,
+            commit: group.commit_index(),
+            last: group.last(),
+        };
         fx.peers.extend(members.others().map(|member| (member, query.clone())));
+        // A sole voter needs no response, and can campaign in the next turn.
         quorum == 1
     }
 
-    /// Appends the entries from a voter's response to [`PeerMessage::FetchEntries`].
+    /// Appends the entries from a voter's response to [`PeerMessage::FetchEntries`]. `previous` is
+    /// the entry before them, and `theirs` is the last entry of the voter's log.
     pub fn receive_entries(
         &mut self,
         group: &mut Group,
-        (from, term): (u64, u64),
+        from: u64,
+        term: u64,
         previous: Cut,
         entries: Vec<CommittedEntry>,
         theirs: Cut,
     ) {
-        let Some(taking) = self.taking.as_mut().filter(|taking| taking.term == term) else {
-            return;
-        };
-        if group.is_leader() || group.term() > term {
+        let Some(attempt) = &mut self.attempt else { return };
+        if attempt.term != term || group.is_leader() || group.term() > term {
             return;
         }
         if !entries.is_empty() {
             group.append_missing(term, previous, entries, theirs);
         }
         if !theirs.is_ahead_of(group.last()) {
-            taking.not_ahead.insert(from);
+            attempt.not_ahead.insert(from);
         }
     }
 }
 
-/// Builds the response to [`PeerMessage::FetchEntries`].
+/// Builds the response to [`PeerMessage::FetchEntries`]. `commit` and `theirs` are the requester's
+/// commit index and last entry.
 pub fn entries_for(
     group: &Group,
     term: u64,
@@ -115,22 +127,29 @@ pub fn entries_for(
     theirs: Cut,
     limits: Limits,
 ) -> PeerMessage {
-    let (lane, last) = (group.lane(), group.last());
+    let lane = group.lane();
+    let last = group.last();
     probe_if(
         "a new leader has a longer but older log",
         last.term > theirs.term && last.index < theirs.index,
     );
     if !last.is_ahead_of(theirs) {
-        let (previous, entries) = (Cut::default(), Vec::new());
-        return PeerMessage::SendEntries { lane, term, previous, entries, last };
+        return PeerMessage::SendEntries {
+            lane,
+            term,
+            previous: Cut::default(),
+            entries: Vec::new(),
+            last,
+        };
     }
     // Continue after the requester's last entry if it matches this log, and otherwise after its
     // commit index.
-    let (from, bytes_max) = match group.has(theirs) {
-        true => (theirs.index, limits.election_entries_bytes),
-        false => (commit, usize::MAX),
+    let missing = if group.has(theirs) {
+        group.entries_after(theirs.index, limits.election_entries_bytes)
+    } else {
+        group.entries_after(commit, usize::MAX)
     };
-    match group.entries_after(from, bytes_max) {
+    match missing {
         Some((previous, entries)) => {
             PeerMessage::SendEntries { lane, term, previous, entries, last }
         }

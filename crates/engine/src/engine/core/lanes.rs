@@ -34,7 +34,9 @@ impl Lanes {
     }
 
     pub fn active_mut(&mut self) -> impl Iterator<Item = &mut LaneState> {
-        let (mut rest, mut passed) = (self.all.iter_mut(), 0);
+        // Indexing cannot return several mutable borrows, so one iterator skips from lane to lane.
+        let mut rest = self.all.iter_mut();
+        let mut passed = 0;
         self.active.iter().map_while(move |index| {
             let skipped = index - passed;
             passed = index + 1;
@@ -66,8 +68,8 @@ impl Index<usize> for Lanes {
 
 impl IndexMut<usize> for Lanes {
     fn index_mut(&mut self, index: usize) -> &mut LaneState {
-        if let Err(at) = self.active.binary_search(&index) {
-            self.active.insert(at, index);
+        if let Err(place) = self.active.binary_search(&index) {
+            self.active.insert(place, index);
         }
         &mut self.all[index]
     }

@@ -13,6 +13,7 @@ pub struct Membership {
     pub id: u64,
     pub configuration: Arc<Configuration>,
     pub voters: Voters,
+    /// Whether this member is the only voter, and there are no learners.
     pub is_alone: bool,
 }
 
@@ -23,6 +24,7 @@ impl Membership {
         Membership { id, configuration, voters, is_alone }
     }
 
+    /// The other voters and learners. The iterator does not borrow the membership.
     pub fn others(&self) -> impl Iterator<Item = u64> + use<> {
         let all = self.voters.voters.iter().chain(&self.voters.learners).copied();
         let all: Vec<u64> = all.filter(|member| *member != self.id).collect();

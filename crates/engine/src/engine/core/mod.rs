@@ -1,18 +1,35 @@
 //! State shared by all parts of a core's engine: its lanes and shards, its copy of the control
 //! state, its position, messages to other cores, and replies.
+//!
+//! ```text
+//! lanes        the core's lanes                 lane           one lane and its shard
+//! proposals    a lane's records in flight       lane_election  wins a lane for lane 0's leader
+//! cursor       position and control records     membership     voters and learners
+//! role         following or leading             lagging        members that are far behind
+//! lifecycle    startup and shutdown             turn_state     the turn's time and watermark
+//! work         queued work, and its budget      value_reads    what waits for the disk
+//! wait_queue   what waits for the watermark     pending        what waits for a confirmation
+//! replies      delivers replies                 mailbox        messages to cores
+//! ```
 
+mod cursor;
+mod lagging;
 pub mod lane;
 pub mod lane_election;
 mod lanes;
+mod lifecycle;
+mod mailbox;
 pub mod membership;
 pub mod pending;
 pub mod proposals;
 pub mod replies;
+mod role;
+mod turn_state;
 pub mod value_reads;
 pub mod wait_queue;
 pub mod work;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cored_store::cluster::MemberLabel;
@@ -24,17 +41,24 @@ use cored_store::txn::Allowance;
 use cored_store::types::{CoreId, LaneId, Position, Revision};
 
 use crate::control_state::ControlState;
-use crate::engine::message::{CoreMessage, Message, Origin, requests};
+use crate::engine::message::{Message, Origin, requests};
 use crate::engine::{
     peer_message::PeerMessage,
-    turn::{Effect, Effects},
+    turn::{Effect, Effects, EngineSettings},
 };
-use crate::order::{Feed, Order, Role, RoleRequests};
+use crate::lane::ELECTION_TICKS;
+use crate::order::{Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
 use crate::shard::{Context, OutgoingEvents};
 use crate::timeouts::Timeouts;
+use cursor::Cursor;
+use lagging::LaggingMembers;
 use lanes::Lanes;
+use lifecycle::Lifecycle;
+use mailbox::Mailbox;
 use replies::Replies;
+use role::RoleState;
+use turn_state::TurnState;
 use value_reads::ValueReads;
 use wait_queue::WaitQueue;
 use work::TurnMeter;
@@ -43,131 +67,125 @@ pub(super) use lane::LaneState;
 pub use membership::Membership;
 pub use wait_queue::WaitAction;
 
-/// How far a core has come since startup. Only advances.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Readiness {
-    /// Serves nothing from local data, which may be older than what it returned before the restart.
-    Starting,
-    /// The member has applied everything that its logs prove to be committed.
-    Restored,
-    /// The drive loop has been notified that this core can serve clients.
-    Open,
-}
-
-#[derive(Default)]
-struct Mailbox {
-    /// Messages from this core to itself.
-    local: VecDeque<Message>,
-    /// Messages that must be sent after this turn's events (R11).
-    after_events: Vec<(CoreId, Message)>,
-}
-
-/// The state that every protocol on this core uses. Fields with an invariant are private.
+/// The state that every protocol on this core uses.
+///
+/// Invariants, in addition to those of the fields' types:
+/// - `lanes[i]` is lane `id + i * core_count`, so the coordinator's first lane is lane 0.
+/// - Whenever an input is handled, `control` is exactly the state at the cursor's position (R13).
+///   The shards hold all writes up to that position, and perhaps later ones.
+/// - Every lane's Raft group has the voters in `members` (R14).
+/// - Only a leader has unfinished positions, and the watermark has passed none of them (R2).
+/// - No turn begins during a role change (R7).
+/// - Between turns, the mailbox is empty.
 pub(super) struct Core {
+    // Fixed at startup.
     pub(super) id: CoreId,
     pub(super) core_count: u16,
     pub(super) lane_count: u16,
     pub(super) limits: Limits,
-    /// How many latched range deletions this core may run at a time. At 0, all range deletions and
-    /// lease revocations wait until a checkpoint has freed memory.
-    pub(super) deletions_max: usize,
     pub(super) timeouts: Timeouts,
     pub(super) order: Arc<Order>,
+
+    // The replicated state, which records change.
+    pub(super) cursor: Cursor,
+    pub(super) control: ControlState,
+    /// The limits on users and prefixes from `control`, with the meters that track their use.
+    pub(super) tenants: Arc<Tenants>,
     pub(super) members: Membership,
+    pub(super) lanes: Lanes,
+    /// The number of records that this core has merged or applied as a follower.
+    pub(super) decoded: u64,
+
+    // What the member is doing. A role change resets `lagging` and `configured_at`.
+    pub(super) lifecycle: Lifecycle,
+    role: RoleState,
+    lagging: LaggingMembers,
     /// Leader only: a position that no member can reach without knowing `members` (R14).
     pub(super) configured_at: Position,
-    /// Leader only: for each core, the members that lag far behind in its lanes. The coordinator
-    /// tracks all cores; other cores track only themselves.
-    behind: BTreeMap<CoreId, BTreeSet<u64>>,
-    /// The requests that the last role change carried out. They determine the role.
-    role: RoleRequests,
-    /// Whether this core has seen a newer request, so that this turn is its last in the role.
-    is_changing_role: bool,
-    /// W when this core last loaded it. Its shards hold all writes up to it, and perhaps more.
-    position: Position,
-    /// This core's copy of the control state, which is exactly the state at `position` (R13).
-    pub(super) control: ControlState,
-    /// The last control record that this core has applied.
-    pub(super) feed: Feed,
-    /// Coordinator only: the last control record appended to the feed.
-    feed_end: Option<Feed>,
-    /// This core's lanes and their shards, in ascending order.
-    pub(super) lanes: Lanes,
+
+    // The requests and operations in progress.
     pub(super) replies: Replies,
     pub(super) waiting: WaitQueue,
     pub(super) value_reads: ValueReads,
+    /// How many latched range deletions this core may run at a time. At 0, all range deletions and
+    /// lease revocations wait until a checkpoint has freed memory.
+    pub(super) deletions_max: usize,
+    next_operation: u64,
+
+    // The current turn.
+    turn: TurnState,
     pub(super) meter: TurnMeter,
     mailbox: Mailbox,
     /// This turn's events, for the cores whose clients watch the keys.
     pub(super) outgoing: OutgoingEvents,
-    /// The limits in `control`, with their meters.
-    pub(super) tenants: Arc<Tenants>,
-    /// The number of records that this core has merged or applied as a follower.
-    pub(super) decoded: u64,
-    next_operation: u64,
-    now_ms: u64,
-    readiness: Readiness,
-    is_stopping: bool,
-    /// Why this member just stepped down or stopped following its leader, for logging.
-    step_down_reason: Option<&'static str>,
-    wants_turn: bool,
-    turn_watermark: Revision,
 }
 
 impl Core {
     pub(super) fn new(
         id: CoreId,
-        (core_count, lane_count): (u16, u16),
-        (limits, timeouts): (Limits, Timeouts),
-        order: Arc<Order>,
+        core_count: u16,
+        lane_count: u16,
+        settings: &EngineSettings,
         members: Membership,
         control: ControlState,
         lanes: Vec<LaneState>,
     ) -> Core {
-        let feed = order.take_feed();
+        debug_assert!(
+            lanes
+                .iter()
+                .map(|state| state.lane().0)
+                .eq((id.0..lane_count).step_by(core_count.into())),
+            "a core has exactly its own lanes, in ascending order"
+        );
         Core {
-            position: order.position(),
-            feed_end: (id == CoreId(0)).then(|| feed.clone()),
-            feed,
             id,
             core_count,
             lane_count,
-            limits,
-            deletions_max: usize::MAX,
-            timeouts,
-            order,
-            members,
-            configured_at: Position::default(),
-            behind: BTreeMap::new(),
-            role: RoleRequests::default(),
-            is_changing_role: false,
+            limits: settings.limits,
+            timeouts: Timeouts::new(ELECTION_TICKS as u64 * settings.raft_tick_ms),
+            order: Arc::clone(&settings.order),
+            cursor: Cursor::new(&settings.order, id == CoreId(0)),
             control,
+            tenants: Arc::default(),
+            members,
             lanes: Lanes::new(lanes),
+            decoded: 0,
+            lifecycle: Lifecycle::default(),
+            role: RoleState::default(),
+            lagging: LaggingMembers::default(),
+            configured_at: Position::default(),
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             value_reads: ValueReads::default(),
-            meter: TurnMeter::new(&limits),
+            deletions_max: usize::MAX,
+            next_operation: 1,
+            turn: TurnState::INITIAL,
+            meter: TurnMeter::new(&settings.limits),
             mailbox: Mailbox::default(),
             outgoing: OutgoingEvents::default(),
-            tenants: Arc::default(),
-            decoded: 0,
-            next_operation: 1,
-            now_ms: 0,
-            readiness: Readiness::Starting,
-            is_stopping: false,
-            step_down_reason: None,
-            wants_turn: true,
-            turn_watermark: Revision::ZERO,
         }
     }
 
+    /// Asserts the invariants that hold between turns. Too slow for production.
+    pub(super) fn check(&self) {
+        let watermark = self.order.position();
+        for state in self.lanes.iter() {
+            state.proposals.check(watermark);
+            state.shard.store().check_tallies();
+            let is_quiet = state.proposals.bound().is_none();
+            assert!(self.is_leading() || is_quiet, "only a leader takes positions");
+        }
+        self.waiting.check();
+        assert!(self.has_sent_all(), "a message is left after the turn");
+    }
+
     pub(super) fn now_ms(&self) -> u64 {
-        self.now_ms
+        self.turn.now_ms()
     }
 
     /// Advances the time, never backward.
     pub(super) fn advance(&mut self, now_ms: u64) {
-        self.now_ms = self.now_ms.max(now_ms);
+        self.turn.advance_time(now_ms);
     }
 
     /// Whether this is lane 0's core, which runs the coordinator.
@@ -175,81 +193,79 @@ impl Core {
         self.id == CoreId(0)
     }
 
+    /// A member's ID and name, for logging. The name is empty if the member is unknown.
     pub(super) fn named(&self, member: u64) -> MemberLabel {
         let known = self.control.known_members(&self.members.configuration);
-        let known = known.members.iter().find(|known| known.id == member);
-        known.map_or_else(|| MemberLabel { id: member, name: String::new() }, MemberLabel::of)
+        match known.members.iter().find(|known| known.id == member) {
+            Some(known) => MemberLabel::of(known),
+            None => MemberLabel { id: member, name: String::new() },
+        }
     }
 
     pub(super) fn position(&self) -> Position {
-        self.position
+        self.cursor.position()
     }
 
     /// The revision at this core's position.
     pub(super) fn revision(&self) -> Revision {
-        self.position.revision
+        self.position().revision
     }
 
-    /// Moves this core's position to W. The caller must apply the feed up to it.
+    /// Moves this core's position to the watermark W. The caller must then apply the control records
+    /// from [`Cursor::next_record`].
     pub(super) fn load_position(&mut self) {
-        self.position = self.order.position();
-        self.replies.others = self.position.others;
+        self.cursor.advance_to(self.order.position());
+        self.replies.control_records = self.position().others;
     }
 
     /// Loads the watermark for a new turn.
     pub(super) fn begin_turn(&mut self) {
-        assert!(!self.is_changing_role, "no turn runs during a role change");
-        self.turn_watermark = self.order.watermark();
-        self.wants_turn = false;
+        assert!(!self.role.is_changing(), "no turn runs during a role change");
+        self.turn.begin(self.order.watermark());
         self.meter.begin_turn();
+        self.outgoing.begin_turn();
     }
 
     /// The watermark at the start of this turn. Watchers receive events up to it (R11).
     pub(super) fn turn_watermark(&self) -> Revision {
-        self.turn_watermark
+        self.turn.watermark()
     }
 
     /// Requests another turn immediately, even without input.
     pub(super) fn want_turn(&mut self) {
-        self.wants_turn = true;
+        self.turn.request_another();
     }
 
     pub(super) fn want_turn_if(&mut self, has_work: bool) {
-        self.wants_turn |= has_work;
+        if has_work {
+            self.turn.request_another();
+        }
     }
 
     pub(super) fn wants_turn(&self) -> bool {
-        self.wants_turn
+        self.turn.wants_another()
     }
 
     /// Whether this member has applied everything that its logs prove to be committed. Once true,
     /// stays true.
     pub(super) fn is_restored(&self) -> bool {
-        self.readiness >= Readiness::Restored
-    }
-
-    pub(super) fn note_restored(&mut self) {
-        self.readiness = self.readiness.max(Readiness::Restored);
+        self.lifecycle.is_restored()
     }
 
     /// Whether this core serves clients. Once true, stays true.
     pub(super) fn is_open(&self) -> bool {
-        self.readiness == Readiness::Open
+        self.lifecycle.is_open()
     }
 
     /// Tells the drive loop that this core can serve clients.
     pub(super) fn open(&mut self, fx: &mut Effects) {
-        self.readiness = Readiness::Open;
+        self.lifecycle.open();
         fx.rare.push(Effect::Serve);
     }
 
     /// Whether the member is shutting down. Once true, stays true.
     pub(super) fn is_stopping(&self) -> bool {
-        self.is_stopping
-    }
-
-    pub(super) fn stop(&mut self) {
-        self.is_stopping = true;
+        self.lifecycle.is_stopping()
     }
 
     /// Steps down in lane 0, which ends the epoch (R7). The `successor`, if any, campaigns
@@ -260,70 +276,62 @@ impl Core {
         reason: &'static str,
         fx: &mut Effects,
     ) {
+        debug_assert!(self.is_coordinator(), "lane 0 is on another core");
         let group = &mut self.lanes[0].group;
         match successor {
             Some(to) => fx.peers.push((to, PeerMessage::Raft(LaneId(0), group.transfer_to(to)))),
             None => group.step_down(),
         }
-        self.step_down_reason = Some(reason);
+        self.role.step_down_reason = Some(reason);
         self.want_turn();
     }
 
     pub(super) fn set_step_down_reason(&mut self, reason: &'static str) {
-        self.step_down_reason = Some(reason);
+        self.role.step_down_reason = Some(reason);
     }
 
     pub(super) fn take_step_down_reason(&mut self) -> Option<&'static str> {
-        self.step_down_reason.take()
+        self.role.step_down_reason.take()
     }
 
     /// Records the members that lag far behind in the lanes of `core`. Returns whether the set
     /// changed.
     pub(super) fn note_behind(&mut self, core: CoreId, members: &BTreeSet<u64>) -> bool {
-        self.behind.insert(core, members.clone()).as_ref() != Some(members)
+        self.lagging.update(core, members)
     }
 
     /// Whether a member has nearly all entries of all lanes. Valid only on the leader's
     /// coordinator.
     pub(super) fn has_caught_up(&self, member: u64) -> bool {
-        self.lanes[0].group.has_caught_up(member)
-            && !self.behind.values().any(|behind| behind.contains(&member))
+        self.lanes[0].group.has_caught_up(member) && !self.lagging.contains(member)
     }
 
     pub(super) fn role(&self) -> Role {
-        self.role.role()
+        self.role.current()
     }
 
     /// Makes this turn the last in its role if any core has requested a change, and wakes the
     /// others so that they notice too.
     pub(super) fn check_role(&mut self, fx: &mut Effects) {
-        if self.order.roles().requests() != self.role {
-            self.is_changing_role = true;
+        if self.role.is_outdated(self.order.roles().requests()) {
+            self.role.begin_change();
             fx.wake.extend(self.other_cores());
         }
     }
 
     pub(super) fn is_changing_role(&self) -> bool {
-        self.is_changing_role
+        self.role.is_changing()
     }
 
     pub(super) fn set_role(&mut self, requests: RoleRequests) {
-        (self.role, self.is_changing_role) = (requests, false);
-        self.behind.clear();
+        self.role.finish_change(requests);
+        self.lagging = LaggingMembers::default();
         self.configured_at = Position::default();
         self.want_turn();
     }
 
-    /// Discards the old role's messages that this core has deferred or not yet sent.
-    pub(super) fn discard_epoch_scoped(&mut self, fx: &mut Effects) {
-        self.mailbox.local.retain(|message| !message.is_epoch_scoped());
-        fx.mesh.retain(|(_, sent)| !sent.message.is_epoch_scoped());
-        for state in &mut self.lanes {
-            state.awaiting_keys.retain(|(_, message)| !message.is_epoch_scoped());
-        }
-    }
-
-    /// Whether this member applies records written by another member or in an earlier epoch.
+    /// Whether the role is following: this member applies records written by another member or in
+    /// an earlier epoch.
     pub(super) fn follows(&self) -> bool {
         self.role() == Role::Following
     }
@@ -332,7 +340,7 @@ impl Core {
         !self.follows()
     }
 
-    /// The epoch that this member leads, or 0.
+    /// The epoch that this member leads, or 0 if it is following.
     pub(super) fn epoch(&self) -> u64 {
         match self.role() {
             Role::Leading(epoch) => epoch,
@@ -345,9 +353,13 @@ impl Core {
         self.control.version.release
     }
 
-    /// The Raft term of this core's first lane, or without one of lane 0, for response headers.
+    /// The Raft term of this core's first lane, for response headers. A core without lanes uses the
+    /// term that lane 0 has published.
     pub(super) fn term(&self) -> u64 {
-        self.lanes.first().map_or_else(|| self.order.leader().term(), |state| state.group.term())
+        match self.lanes.first() {
+            Some(state) => state.group.term(),
+            None => self.order.leader().term(),
+        }
     }
 
     pub(super) fn core_of(&self, lane: LaneId) -> CoreId {
@@ -360,8 +372,8 @@ impl Core {
     }
 
     pub(super) fn lane(&mut self, lane: LaneId) -> &mut LaneState {
-        let at = self.lane_index(lane);
-        &mut self.lanes[at]
+        let index = self.lane_index(lane);
+        &mut self.lanes[index]
     }
 
     pub(super) fn all_cores(&self) -> impl Iterator<Item = CoreId> + use<> {
@@ -388,7 +400,8 @@ impl Core {
         self.next_operation - 1
     }
 
-    /// The state that a shard needs to evaluate a request.
+    /// The state that a shard needs to evaluate a request. `at` is the core's position, and
+    /// `highest` is the shard's highest revision, which may be above the watermark.
     pub(super) fn context<'a>(
         control: &'a ControlState,
         order: &'a Order,
@@ -404,60 +417,12 @@ impl Core {
         }
     }
 
-    /// Counts the values that a write in the lane at `index` has kept toward the quota, before the
-    /// next write is checked. The end of the turn replaces this with the shard's actual size.
+    /// Charges the quota for the existing values that `ignore_value` puts have stored again in the
+    /// lane at `index`, so that the next write's check includes them. The end of the turn replaces
+    /// this with the shard's actual size.
     pub(super) fn charge_kept(&mut self, index: usize, kept_bytes: i64) {
         self.lanes[index].bytes_in_use += kept_bytes;
         self.order.usage().changed(0, kept_bytes);
-    }
-
-    pub(super) fn send(&mut self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {
-        if to == self.id {
-            self.mailbox.local.push_back(message.into());
-        } else {
-            self.post(to, message, fx);
-        }
-    }
-
-    pub(super) fn send_to_all<M: Into<Message>>(
-        &mut self,
-        message: impl Fn() -> M,
-        fx: &mut Effects,
-    ) {
-        for core in self.all_cores() {
-            self.send(core, message(), fx);
-        }
-    }
-
-    pub(super) fn post(&self, to: CoreId, message: impl Into<Message>, fx: &mut Effects) {
-        fx.mesh.push((to, CoreMessage { message: message.into() }));
-    }
-
-    /// Like [`Core::send`], but another core receives the message after this turn's events (R11).
-    pub(super) fn send_after_events(&mut self, to: CoreId, message: impl Into<Message>) {
-        if to == self.id {
-            self.mailbox.local.push_back(message.into());
-        } else {
-            self.mailbox.after_events.push((to, message.into()));
-        }
-    }
-
-    /// Sends the messages that were waiting for this turn's events to be sent. The order of all
-    /// others matters only for each receiver, so they are grouped into one batch per receiver.
-    pub(super) fn events_sent(&mut self, fx: &mut Effects) {
-        fx.mesh.sort_by_key(|(to, _)| to.0);
-        for (core, message) in std::mem::take(&mut self.mailbox.after_events) {
-            self.post(core, message, fx);
-        }
-    }
-
-    pub(super) fn next_local(&mut self) -> Option<Message> {
-        self.mailbox.local.pop_front()
-    }
-
-    /// Whether no message remains for this turn to process or send.
-    pub(super) fn has_sent_all(&self) -> bool {
-        self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
     }
 
     pub(super) fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
@@ -499,9 +464,9 @@ impl Core {
         self.waiting.push(at, WaitAction::Reply(origin, reply));
     }
 
-    /// Replies with something from the state at this core's position.
+    /// Replies with a `body` that was read from the state at this core's position.
     pub(super) fn reply_state(&mut self, origin: Origin, body: Result<ReplyBody, Error>) {
-        self.reply_at(self.position, origin, body);
+        self.reply_at(self.position(), origin, body);
     }
 
     /// Replies once every record that the leader has logged so far is in effect.
@@ -524,7 +489,8 @@ impl Core {
 
     /// Takes the next position for a control record, and logs it in one of this core's lanes.
     pub(super) fn log_in(&mut self, lane: LaneId, control: &Control) -> Position {
-        let (at, release) = (self.order.take_control(self.id), self.release());
+        let at = self.order.take_control(self.id);
+        let release = self.release();
         let LaneState { proposals, group, .. } = self.lane(lane);
         redo::encode_control(proposals.batch(), at, control, release);
         proposals.add(group, at.before_control(), at, true);
@@ -533,15 +499,14 @@ impl Core {
 
     /// On the coordinator, passes a control record to all cores before W can reach it.
     pub(super) fn append_control(&mut self, at: Position, control: Control) {
-        if let Some(end) = &mut self.feed_end {
-            end.append(at, control);
-        }
+        self.cursor.append(at, control);
     }
 
     /// Logs a membership in an entry of its own. If this member has just lost lane 0, it cannot
     /// propose, and the epoch ends in this turn anyway.
     pub(super) fn log_members(&mut self, configuration: Configuration) {
-        let (release, state) = (self.release(), &mut self.lanes[0]);
+        let release = self.release();
+        let state = &mut self.lanes[0];
         if state.group.is_leader() {
             state.propose();
             redo::encode(state.proposals.batch(), &Record::Members(configuration), release);

@@ -12,6 +12,8 @@ use foldhash::fast::FixedState;
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 
 /// A core's client requests that are waiting for a reply or a confirmation.
+///
+/// Invariant: a request is first in `open`, and then in `held` only if it is not confirmed yet.
 #[derive(Default)]
 pub struct PendingConfirmations {
     /// The number of requests so far, which is also the latest one's sequence number.
@@ -21,7 +23,7 @@ pub struct PendingConfirmations {
     requested: u64,
     confirmed: u64,
     /// Whether some request needs a confirmation that has not been requested yet.
-    wants: bool,
+    needs_confirmation: bool,
     /// The sequence numbers of requests without a reply; 0 if no confirmation is needed.
     open: HashMap<RequestId, u64, FixedState>,
     /// Replies waiting for confirmation, by sequence number.
@@ -36,8 +38,8 @@ impl PendingConfirmations {
                 self.open.insert(id, 0);
                 return;
             }
-            Responder::ThisConfirmed | Responder::Leader => self.wants = true,
-            // If it then takes no position, `hold` requests the confirmation.
+            Responder::ThisConfirmed | Responder::Leader => self.needs_confirmation = true,
+            // If the write takes no position, `hold` requests the confirmation.
             Responder::LeaderWriting => {}
         }
         self.arrived += 1;
@@ -52,12 +54,14 @@ impl PendingConfirmations {
         self.open.contains_key(&id)
     }
 
-    /// Whether all tracked requests have been replied to. Long-running ones are not tracked.
+    /// Whether all requests have been replied to, except the untracked `Responder::ThisSlowly`
+    /// ones.
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.held.is_empty()
     }
 
-    /// Ends a request. If its reply must be [held](Self::hold), returns its sequence number.
+    /// Removes a request from `open`, now that it has a reply. If the reply must be
+    /// [held](Self::hold) for a confirmation, returns the request's sequence number.
     pub fn close(&mut self, id: RequestId, reply: &Result<Reply, Error>) -> Option<u64> {
         let arrived = self.open.remove(&id)?;
         let wrote = reply.as_ref().is_ok_and(|reply| took_position(&reply.body));
@@ -66,14 +70,16 @@ impl PendingConfirmations {
 
     /// Holds a reply until its sequence number is confirmed.
     pub fn hold(&mut self, arrived: u64, id: RequestId, reply: Result<Reply, Error>) {
-        self.wants |= arrived > self.requested;
+        debug_assert!(arrived > self.confirmed, "a confirmed reply is held");
+        self.needs_confirmation |= arrived > self.requested;
         self.held.insert(arrived, (id, reply));
     }
 
     /// Returns the sequence number up to which a confirmation must be requested now, or `None` if
     /// none is needed or this member is not the leader.
     pub fn request(&mut self, leads: bool) -> Option<u64> {
-        if !std::mem::take(&mut self.wants) || !leads {
+        let is_needed = std::mem::take(&mut self.needs_confirmation);
+        if !is_needed || !leads {
             return None;
         }
         self.requested = self.arrived;
@@ -87,12 +93,16 @@ impl PendingConfirmations {
 
     /// Removes the next held reply with a sequence number up to `upto`.
     pub fn next_confirmed(&mut self, upto: u64) -> Option<(RequestId, Result<Reply, Error>)> {
-        let entry = self.held.first_entry().filter(|entry| *entry.key() <= upto)?;
+        let entry = self.held.first_entry()?;
+        if *entry.key() > upto {
+            return None;
+        }
         Some(entry.remove())
     }
 }
 
-/// Whether the reply shows that its request took a position. If in doubt, it did not.
+/// Whether the reply shows that its request took a position. False is always safe: it only costs a
+/// confirmation.
 fn took_position(body: &ReplyBody) -> bool {
     match body {
         ReplyBody::Put(_) | ReplyBody::Ttl(_) => true,

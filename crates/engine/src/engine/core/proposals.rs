@@ -13,13 +13,16 @@ use crate::lane::Group;
 /// The largest buffer that a lane keeps for its next batch.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
+/// The entry index of a record that is still in the batch. It is above every commit index.
+const NO_ENTRY: u64 = u64::MAX;
+
 /// A position that the lane has taken but not finished (R2).
 #[derive(Debug)]
 struct InFlight {
     at: Position,
-    /// The position before it.
+    /// The position before `at`.
     before: Position,
-    /// The index of its entry; `u64::MAX` until it is proposed.
+    /// The index of its entry, or [`NO_ENTRY`].
     index: u64,
     /// Whether all affected shards have applied it.
     is_applied: bool,
@@ -34,19 +37,32 @@ struct QueuedEntry {
     part: Option<Arc<Chunk>>,
 }
 
+/// An entry that Raft has accepted but not committed.
+struct ProposedEntry {
+    index: u64,
+    bytes: usize,
+}
+
+/// A record moves from `batch` through `queue` to `entries`. Its position stays in `flights` until
+/// the record is both committed and applied.
+///
+/// Invariants:
+/// - `flights` ascends by position, and the watermark has passed none of them (R2).
+/// - `entries` and `queue` ascend by index, and Raft gives a queued entry exactly that index.
+/// - `bytes_in_flight` is the size of `entries`, and `queued_bytes` that of the `data` in `queue`.
 #[derive(Default)]
 pub struct Proposals {
     limits: Limits,
     /// This turn's records.
     batch: Vec<u8>,
     flights: VecDeque<InFlight>,
-    /// The index and size of each in-flight entry.
-    entries: VecDeque<(u64, usize)>,
+    entries: VecDeque<ProposedEntry>,
     bytes_in_flight: usize,
     queue: VecDeque<QueuedEntry>,
     queued_bytes: usize,
-    /// The index of the latest part of a large revision.
+    /// The entry index of the latest part of a large revision, or 0 if there was none.
     last_part: u64,
+    /// The lane's commit index.
     committed: u64,
 }
 
@@ -65,7 +81,8 @@ impl Proposals {
         self.committed
     }
 
-    /// Whether another record may be appended. Must be checked before taking a position (R3).
+    /// Whether the uncommitted bytes leave room for another record. Check this before taking a
+    /// position, because rejecting the record afterward would leave a gap (R3).
     pub fn has_capacity(&self) -> bool {
         self.bytes_in_flight + self.queued_bytes + self.batch.len() < self.limits.in_flight_bytes
     }
@@ -82,7 +99,7 @@ impl Proposals {
     /// An oversized batch is proposed early. If this member has just lost the lane, the batch is
     /// kept, and the role change after this turn discards it.
     pub fn add(&mut self, group: &mut Group, before: Position, at: Position, is_applied: bool) {
-        self.flights.push_back(InFlight { at, before, index: u64::MAX, is_applied });
+        self.flights.push_back(InFlight { at, before, index: NO_ENTRY, is_applied });
         if self.batch.len() > self.limits.batch_bytes && group.is_leader() {
             self.propose(group);
         }
@@ -94,7 +111,7 @@ impl Proposals {
         self.enqueue_batch(group);
         if part.is_last {
             let before = at.before_write();
-            self.flights.push_back(InFlight { at, before, index: u64::MAX, is_applied: false });
+            self.flights.push_back(InFlight { at, before, index: NO_ENTRY, is_applied: false });
         }
         let mut header = Vec::new();
         chunk.begin_record(&mut header, at, Some(part));
@@ -132,10 +149,13 @@ impl Proposals {
             next.part.is_none() || self.bytes_in_flight < self.limits.parts_window_bytes
         }) {
             self.queued_bytes -= data.len();
-            data.extend_from_slice(part.as_deref().map_or(&[], Chunk::bytes));
+            if let Some(chunk) = &part {
+                data.extend_from_slice(chunk.bytes());
+            }
             self.bytes_in_flight += data.len();
-            self.entries.push_back((index, data.len()));
-            assert_eq!(group.propose(data).ok(), Some(index), "a leading lane accepts proposals");
+            self.entries.push_back(ProposedEntry { index, bytes: data.len() });
+            let proposed = group.propose(data);
+            assert_eq!(proposed.ok(), Some(index), "a leading lane accepts proposals");
         }
     }
 
@@ -143,8 +163,9 @@ impl Proposals {
         if self.batch.is_empty() {
             return;
         }
-        // The buffer keeps its capacity, because growing it copies the records. An entry stays in
-        // memory for long, so a small one gets its own allocation.
+        // Keep a buffer with capacity for the next batch, because growing one copies the records.
+        // An entry stays in memory for a long time, so a batch that fills less than half of the
+        // buffer is copied out instead of taking the buffer with it.
         let data = if self.batch.len() < self.batch.capacity() / 2 {
             self.batch.drain(..).as_slice().to_vec()
         } else {
@@ -156,11 +177,14 @@ impl Proposals {
 
     /// Queues an entry, assigns it all positions that have no entry yet, and returns its index.
     fn enqueue(&mut self, group: &Group, data: Vec<u8>, part: Option<Arc<Chunk>>) -> u64 {
-        let index = self.queue.back().map_or_else(|| group.last_index(), |last| last.index) + 1;
+        let index = match self.queue.back() {
+            Some(last) => last.index + 1,
+            None => group.last_index() + 1,
+        };
         self.queued_bytes += data.len();
         self.queue.push_back(QueuedEntry { index, data, part });
         for flight in self.flights.iter_mut().rev() {
-            if flight.index != u64::MAX {
+            if flight.index != NO_ENTRY {
                 break;
             }
             flight.index = index;
@@ -171,17 +195,20 @@ impl Proposals {
     /// Marks the entries up to `index` as committed.
     pub fn commit(&mut self, index: u64) {
         self.committed = self.committed.max(index);
-        while let Some((_, bytes)) = self.entries.pop_front_if(|(entry, _)| *entry <= index) {
-            self.bytes_in_flight -= bytes;
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
+            self.bytes_in_flight -= entry.bytes;
         }
     }
 
     /// Marks the writes at `first` to `last` as applied in all shards.
     pub fn applied(&mut self, first: Position, last: Position) {
         let from = self.flights.partition_point(|flight| flight.before < first.before_write());
-        let flights = self.flights.range_mut(from..);
-        let flights = flights.take_while(|flight| flight.before < last);
-        flights.for_each(|flight| flight.is_applied = true);
+        for flight in self.flights.range_mut(from..) {
+            if flight.before >= last {
+                break;
+            }
+            flight.is_applied = true;
+        }
     }
 
     /// Finishes the positions that are committed and applied in all shards (R2).
@@ -205,14 +232,17 @@ impl Proposals {
 
     /// Asserts the invariants that hold between turns.
     pub fn check(&self, watermark: Position) {
-        assert!(self.flights.iter().is_sorted_by_key(|flight| flight.before));
-        assert!(self.entries.iter().is_sorted());
-        let bytes: usize = self.entries.iter().map(|(_, bytes)| bytes).sum();
-        assert_eq!(self.bytes_in_flight, bytes);
+        assert!(self.flights.iter().is_sorted_by_key(|flight| flight.before), "positions ascend");
+        assert!(self.entries.iter().is_sorted_by_key(|entry| entry.index), "entries ascend");
+        let proposed_bytes: usize = self.entries.iter().map(|entry| entry.bytes).sum();
+        assert_eq!(self.bytes_in_flight, proposed_bytes, "the bytes in flight are miscounted");
+        let queued_bytes: usize = self.queue.iter().map(|entry| entry.data.len()).sum();
+        assert_eq!(self.queued_bytes, queued_bytes, "the queued bytes are miscounted");
         let is_held = self.bound().is_none_or(|bound| bound >= watermark);
         assert!(is_held, "the watermark {watermark} has passed an unfinished position (R2)");
     }
 
+    /// Whether every record is committed and every position is finished.
     pub fn is_quiet(&self) -> bool {
         self.flights.is_empty() && self.batch.is_empty() && self.entries.is_empty()
     }

@@ -20,18 +20,20 @@ use crate::request::{Error, Reply, Request, RequestId};
 /// Marks requests forwarded by other members.
 const FORWARDED: u64 = 1 << 63;
 
-/// Marks stop notices.
+/// Marks stop notices, with which a member tells its peers that it is shutting down.
 pub const STOP_NOTICE: u64 = 1 << 61;
 
 /// Per-core memory limit for forwarded requests and their replies; further ones are rejected. Peers
 /// limit their own clients, but this member does not rely on that.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 
-/// The limit on the keys and values of the forwarded writes of one size class, while memory is short.
-/// They are throttled then, and the followers that send them may have far more memory.
+/// While memory is short, forwarded writes are rejected once the pending ones of their size class
+/// have this many bytes of keys and values. Writes are throttled then, so they would pile up here:
+/// the followers that send them may have far more memory.
 const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
 
-/// Writes up to this size have their own limits, so that large ones neither delay nor reject them.
+/// Writes up to this size are limited separately, so that large writes cannot cause them to be
+/// throttled or rejected.
 const SMALL_WRITE_BYTES: usize = 4096;
 
 /// 0 for a small write, and 1 for a large one.
@@ -54,7 +56,7 @@ pub enum Intake {
     Drained,
 }
 
-/// A request that arrived while this member was not the leader; see
+/// A request that arrived while this member was not the leader, or was transferring leadership; see
 /// [`Forwarding`](crate::engine::forwarding::Forwarding).
 pub struct FollowerRequest {
     pub request: Request,
@@ -78,25 +80,30 @@ pub enum RequestStage {
 struct ForwardedRequest {
     from: u64,
     requester: RemoteOrigin,
-    /// What it may add to the store.
+    /// The bytes that the request may add to the store.
     written_bytes: usize,
     /// The approximate memory for the request and its reply.
     bytes: usize,
 }
 
 /// This core's pending requests and held replies.
+///
+/// Invariant: `forwarded_bytes` and `forwarded_written_bytes` are the sums over `forwarded`.
 pub struct Replies {
     pub confirming: PendingConfirmations,
-    /// Requests forwarded by other members. On a follower, these are only digest requests.
+    /// Requests forwarded by other members. On a follower, these are only requests for a digest (a
+    /// hash of the store).
     forwarded: BTreeMap<RequestId, ForwardedRequest>,
     forwarded_bytes: usize,
-    /// By [`size_class`].
+    /// The sum of `written_bytes` over `forwarded`: index 0 for small writes, and 1 for large ones.
     forwarded_written_bytes: [usize; 2],
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
+    /// The latest client request accepted as leader. A step-down fails all up to this one.
     latest_request: RequestId,
-    /// The number of control records that this core has applied.
-    pub others: u64,
+    /// The number of control records that this core has applied. Replies to peers carry it as
+    /// `others`.
+    pub control_records: u64,
 }
 
 impl Replies {
@@ -109,7 +116,7 @@ impl Replies {
             as_follower: BTreeMap::new(),
             intake: Intake::default(),
             latest_request: RequestId::of_member(0),
-            others: 0,
+            control_records: 0,
         }
     }
 
@@ -132,8 +139,8 @@ impl Replies {
         let written_bytes = request.written_bytes(requester.id.allowance);
         let has_many_writes =
             self.forwarded_written_bytes[size_class(written_bytes)] >= FORWARDED_BYTES_WHEN_SHORT;
-        let yields = is_short_of_memory && has_many_writes && written_bytes > 0;
-        if yields || self.forwarded_bytes >= FORWARDED_BYTES_MAX {
+        let exceeds_write_limit = is_short_of_memory && has_many_writes && written_bytes > 0;
+        if exceeds_write_limit || self.forwarded_bytes >= FORWARDED_BYTES_MAX {
             return None;
         }
         let id = RequestId { number: FORWARDED | number, ..requester.id };
@@ -144,7 +151,8 @@ impl Replies {
         Some(id)
     }
 
-    /// Whether a request must wait for the next leader.
+    /// Whether a request must wait for the next leader, because it arrived during a leadership
+    /// transfer.
     pub fn holds_back(&self, id: RequestId) -> bool {
         self.intake != Intake::Open && !self.confirming.is_open(id)
     }
@@ -190,7 +198,10 @@ impl Replies {
         {
             self.forwarded_bytes -= bytes;
             self.forwarded_written_bytes[size_class(written_bytes)] -= written_bytes;
-            fx.peers.push((from, PeerMessage::Reply { requester, reply, others: self.others }));
+            fx.peers.push((
+                from,
+                PeerMessage::Reply { requester, reply, others: self.control_records },
+            ));
         }
     }
 
@@ -217,9 +228,13 @@ impl Replies {
     /// Fails the requests forwarded to members that match `is_lost`. They cannot be retried, since
     /// they may have been executed.
     pub fn fail_sent(&mut self, is_lost: impl Fn(u64) -> bool, fx: &mut Effects) {
-        let is_lost = |_: &_, it: &mut FollowerRequest| matches!(it.stage, RequestStage::Sent(to) if is_lost(to));
-        let lost = self.as_follower.extract_if(.., is_lost);
-        fx.replies.extend(lost.map(|(id, _)| (id, Err(Error::LeaderChanged))));
+        let lost = self.as_follower.extract_if(.., |_, request| match request.stage {
+            RequestStage::Sent(member) => is_lost(member),
+            _ => false,
+        });
+        for (id, _) in lost {
+            fx.replies.push((id, Err(Error::LeaderChanged)));
+        }
     }
 
     /// Sends the held replies up to sequence number `upto`, which is now confirmed.
@@ -244,9 +259,12 @@ impl Replies {
             std::mem::take(&mut self.forwarded).into_values()
         {
             let reply = Err(Error::LeaderChanged);
-            fx.peers.push((from, PeerMessage::Reply { requester, reply, others: self.others }));
+            fx.peers.push((
+                from,
+                PeerMessage::Reply { requester, reply, others: self.control_records },
+            ));
         }
-        // This includes requests still waiting for an earlier leader's response.
+        // Also fail the requests that are still waiting for an earlier leader's response.
         self.fail_sent(|_| true, fx);
         self.confirming = PendingConfirmations::default();
         self.intake = Intake::Open;

@@ -7,9 +7,10 @@
 //! attempt     it runs again from its start, including every check
 //! ```
 //!
-//! Operations with a few values and those with many take turns, so that a large read delays a
-//! small one by about one read. Within each class the oldest goes first, so that only as many small
-//! operations as there are reads in flight hold values. The large ones share a budget of bytes.
+//! Small operations (few values) and large ones alternate in sending disk reads, so that a large
+//! operation delays a small one by about one disk read. Within each class the oldest goes first, so
+//! that no more small operations hold values than there are reads in flight. The values of the
+//! large ones are limited to `Limits::held_value_bytes` in total.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,14 +38,15 @@ const LARGE: usize = 1;
 /// The result of an operation that reads a shard.
 pub enum Attempt<T> {
     Done(T),
-    /// The result is incomplete or meaningless. [`ValueReads::park`] gets the values.
+    /// Values were not in memory, so the result is incomplete or meaningless. Pass the missing
+    /// values to [`ValueReads::park`] to have them read.
     Missing(T, MissingValues),
 }
 
 /// What to run again.
 pub enum ValueWaiter {
     Request(Origin, Request),
-    /// A part of the given core's operation.
+    /// One shard's part of a cross-shard read that the given core runs.
     Part(CoreId, PartRead),
     /// The reads of a transaction that holds its latches.
     Claim(ClaimId, Want),
@@ -55,24 +57,28 @@ pub enum ValueWaiter {
 pub struct ParkedOperation {
     pub lane: LaneId,
     pub waiter: ValueWaiter,
-    /// `None` once a read has failed.
+    /// The values read so far, or `None` once a read has failed.
     pub held: Option<HeldValues>,
     unsent: VecDeque<ValueRead>,
     in_flight: usize,
     is_large: bool,
-    /// What it holds once its reads are done.
+    /// The size of the values that the operation holds once its reads are done.
     bytes: u64,
     /// Whether a read has been sent.
     has_begun: bool,
 }
 
 impl ParkedOperation {
-    /// Its part of [`ValueReads::large_bytes`].
+    /// This operation's part of [`ValueReads::large_bytes`].
     fn large_bytes(&self) -> u64 {
         if self.is_large && self.has_begun { self.bytes } else { 0 }
     }
 }
 
+/// Invariants:
+/// - An operation is in `parked` while it has reads that are unsent or in flight, and then in `ready`.
+/// - A parked operation is in one of the `queues` exactly while it has unsent reads.
+/// - `large_bytes` is the sum of [`ParkedOperation::large_bytes`] over `parked` and `ready`.
 #[derive(Default)]
 pub struct ValueReads {
     parked: BTreeMap<ValueReadId, ParkedOperation>,
@@ -80,14 +86,15 @@ pub struct ValueReads {
     queues: [VecDeque<ValueReadId>; 2],
     /// The queue from which the last read was taken.
     last_queue: usize,
-    /// Includes the reads of operations that were dropped.
+    /// The number of disk reads in flight, including those of operations that a role change
+    /// dropped.
     in_flight: usize,
     /// Whether a read has completed since the last [`ValueReads::take_progress`].
     has_completed: bool,
     ready: VecDeque<ParkedOperation>,
     /// The bytes of the large operations whose reads have begun.
     large_bytes: u64,
-    /// Whether the operation that has run again most recently was large.
+    /// Whether the operation that was resumed last was large.
     was_large: bool,
     next_id: u64,
 }
@@ -100,15 +107,19 @@ impl ValueReads {
     /// Keeps `waiter` until the values that it lacked in the shard of `lane` are read.
     pub fn park(&mut self, lane: LaneId, waiter: ValueWaiter, mut missing: MissingValues) {
         let is_digest = matches!(waiter, ValueWaiter::Digest(..));
-        missing.reads.iter_mut().for_each(|read| read.fills_cache = !is_digest);
+        // A digest reads every value once, which would evict the useful ones from the cache.
+        for read in &mut missing.reads {
+            read.fills_cache = !is_digest;
+        }
         let continues = is_digest || matches!(waiter, ValueWaiter::Claim(..));
         let starts_over = missing.is_retry && !continues;
         let needed_bytes = if starts_over { missing.needed_bytes() } else { missing.read_bytes() };
         let is_large = missing.reads.len() > SMALL_READS_MAX
             || needed_bytes > SMALL_BYTES_MAX
-            || starts_over && self.was_large;
-        // Only an operation that starts over needs its values again. One that joins the end of a queue
-        // drops them, because a long queue could otherwise keep any amount of memory.
+            || (starts_over && self.was_large);
+        // Only an operation that starts over needs its earlier values again; digests and claims
+        // continue where they stopped. If it has changed class, it joins the end of the other queue
+        // and drops the values too, because a long queue could otherwise hold unbounded memory.
         let keeps_place = starts_over && is_large == self.was_large;
         if !keeps_place {
             missing.held = HeldValues::default();
@@ -118,7 +129,7 @@ impl ValueReads {
         let queue = &mut self.queues[if is_large { LARGE } else { SMALL }];
         if keeps_place {
             probe("an operation waits for values again");
-            // One that has begun must finish first, because it may have the whole budget.
+            // An operation whose reads have begun stays first, because it may hold the whole budget.
             let is_reading = queue.front().is_some_and(|first| self.parked[first].has_begun);
             queue.insert(usize::from(is_reading), id);
         } else {
@@ -139,27 +150,33 @@ impl ValueReads {
 
     /// Requests as many reads as `limits` allow.
     pub fn schedule(&mut self, limits: &Limits, fx: &mut Effects) {
-        // A ready operation holds values, and may need more. Others must not start meanwhile.
+        // A ready operation holds values, and may need more. Send no reads until it has run, so
+        // that operations with values do not pile up.
         while self.in_flight < limits.value_reads && self.ready.is_empty() {
             let order = [1 - self.last_queue, self.last_queue];
-            let Some(queue) = order.into_iter().find(|it| self.can_read(*it, limits)) else {
+            let Some(queue) = order.into_iter().find(|queue| self.can_read(*queue, limits)) else {
                 return;
             };
             let id = self.queues[queue][0];
             let parked = self.parked.get_mut(&id).expect("a queued operation is parked");
-            if !std::mem::replace(&mut parked.has_begun, true) {
+            if !parked.has_begun {
+                parked.has_begun = true;
                 self.large_bytes += parked.large_bytes();
             }
-            fx.reads.extend(parked.unsent.pop_front().map(|read| (id, read)));
+            if let Some(read) = parked.unsent.pop_front() {
+                fx.reads.push((id, read));
+            }
             parked.in_flight += 1;
             if parked.unsent.is_empty() {
                 self.queues[queue].pop_front();
             }
-            (self.in_flight, self.last_queue) = (self.in_flight + 1, queue);
+            self.in_flight += 1;
+            self.last_queue = queue;
         }
     }
 
-    /// Whether the first operation of `queue` may send a read. One that exceeds the budget runs alone.
+    /// Whether the first operation of `queue` may send a read. A large operation begins only if it
+    /// fits in what is left of `held_value_bytes`, or no other large one has begun.
     fn can_read(&self, queue: usize, limits: &Limits) -> bool {
         let Some(id) = self.queues[queue].front() else { return false };
         let first = &self.parked[id];
@@ -169,7 +186,9 @@ impl ValueReads {
 
     /// Adds the result of a read, which is `None` if it has failed.
     pub fn read_done(&mut self, id: ValueReadId, values: Option<HeldValues>) {
-        (self.in_flight, self.has_completed) = (self.in_flight - 1, true);
+        debug_assert!(self.in_flight > 0, "a read completed that was never started");
+        self.in_flight -= 1;
+        self.has_completed = true;
         let Some(parked) = self.parked.get_mut(&id) else {
             return probe("a value arrives after a role change");
         };
@@ -179,7 +198,8 @@ impl ValueReads {
             (held, _) => *held = None,
         }
         if parked.in_flight == 0 && parked.unsent.is_empty() {
-            self.ready.extend(self.parked.remove(&id));
+            let ready = self.parked.remove(&id).expect("the operation is parked");
+            self.ready.push_back(ready);
         }
     }
 
@@ -201,19 +221,21 @@ impl ValueReads {
 
     /// Drops the operations of the role that has ended. Their requests fail or start over.
     pub fn leave(&mut self) {
-        let outlives = |it: &ParkedOperation| {
-            matches!(it.waiter, ValueWaiter::Part(..) | ValueWaiter::Digest(..))
+        let outlives = |parked: &ParkedOperation| {
+            matches!(parked.waiter, ValueWaiter::Part(..) | ValueWaiter::Digest(..))
         };
         self.parked.retain(|_, parked| outlives(parked));
         self.ready.retain(outlives);
-        self.queues.iter_mut().for_each(|queue| queue.retain(|id| self.parked.contains_key(id)));
+        for queue in &mut self.queues {
+            queue.retain(|id| self.parked.contains_key(id));
+        }
         let remaining = self.parked.values().chain(&self.ready);
         self.large_bytes = remaining.map(ParkedOperation::large_bytes).sum();
     }
 }
 
 impl Core {
-    /// Calls `read`, which reads the shard at `index`.
+    /// Calls `read`, which reads the shard at `index`, and reports any values that it lacked.
     #[inline]
     pub fn attempt<T>(&mut self, index: usize, read: impl FnOnce(&mut Core) -> T) -> Attempt<T> {
         let found = read(self);

@@ -26,6 +26,9 @@ pub enum WaitAction {
     Turn,
 }
 
+/// Invariants:
+/// - `list` ascends by position. Actions for the same position are in arrival order.
+/// - `replies` is the number of [`WaitAction::Reply`] in `list`.
 #[derive(Default)]
 pub struct WaitQueue {
     list: VecDeque<(Position, WaitAction)>,
@@ -33,22 +36,22 @@ pub struct WaitQueue {
 }
 
 impl WaitQueue {
-    /// Queues `then` for position `at`. Nearly all positions belong at the back or near the front,
+    /// Queues `action` for position `at`. Nearly all positions belong at the back or near the front,
     /// so an insertion moves few entries.
     #[inline]
-    pub fn push(&mut self, at: Position, then: WaitAction) {
-        self.replies += usize::from(matches!(then, WaitAction::Reply(..)));
+    pub fn push(&mut self, at: Position, action: WaitAction) {
+        self.replies += usize::from(matches!(action, WaitAction::Reply(..)));
         if self.list.back().is_some_and(|(last, _)| *last > at) {
-            self.insert(at, then);
+            self.insert(at, action);
         } else {
-            self.list.push_back((at, then));
+            self.list.push_back((at, action));
         }
     }
 
     #[inline(never)]
-    fn insert(&mut self, at: Position, then: WaitAction) {
+    fn insert(&mut self, at: Position, action: WaitAction) {
         let place = self.list.partition_point(|(other, _)| *other <= at);
-        self.list.insert(place, (at, then));
+        self.list.insert(place, (at, action));
     }
 
     /// The lowest position that an action is waiting for.
@@ -58,9 +61,9 @@ impl WaitQueue {
 
     /// Pops the next action if `watermark` has reached it.
     pub fn next(&mut self, watermark: Position) -> Option<WaitAction> {
-        let (_, then) = self.list.pop_front_if(|(at, _)| *at <= watermark)?;
-        self.replies -= usize::from(matches!(then, WaitAction::Reply(..)));
-        Some(then)
+        let (_, action) = self.list.pop_front_if(|(at, _)| *at <= watermark)?;
+        self.replies -= usize::from(matches!(action, WaitAction::Reply(..)));
+        Some(action)
     }
 
     pub fn replies(&self) -> usize {
@@ -69,13 +72,14 @@ impl WaitQueue {
 
     /// The highest position that a reply is waiting for.
     pub fn latest_reply(&self) -> Option<Position> {
-        let is_reply = |(_, then): &&(Position, WaitAction)| matches!(then, WaitAction::Reply(..));
+        let is_reply =
+            |(_, action): &&(Position, WaitAction)| matches!(action, WaitAction::Reply(..));
         self.list.iter().rev().find(is_reply).map(|(at, _)| *at)
     }
 
     /// The queued requests that this member received as a follower.
     pub fn as_follower(&self) -> impl Iterator<Item = RequestId> {
-        self.list.iter().filter_map(|(_, then)| match then {
+        self.list.iter().filter_map(|(_, action)| match action {
             WaitAction::Forwarded(id, _) | WaitAction::Read(id) => Some(*id),
             _ => None,
         })
@@ -85,11 +89,11 @@ impl WaitQueue {
     /// reply.
     pub fn take_over(&mut self) -> Vec<(RequestId, Result<Reply, Error>)> {
         let mut replied = Vec::new();
-        for (at, then) in std::mem::take(&mut self.list) {
-            match then {
+        for (at, action) in std::mem::take(&mut self.list) {
+            match action {
                 WaitAction::Forwarded(id, reply) => replied.push((id, reply)),
                 WaitAction::Read(_) => {}
-                then => self.list.push_back((at, then)),
+                action => self.list.push_back((at, action)),
             }
         }
         replied
@@ -97,13 +101,17 @@ impl WaitQueue {
 
     /// Drops the actions that belong to the epoch that has ended.
     pub fn leave(&mut self) {
-        self.list
-            .retain(|(_, then)| matches!(then, WaitAction::Forwarded(..) | WaitAction::Read(_)));
+        self.list.retain(|(_, action)| {
+            matches!(action, WaitAction::Forwarded(..) | WaitAction::Read(_))
+        });
         self.replies = 0;
     }
 
     pub fn check(&self) {
-        assert!(self.list.iter().is_sorted_by_key(|(at, _)| *at));
+        assert!(self.list.iter().is_sorted_by_key(|(at, _)| *at), "positions ascend");
+        let replies =
+            self.list.iter().filter(|(_, action)| matches!(action, WaitAction::Reply(..)));
+        assert_eq!(self.replies, replies.count(), "the replies are miscounted");
     }
 }
 

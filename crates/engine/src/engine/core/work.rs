@@ -1,9 +1,10 @@
 //! A core's one queue of work, and the meter that limits how much of it a turn does.
 //!
-//! Work comes from this core's clients, from other cores, from followers, and from latches that
-//! were released. Whatever its source, a *step* of it starts only while the turn has budget left.
-//! A turn therefore does at most its budget and one more step, and each step has its own bound.
-//! The unit is the time to visit one key, as in [`cored_store::work`].
+//! *Work* is a request, a shard's read, or a step of a latching operation. It comes from this
+//! core's clients, other cores, followers, and released latches. Running one item is a *step*,
+//! which starts only while the turn has budget left. A turn therefore does at most its budget and
+//! one more step, and each step has its own bound. *Timed* steps, such as a local client's request
+//! for one key, are exempt. The unit is the time to visit one key, as in [`cored_store::work`].
 //!
 //! The queue has one FIFO per [`Class`], and the classes get equal shares of the work. A flood of
 //! expensive transactions thus delays a put or a list by one step, and not by the whole flood.
@@ -18,7 +19,7 @@ use crate::engine::message::reads::{PartRead, ShardRead};
 use crate::engine::message::{Origin, operations};
 use crate::request::{ReadLimits, Request};
 
-/// What a step costs apart from the keys that it visits.
+/// The fixed cost of a step, in key visits, on top of the keys that it actually visits.
 const STEP_KEYS: usize = 4;
 
 /// Copying this many bytes costs as much as reading one key.
@@ -26,7 +27,7 @@ const BYTES_PER_KEY: usize = 512;
 
 pub enum Work {
     Request(Origin, LaneId, Request),
-    /// A part of the given core's read.
+    /// One shard's part of a cross-shard read that the given core runs.
     Read(CoreId, PartRead),
     /// A step of an operation that latches keys (R9).
     Operation(operations::Message),
@@ -36,10 +37,12 @@ pub enum Work {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// Requests for one key, and registrations of watchers, whose revision may be compacted soon.
+    /// Requests for one key. Also registrations of watchers, which must not wait behind range reads
+    /// because their start revision could be compacted meanwhile.
     Short,
     Read,
-    /// Operations that have begun. Others may wait for their latches.
+    /// Latching operations that have begun, and so may block other writes, and the resumption of
+    /// those writes.
     Latched,
     OwnWrite,
     ForwardedWrite,
@@ -67,7 +70,7 @@ impl Work {
 pub struct TurnMeter {
     budget_keys: usize,
     spent_keys: usize,
-    /// What had been spent when the running step began.
+    /// `spent_keys` when the running step began, or `None` between steps.
     step_from: Option<usize>,
 }
 
@@ -103,7 +106,7 @@ impl TurnMeter {
         self.step_from = Some(self.spent_keys);
     }
 
-    /// Refunds the step. Otherwise enough of them would keep the queue from ever getting a budget.
+    /// Ends a timed step and refunds its cost. Otherwise timed steps could starve the queue.
     #[inline]
     pub fn end_timed_step(&mut self) {
         self.spent_keys = self.step_from.take().expect("a step is running");
@@ -116,26 +119,27 @@ impl TurnMeter {
         self.spent_keys += keys + bytes / BYTES_PER_KEY;
     }
 
-    /// Charges the fixed cost of a step, for one that combines several.
+    /// Charges the fixed cost of a step. A step that resumes several waiters pays it for each.
     pub fn spend_step(&mut self) {
         self.spend(STEP_KEYS, 0);
     }
 }
 
-/// The work that waits for a budget. Its producers bound it: the limits on the requests in flight,
-/// and one message at a time for each operation.
+/// The work that waits for a turn with budget left. The queue needs no limit of its own: the
+/// requests in flight are limited, and each operation sends one message at a time.
 #[derive(Default)]
 pub struct WorkQueue {
     classes: [ClassQueue; CLASSES],
     len: usize,
     /// The `served_keys` of the class that was served last. A class that was idle continues from
-    /// there, and has saved nothing up.
+    /// there, so it earns no credit while idle.
     current_keys: u64,
 }
 
 #[derive(Default)]
 struct ClassQueue {
     waiting: VecDeque<Work>,
+    /// The cost charged to this class so far, in key visits. The class with the lowest goes next.
     served_keys: u64,
 }
 
@@ -170,8 +174,9 @@ impl WorkQueue {
     /// Removes the range read of `origin`. Returns whether it was still queued.
     pub fn remove_read(&mut self, origin: Origin) -> bool {
         let reads = &mut self.classes[Class::Read as usize].waiting;
-        let is_it = |work: &Work| matches!(work, Work::Request(of, ..) if *of == origin);
-        let Some(place) = reads.iter().position(is_it) else { return false };
+        let is_from_origin =
+            |work: &Work| matches!(work, Work::Request(sender, ..) if *sender == origin);
+        let Some(place) = reads.iter().position(is_from_origin) else { return false };
         reads.remove(place);
         self.len -= 1;
         true

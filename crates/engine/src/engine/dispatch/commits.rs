@@ -11,29 +11,31 @@ use crate::engine::log_writer::LaneProgress;
 use crate::engine::{Engine, epoch, members, message, turn::Effects};
 
 impl Engine {
+    /// Handles the leadership confirmation and the committed entries that a lane has reported.
     pub(crate) fn lane_progressed(
         &mut self,
         lane_index: usize,
-        done: LaneProgress,
+        progress: LaneProgress,
         fx: &mut Effects,
     ) {
-        if let Some(number) = done.confirmed {
-            self.coordinate(|it, core| it.leading.rounds.ended(core, number, fx));
+        if let Some(number) = progress.confirmed {
+            self.coordinate(|coordinator, core| coordinator.leading.rounds.ended(core, number, fx));
         }
-        let Some(last) = done.committed.last() else { return };
+        let Some(last) = progress.committed.last() else { return };
         let core = &mut self.core;
-        let (lane, index) = (core.lanes[lane_index].lane(), last.index);
+        let lane = core.lanes[lane_index].lane();
+        let index = last.index;
         // The next parts of a large revision can now be proposed, or all parts applied.
         core.want_turn_if(core.lanes[lane_index].proposals.has_parts());
         let state = &mut core.lanes[lane_index];
         state.proposals.commit(index);
         state.group.applied(index);
-        for entry in &done.committed {
+        for entry in &progress.committed {
             state.cuts.committed(entry, state.proposals.last_in(entry.index));
         }
         core.order.set_committed(lane, index);
         if lane == LaneId(0)
-            && let Some(configuration) = members::latest_configuration(&done.committed)
+            && let Some(configuration) = members::latest_configuration(&progress.committed)
         {
             // Log the commit index now. Otherwise, after a restart, this member would not know that
             // the membership is committed, and could request votes from removed members.
@@ -41,14 +43,14 @@ impl Engine {
             members::send_configuration(&mut self.core, configuration, fx);
         }
         if !self.core.is_leading() {
-            epoch::follower::send_committed(&mut self.core, lane_index, done.committed, fx);
+            epoch::follower::send_committed(&mut self.core, lane_index, progress.committed, fx);
         }
     }
 
     /// Runs all actions that were waiting for this core's position or an earlier one.
     pub(crate) fn release(&mut self, fx: &mut Effects) {
-        while let Some(then) = self.core.waiting.next(self.core.position()) {
-            match then {
+        while let Some(action) = self.core.waiting.next(self.core.position()) {
+            match action {
                 WaitAction::Reply(origin, reply) => self.core.respond(origin, reply, fx),
                 WaitAction::Forwarded(id, reply) => {
                     self.core.replies.reply_as_follower(id, reply, fx);
@@ -72,10 +74,11 @@ impl Engine {
     pub(crate) fn update_awaited(&mut self) -> bool {
         let core = &mut self.core;
         let coordinator = self.coordinator.as_deref();
-        let here = core.waiting.first();
+        let queued = core.waiting.first();
         let watches = self.watches.hub.awaits().map(Position::from);
-        let frontier = coordinator.and_then(|it| it.leading.frontier.awaits(core));
-        let awaited = here.into_iter().chain(watches).chain(frontier).min();
+        let frontier =
+            coordinator.and_then(|coordinator| coordinator.leading.frontier.awaits(core));
+        let awaited = queued.into_iter().chain(watches).chain(frontier).min();
         core.order.await_from(core.id, awaited);
         let watermark = core.order.position();
         if watches.is_some_and(|at| at <= watermark && at.revision > core.turn_watermark()) {
@@ -83,7 +86,7 @@ impl Engine {
             core.want_turn();
         }
         core.want_turn_if(frontier.is_some_and(|at| at <= watermark));
-        here.is_none_or(|at| at > watermark)
+        queued.is_none_or(|at| at > watermark)
     }
 
     /// Switches all lanes of this core to a committed configuration.
@@ -92,13 +95,17 @@ impl Engine {
         if !configuration.replaces(&core.members.configuration) {
             return;
         }
-        let before = core.members.others();
+        let previous_peers = core.members.others();
         members::note_changes(core, &configuration, fx);
         core.members = Membership::new(core.members.id, configuration);
         let voters = &core.members.voters;
-        core.lanes.iter_mut().for_each(|state| state.group.configure(voters));
+        for state in core.lanes.iter_mut() {
+            state.group.configure(voters);
+        }
         core.want_turn();
-        before.for_each(|member| self.log.notify_if_removed(core, member, fx));
+        for member in previous_peers {
+            self.log.notify_if_removed(core, member, fx);
+        }
         members::publish_members(core, fx);
         if !core.members.has_vote() {
             // An earlier leader may have removed this member. raft-rs drops proposals from a leader
@@ -121,6 +128,7 @@ impl Engine {
         if core.members.is_alone {
             core.replies.confirm_all(fx);
         }
+        // The change is complete once every lane has committed a record under it (R14).
         let version = core.members.configuration.version;
         for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {
             let at = core.log_in(lane, &Control::NoOp);

@@ -15,22 +15,27 @@ impl Engine {
     /// the position of its sender.
     pub(crate) fn catch_up(&mut self, fx: &mut Effects) {
         self.core.load_position();
-        while let Some(record) = self.core.feed.next(self.core.position()) {
+        while let Some(record) = self.core.cursor.next_record() {
             self.apply_control(record.control(), fx);
         }
     }
 
     pub(crate) fn apply_control(&mut self, control: &Control, fx: &mut Effects) {
         let core = &mut self.core;
-        let (mut revokes, mut range_move) = (false, None);
+        let mut revokes_access = false;
+        let mut range_move = None;
+        // First, the steps that need the state from before the record.
         match *control {
+            // Setting the alarm in a copy shows whether the record changes anything.
             Control::Alarm { member, alarm, on }
                 if core.is_coordinator() && core.control.alarms.clone().set(alarm, member, on) =>
             {
                 let alarm = pb::AlarmMember { member_id: member, alarm };
                 fx.log_events.push(LogEvent::Alarm { alarm, on });
             }
-            Control::Auth(ref change) => revokes = core.control.auth.is_access_revoked_by(change),
+            Control::Auth(ref change) => {
+                revokes_access = core.control.auth.is_access_revoked_by(change)
+            }
             Control::Move { ref range, to } => {
                 let from = core.control.map.source(range, to);
                 range_move = from.map(|from| RangeMove { range: range.clone(), from, to });
@@ -41,7 +46,9 @@ impl Engine {
                 }
             }
             Control::Compact(at) => {
-                core.lanes.iter_mut().for_each(|state| state.shard.compact(at));
+                for state in &mut core.lanes {
+                    state.shard.compact(at);
+                }
                 self.garbage.is_due = true;
                 core.want_turn();
             }
@@ -55,21 +62,25 @@ impl Engine {
             Control::LeaseOwner { .. } | Control::Revoke(_) => core.meter_leases(),
             _ => {}
         }
-        if revokes {
+        if revokes_access {
             self.watches.check_permissions(core, &mut self.reads, fx);
         }
-        range_move.iter().for_each(|range_move| core.range_moved(range_move));
+        if let Some(range_move) = &range_move {
+            core.range_moved(range_move);
+        }
         let Some(coordinator) = &mut self.coordinator else { return };
-        range_move.into_iter().for_each(|range_move| coordinator.moves.applied(range_move));
+        if let Some(range_move) = range_move {
+            coordinator.moves.applied(range_move);
+        }
         match control {
             Control::Version(version) => {
                 coordinator.checkpoint.version_changed();
                 fx.log_events.push(LogEvent::Version(*version));
             }
-            // A queued membership change has lost its permit, and is rejected in the next turn.
+            // A queued membership change may have lost its permit; the next turn then rejects it.
             Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
             Control::Member(_) => members::publish_members(core, fx),
-            // The fence has rejected all renewals, so the holders need time for their next one.
+            // A standby's takeover fence blocked lease renewals, so give clients time to renew.
             Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
                 coordinator.leases.ends.clock.restart(core.now_ms());
             }

@@ -1,4 +1,4 @@
-//! The per-core steps of following, of taking lanes, and of a leadership transfer.
+//! The per-core steps of following, of winning the lanes' elections, and of a leadership transfer.
 
 use cored_store::types::{CoreId, LaneId};
 
@@ -8,7 +8,8 @@ use crate::engine::message::transfer;
 use crate::engine::{Engine, turn::Effects};
 
 impl Engine {
-    /// Starts serving clients as a follower, as far as this core's position allows.
+    /// After startup, marks this core as open or restored (see `Lifecycle`) once its position is
+    /// high enough, and starts the requests that were waiting for that.
     pub(crate) fn check_readiness(&mut self, fx: &mut Effects) {
         if !self.core.is_open() && self.applier.can_serve(&self.core) {
             self.watches.open(&mut self.core, &mut self.reads, fx);
@@ -21,7 +22,7 @@ impl Engine {
             && !self.core.members.is_alone
             && self.applier.recovered.proven <= self.core.position()
         {
-            self.core.note_restored();
+            self.core.lifecycle.note_restored();
             self.start_waiting(fx);
         }
     }
@@ -41,6 +42,7 @@ impl Engine {
         self.watches.send_events(&mut self.core, fx);
     }
 
+    /// Starts the elections of this core's other lanes, after this member has won lane 0 in `term`.
     pub(super) fn begin_to_take(&mut self, term: u64) {
         let core = &mut self.core;
         for state in core.lanes.iter_mut().filter(|state| state.lane() != LaneId(0)) {
@@ -52,9 +54,11 @@ impl Engine {
     /// Advances the elections of the lanes that are not won yet.
     pub(crate) fn take_lanes(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
-        let (mut has_more, times) = (false, (core.now_ms(), core.timeouts.lane_retry_ms));
+        let mut has_more = false;
+        let now_ms = core.now_ms();
         for LaneState { election, group, .. } in core.lanes.active_mut() {
-            has_more |= election.proceed(group, &core.members, times, fx);
+            has_more |=
+                election.proceed(group, &core.members, now_ms, core.timeouts.lane_retry_ms, fx);
         }
         core.want_turn_if(has_more);
     }
@@ -68,7 +72,7 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             let Leadership { transfer, spaces, .. } = &mut coordinator.leading;
             if transfer.proceed(&mut self.core, &|member| spaces.is_disk_full(member), fx) {
-                // The operator may stop this member before its next tick.
+                // Report the priority now: the operator may stop this member before its next tick.
                 coordinator.priorities.report(&self.core, fx);
                 self.run_local(fx);
             }

@@ -29,6 +29,7 @@ use crate::engine::{
 };
 
 impl Engine {
+    /// Handles this core's messages to itself, including those that the handlers send.
     pub(crate) fn run_local(&mut self, fx: &mut Effects) {
         for count in 0_u64.. {
             let Some(message) = self.core.next_local() else { return };
@@ -46,15 +47,18 @@ impl Engine {
                 self.watches.matched(&self.core, events)
             }
             Message::Watches(watches::Message::Unregister { watcher }) => {
-                let lanes = self.core.lanes.iter_mut();
-                lanes.for_each(|state| state.shard.registry().remove(watcher));
+                for state in &mut self.core.lanes {
+                    state.shard.registry().remove(watcher);
+                }
             }
             Message::Forwarding(forwarding::Message::StopNotice { from, requester }) => {
                 self.forwarding.receive_stop_notice(&self.core, from, requester, fx);
             }
             Message::Epoch(message) => on_epoch(self, from, message, fx),
             Message::Confirmation(confirmation::Message::Confirm { upto }) => {
-                self.coordinate(|it, core| it.leading.rounds.request(core, from, upto));
+                self.coordinate(|coordinator, core| {
+                    coordinator.leading.rounds.request(core, from, upto)
+                });
             }
             Message::Confirmation(confirmation::Message::Confirmed { upto }) => {
                 self.core.replies.confirmed(upto, fx)
@@ -64,10 +68,14 @@ impl Engine {
                 self.configure(configuration, fx)
             }
             Message::Members(members::Message::Configured { version }) => {
-                self.coordinate(|it, core| it.members.lane_configured(core, version, fx));
+                self.coordinate(|coordinator, core| {
+                    coordinator.members.lane_configured(core, version, fx)
+                });
             }
             Message::Members(members::Message::CaughtUp { core: from, member }) => {
-                self.coordinate(|it, core| it.members.caught_up(core, from, member));
+                self.coordinate(|coordinator, core| {
+                    coordinator.members.caught_up(core, from, member)
+                });
             }
             Message::Control(message) => on_control(self, from, message, fx),
             Message::Moves(message) => on_moves(self, from, message, fx),
@@ -88,7 +96,8 @@ fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx
             let origin = Origin { core: from, id };
             match cost_bytes.and_then(|bytes| core.control.alarms.rejection_of_write(bytes)) {
                 Some(error) => core.reply_state(origin, Err(error)),
-                None => engine.coordinate(|it, core| it.command(core, origin, command, fx)),
+                None => engine
+                    .coordinate(|coordinator, core| coordinator.command(core, origin, command, fx)),
             }
         }
         Message::Reply { id, reply } => core.reply(id, reply, fx),
@@ -104,13 +113,18 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
         Message::CrossShard { .. } | Message::Claim { .. } | Message::Claimed { .. } => {
             engine.submit(Work::Operation(message), fx);
         }
-        // These have a position, so the watermark waits for them. The step that logged them has paid.
+        // The watermark waits for these records, so they bypass the work queue. Their cost was
+        // charged to the step that logged them.
         Message::Apply { op, lane, records } => {
-            records.iter().for_each(|record| core.apply(lane, record));
+            for record in &records {
+                core.apply(lane, record);
+            }
             core.report_applied(op);
         }
         Message::Applied { op } => match &mut engine.coordinator {
-            Some(it) if it.owns_operation(op) => it.on_applied(core, op, fx),
+            Some(coordinator) if coordinator.owns_operation(op) => {
+                coordinator.on_applied(core, op, fx)
+            }
             _ => engine.transactions.on_applied(core, op, fx),
         },
         Message::Release { op, lane } => {
@@ -136,7 +150,9 @@ fn on_operation_step(engine: &mut Engine, message: operations::Message, fx: &mut
             core.claim(op, lane, claim, kind, want, fx);
         }
         Message::Claimed { op, result } => match &mut engine.coordinator {
-            Some(it) if it.owns_operation(op) => it.claimed(core, op, result, fx),
+            Some(coordinator) if coordinator.owns_operation(op) => {
+                coordinator.claimed(core, op, result, fx)
+            }
             _ => engine.transactions.claimed(core, op, result, fx),
         },
         Message::Apply { .. } | Message::Applied { .. } | Message::Release { .. } => {
@@ -163,7 +179,9 @@ fn on_reads(engine: &mut Engine, from: CoreId, message: reads::Message, fx: &mut
             engine.reads.receive_stats(core, op, stats, fx);
         }
         Message::All { op, found } => {
-            engine.coordinate(|it, core| it.on_query_reply(core, from, op, found, fx));
+            engine.coordinate(|coordinator, core| {
+                coordinator.on_query_reply(core, from, op, found, fx)
+            });
         }
     }
 }
@@ -174,10 +192,12 @@ fn on_epoch(engine: &mut Engine, from: CoreId, message: epoch::Message, fx: &mut
     match message {
         Message::Take { term } => engine.begin_to_take(term),
         Message::Opened { lane, term, index } => {
-            engine.coordinate(|it, _| it.epoch_start.opened(lane, term, index));
+            engine.coordinate(|coordinator, _| coordinator.epoch_start.opened(lane, term, index));
         }
         Message::Committed { lane, chunk } => {
-            engine.coordinate(|it, core| it.follower.receive(core, lane, &chunk, fx));
+            engine.coordinate(|coordinator, core| {
+                coordinator.follower.receive(core, lane, &chunk, fx)
+            });
         }
         Message::Commit { lane, commit, replicated } => {
             let state = core.lane(lane);
@@ -192,7 +212,9 @@ fn on_epoch(engine: &mut Engine, from: CoreId, message: epoch::Message, fx: &mut
                 engine.start_waiting(fx);
             }
         }
-        Message::LeaderGone => engine.coordinate(|it, _| it.follower.leader_gone(from)),
+        Message::LeaderGone => {
+            engine.coordinate(|coordinator, _| coordinator.follower.leader_gone(from))
+        }
     }
 }
 
@@ -203,11 +225,17 @@ fn on_transfer(engine: &mut Engine, message: transfer::Message, fx: &mut Effects
             engine.core.replies.hold_requests();
             engine.core.want_turn();
         }
-        Message::Drained => engine.coordinate(|it, core| it.leading.transfer.core_drained(core)),
-        Message::DiskBehind { term, is_stalled, faster } => engine.coordinate(|it, core| {
-            it.leading.transfer.disk_behind(core, term, is_stalled, &faster, fx);
-        }),
-        Message::Behind { core, members } => _ = engine.core.note_behind(core, &members),
+        Message::Drained => {
+            engine.coordinate(|coordinator, core| coordinator.leading.transfer.core_drained(core))
+        }
+        Message::DiskBehind { term, is_stalled, faster } => {
+            engine.coordinate(|coordinator, core| {
+                coordinator.leading.transfer.disk_behind(core, term, is_stalled, &faster, fx);
+            })
+        }
+        Message::Behind { core, members } => {
+            engine.core.note_behind(core, &members);
+        }
     }
 }
 
@@ -215,10 +243,14 @@ fn on_control(engine: &mut Engine, from: CoreId, message: control::Message, fx: 
     use control::Message;
     match message {
         Message::Report { at } => engine.core.notify_coordinator_at(at, Message::Applied { at }),
-        Message::Applied { at } => engine.coordinate(|it, core| it.control_applied(core, at, fx)),
-        Message::Revoked => engine.coordinate(|it, core| it.revoked(core, fx)),
+        Message::Applied { at } => {
+            engine.coordinate(|coordinator, core| coordinator.control_applied(core, at, fx))
+        }
+        Message::Revoked => engine.coordinate(|coordinator, core| coordinator.revoked(core, fx)),
         Message::Collected { upto } => {
-            engine.coordinate(|it, core| it.compaction.collected(core, from, upto, fx));
+            engine.coordinate(|coordinator, core| {
+                coordinator.compaction.collected(core, from, upto, fx)
+            });
         }
     }
 }
@@ -236,9 +268,11 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
                 engine.message(from, message, fx);
             }
         }
-        Message::Arrived => engine.coordinate(|it, core| it.move_ended(core, fx)),
+        Message::Arrived => engine.coordinate(|coordinator, core| coordinator.move_ended(core, fx)),
         Message::Load { requests, busy_us, loads } => {
-            engine.coordinate(|it, _| it.moves.loads.core_reported(from, requests, busy_us, loads));
+            engine.coordinate(|coordinator, _| {
+                coordinator.moves.loads.core_reported(from, requests, busy_us, loads)
+            });
         }
     }
 }
@@ -257,21 +291,26 @@ fn on_checkpoint(
             engine.growth.begin_checkpoint(core);
         }
         Message::Frozen { layers, cuts } => {
-            engine.coordinate(|it, core| it.checkpoint.frozen(core, layers, cuts, fx));
+            engine.coordinate(|coordinator, core| {
+                coordinator.checkpoint.frozen(core, layers, cuts, fx)
+            });
         }
         Message::Swap { checkpoint, cuts, is_early } => {
-            steps::swap(core, from, (&checkpoint, cuts), is_early, engine.copied_bytes_max, fx);
+            steps::swap(core, from, &checkpoint, cuts, is_early, engine.copied_bytes_max, fx);
             engine.queries.checkpoint_changed();
         }
         Message::Swapped { dropped } => {
-            engine.coordinate(|it, core| it.checkpoint.swapped(core, dropped, fx));
+            engine
+                .coordinate(|coordinator, core| coordinator.checkpoint.swapped(core, dropped, fx));
         }
         Message::Grown { growth, last } => {
-            engine.coordinate(|it, core| it.checkpoint.grown(core, growth, last, fx));
+            engine.coordinate(|coordinator, core| {
+                coordinator.checkpoint.grown(core, growth, last, fx)
+            });
         }
         Message::Backpressure(bytes_per_s) => engine.backpressure.limit(core, bytes_per_s),
-        Message::Deletions(most) => {
-            core.deletions_max = most;
+        Message::Deletions(deletions_max) => {
+            core.deletions_max = deletions_max;
             core.want_turn();
         }
         Message::NeedsCheckpoint(behind) => fx.start(BackgroundWork::CatchUp(behind)),

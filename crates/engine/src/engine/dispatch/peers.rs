@@ -12,10 +12,10 @@ use crate::engine::{
 };
 use crate::lane::RaftMessage;
 
-/// What release 0.4, which reports no busy time, assumes that a read takes.
+/// The assumed duration of a read on a member of release 0.4, which reports no busy time.
 const UNMEASURED_READ_US: u64 = 36;
 
-/// The core that handles `message`, or `None` if no core of this engine does.
+/// The core that handles `message`, or `None` if the engine ignores it.
 fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
     match message {
         PeerMessage::Raft(lane, _)
@@ -23,7 +23,11 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
         | PeerMessage::SendEntries { lane, .. }
         | PeerMessage::NeedsCheckpoint { lane, .. } => Some(core.core_of(*lane)),
         PeerMessage::Reply { requester, .. } => {
-            Some(requester.core).filter(|to| to.0 < core.core_count)
+            if requester.core.0 < core.core_count {
+                Some(requester.core)
+            } else {
+                None
+            }
         }
         PeerMessage::Members(_)
         | PeerMessage::Space { .. }
@@ -46,20 +50,29 @@ impl Engine {
             return core.post(to, Message::Peer { from, message: Box::new(message) }, fx);
         }
         self.log.notify_if_removed(core, from, fx);
+        self.handle_peer_message(from, message, fx);
+    }
+
+    fn handle_peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
+        let core = &mut self.core;
         match message {
             PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
             PeerMessage::Members(theirs) => members::receive_members(core, &theirs, fx),
             PeerMessage::Space { is_disk_full, is_memory_full, index_bytes_max } => {
                 let report = SpaceReport { is_disk_full, is_memory_full, index_bytes_max };
-                self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
+                self.coordinate(|coordinator, core| {
+                    coordinator.on_space_report(core, from, report, fx)
+                });
             }
             PeerMessage::Disk { is_full } => {
                 let report = SpaceReport { is_disk_full: is_full, ..SpaceReport::default() };
-                self.coordinate(|it, core| it.on_space_report(core, from, report, fx));
+                self.coordinate(|coordinator, core| {
+                    coordinator.on_space_report(core, from, report, fx)
+                });
             }
             PeerMessage::Load { load, busy_us } => {
-                self.coordinate(|it, core| {
-                    it.moves.loads.follower_reported(core, from, load, busy_us)
+                self.coordinate(|coordinator, core| {
+                    coordinator.moves.loads.follower_reported(core, from, load, busy_us)
                 });
             }
             PeerMessage::Reads(load) => {
@@ -67,27 +80,32 @@ impl Engine {
                 self.peer_message(from, PeerMessage::Load { load, busy_us }, fx);
             }
             PeerMessage::Priority { priority, chosen_ms } => {
-                self.coordinate(|it, core| it.priorities.receive(core, from, priority, chosen_ms));
+                self.coordinate(|coordinator, core| {
+                    coordinator.priorities.receive(core, from, priority, chosen_ms)
+                });
             }
             PeerMessage::Raft(..)
                 if self.log.rejects(core, &message)
                     || self.backpressure.rejects(core, &message) => {}
             PeerMessage::Raft(lane, message) => self.raft_message(lane, message, fx),
             PeerMessage::FetchEntries { lane, term, commit, last } => {
-                let (limits, group) = (core.limits, &core.lane(lane).group);
+                let limits = core.limits;
+                let group = &core.lane(lane).group;
                 let entries = lane_election::entries_for(group, term, commit, last, limits);
                 fx.peers.push((from, entries));
             }
             PeerMessage::SendEntries { lane, term, previous, entries, last } => {
                 let LaneState { election, group, .. } = core.lane(lane);
-                election.receive_entries(group, (from, term), previous, entries, last);
+                election.receive_entries(group, from, term, previous, entries, last);
                 core.want_turn();
             }
             PeerMessage::NeedsCheckpoint { lane, kept } => {
                 checkpoint::steps::on_truncation(core, from, lane, kept, fx);
             }
             PeerMessage::Frontier(frontier) => {
-                self.coordinate(|it, core| it.follower.receive_frontier(core, from, frontier, fx));
+                self.coordinate(|coordinator, core| {
+                    coordinator.follower.receive_frontier(core, from, frontier, fx)
+                });
             }
             PeerMessage::Forward { requester, request } => {
                 let accepted = self.forwarding.receive_request(core, from, requester, &request, fx);
@@ -96,8 +114,7 @@ impl Engine {
                 }
             }
             PeerMessage::Reply { requester, reply, others } => {
-                if let Some(id) =
-                    self.forwarding.receive_reply(core, requester, (reply, others), fx)
+                if let Some(id) = self.forwarding.receive_reply(core, requester, reply, others, fx)
                 {
                     self.restart(id, fx);
                 }
@@ -107,7 +124,9 @@ impl Engine {
 
     fn raft_message(&mut self, lane: LaneId, message: RaftMessage, fx: &mut Effects) {
         let core = &mut self.core;
-        if let (LaneId(0), Some(coordinator)) = (lane, &mut self.coordinator) {
+        if lane == LaneId(0)
+            && let Some(coordinator) = &mut self.coordinator
+        {
             coordinator.replacement.raft_message(core, &message);
         }
         if let Err(contradiction) = core.lane(lane).group.step(message) {

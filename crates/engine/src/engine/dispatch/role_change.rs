@@ -9,10 +9,11 @@
 //! enter_role   each core takes the new role, and runs its next turn
 //! ```
 //!
-//! No message is sent between the barriers, so a message never needs to say which role it is of.
+//! A barrier here is a point where all cores wait for each other, not a lane's barrier entry. No
+//! message is sent between the two, so a message never needs to name the role that it belongs to.
 
 use cored_store::probe::probe_if;
-use cored_store::types::{CoreId, Position};
+use cored_store::types::CoreId;
 
 use crate::engine::core::LaneState;
 use crate::engine::epoch::follower;
@@ -46,16 +47,17 @@ impl Engine {
         }
         core.check_role(fx);
         if let Some(coordinator) = &mut self.coordinator {
-            // A stalled core can delay the step-down indefinitely.
+            // A stalled core can delay the step-down indefinitely, so stop claiming to lead now.
             let steps_down = core.is_leading() && core.is_changing_role();
-            core.order.leader().set(core.lanes[0].group.leader().filter(|_| !steps_down));
+            let leader = if steps_down { None } else { core.lanes[0].group.leader() };
+            core.order.leader().set(leader);
             core.order.leader().set_term(core.lanes[0].group.term());
             coordinator.leader_events.proceed(core, fx);
         }
     }
 
-    /// Ends the old role, while no core is in a turn. `messages` are all that other cores have sent
-    /// to this one. The drive loop must then wait for all cores again, without executing `fx`.
+    /// Ends the old role, while no core is in a turn. `messages` must be all unhandled messages
+    /// from other cores. The drive loop must then wait for all cores again, without executing `fx`.
     pub fn leave_role(
         &mut self,
         messages: Vec<(CoreId, CoreMessage)>,
@@ -129,16 +131,19 @@ impl Engine {
                 core.set_step_down_reason("it has lost leadership of one of its logs");
             }
         }
-        core.lanes.iter_mut().for_each(LaneState::give_up);
+        for state in &mut core.lanes {
+            state.give_up();
+        }
     }
 
     /// Drops a leader's work in progress and everything above W. That was never
     /// acknowledged, and may become void.
     fn roll_back(&mut self) {
-        let (at, core) = (self.core.revision(), &mut self.core);
+        let at = self.core.revision();
+        let core = &mut self.core;
         probe_if("a leader rolls back writes", core.order.counter().revision > at);
         core.waiting.leave();
-        while core.feed.next(Position::MAX).is_some() {}
+        core.cursor.skip_unapplied();
         self.watches.drop_above(at);
         self.reads.drop_above(at);
         self.transactions.leave();

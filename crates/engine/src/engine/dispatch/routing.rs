@@ -20,7 +20,7 @@ impl Engine {
             return core.replies.deliver(id, Err(Error::Stopped), fx);
         }
         if matches!(request, Request::PeerHash { .. })
-            || matches!(request, Request::Status) && core.is_restored()
+            || (matches!(request, Request::Status) && core.is_restored())
         {
             // These need no leader, and work before this core serves clients.
             return self.dispatch(id, request, fx);
@@ -28,12 +28,13 @@ impl Engine {
         if !core.is_leading() || core.replies.holds_back(id) {
             // Writes to a standby come only from the task that replicates the source cluster. Fail
             // them instead of forwarding, so that the task stops when leadership is lost.
-            let changes = core.control.standby.is_active && request.cost_bytes().is_some();
-            if changes || matches!(request, Request::Import(_)) {
+            let is_standby_write = core.control.standby.is_active && request.cost_bytes().is_some();
+            if is_standby_write || matches!(request, Request::Import(_)) {
                 return core.replies.deliver(id, Err(Error::NoLeader), fx);
             }
-            let (since_ms, stage) = (core.now_ms(), RequestStage::Waits);
-            core.replies.as_follower.insert(id, FollowerRequest { request, since_ms, stage });
+            let waiting =
+                FollowerRequest { request, since_ms: core.now_ms(), stage: RequestStage::Waits };
+            core.replies.as_follower.insert(id, waiting);
             return self.start_if_possible(id, fx);
         }
         core.replies.expect(id);
@@ -66,7 +67,9 @@ impl Engine {
 
     pub(crate) fn start_waiting(&mut self, fx: &mut Effects) {
         let waiting: Vec<_> = self.core.replies.as_follower.keys().copied().collect();
-        waiting.into_iter().for_each(|id| self.start_if_possible(id, fx));
+        for id in waiting {
+            self.start_if_possible(id, fx);
+        }
     }
 
     /// Routes a request to the local shard or core that can serve it. Each route checks the permit
@@ -93,18 +96,19 @@ impl Engine {
 
     fn send_to_shard(&mut self, id: RequestId, lane: LaneId, request: Request, fx: &mut Effects) {
         let core = &mut self.core;
-        match core.core_of(lane) {
-            to if to == core.id => {
-                self.submit(Work::Request(Origin { core: to, id }, lane, request), fx);
-            }
-            to => core.post(to, Message::Request { id, lane, request }, fx),
+        let owner = core.core_of(lane);
+        if owner == core.id {
+            self.submit(Work::Request(Origin { core: owner, id }, lane, request), fx);
+        } else {
+            core.post(owner, Message::Request { id, lane, request }, fx);
         }
     }
 
     /// Routes a request by the owners of its ranges. If a write spans several lanes, the lowest one
     /// logs it.
     fn send_to_shards(&mut self, id: RequestId, mut request: Request, fx: &mut Effects) {
-        let (core, mut lanes) = (&mut self.core, Vec::new());
+        let core = &mut self.core;
+        let mut lanes = Vec::new();
         let map = &core.control.map;
         if let Request::Slice(slice) = &mut request {
             // Each slice is read from one shard.
@@ -148,10 +152,11 @@ impl Engine {
                 } else if Request::can_hash_content(core.release()) {
                     Request::HashContent { revision }
                 } else {
-                    // A downgrade has begun since the caller chose the hash.
+                    // A downgrade has begun since the caller chose the content hash, and the
+                    // cluster version no longer supports it.
                     return fx.replies.push((id, Err(Error::Timeout)));
                 };
-                self.forwarding.request_digest(core, id, (member, within_ms), request, fx);
+                self.forwarding.request_digest(core, id, member, within_ms, request, fx);
             }
             // A linearizable read must see the latest membership change, on any member (R14).
             LocalRequest::ReadIndex if core.configured_at > core.position() => {
@@ -165,6 +170,7 @@ impl Engine {
         }
     }
 
+    /// Starts the throttled writes that the rate limit now allows.
     pub(crate) fn start_throttled(&mut self, fx: &mut Effects) {
         for _ in 0..STARTED_MAX {
             let Some((id, request)) = self.backpressure.next(self.core.now_ms()) else { return };

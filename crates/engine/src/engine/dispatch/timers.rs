@@ -6,15 +6,15 @@ use crate::engine::{Engine, core::LaneState, members, transfer, turn::Effects};
 /// The interval of [`Input::Tick`](crate::Input::Tick) for a core with pending work.
 const TICK_MS: u64 = 100;
 
-/// The same for an idle core.
+/// The tick interval of an idle core.
 const IDLE_TICK_MS: u64 = 1000;
 
 /// A lane with nothing to replicate sends a heartbeat every this many Raft ticks. It lets a
 /// follower notice that it has lost entries.
 const QUIET_TICKS: u64 = 9;
 
-/// While memory is short, a leader keeps only this fraction (1/n) of the usual entries for members
-/// that do not respond. Without any, even a short pause would cost them a copy of the checkpoint.
+/// While memory is short, `kept_bytes_max`, the limit on the entries kept for unresponsive members,
+/// is divided by this. If none were kept, even a short pause would make a member copy a checkpoint.
 const SHORT_OF_MEMORY_DIVISOR: u64 = 4;
 
 #[derive(Default)]
@@ -56,7 +56,8 @@ impl Engine {
         if self.core.now_ms() >= self.timers.raft_tick_due_ms {
             self.raft_tick(fx);
         }
-        let (core, raft_tick_ms) = (&mut self.core, self.timers.raft_tick_ms);
+        let core = &mut self.core;
+        let raft_tick_ms = self.timers.raft_tick_ms;
         self.log.tick(core, fx);
         let is_all_proven = self.applier.recovered.is_all_proven;
         let serves_alone = self.forwarding.start_serving_alone(core, is_all_proven);
@@ -79,27 +80,33 @@ impl Engine {
 
     fn raft_tick(&mut self, fx: &mut Effects) {
         self.core.order.set_entry_bytes(self.core.id, self.entry_bytes());
-        let (core, timers) = (&mut self.core, &mut self.timers);
-        let (now_ms, replicates) = (core.now_ms(), core.is_leading() && !core.members.is_alone);
+        let core = &mut self.core;
+        let timers = &mut self.timers;
+        let now_ms = core.now_ms();
+        let replicates = core.is_leading() && !core.members.is_alone;
         // As in etcd, a heartbeat is late after twice its interval.
         let is_late = now_ms > timers.raft_tick_due_ms + timers.raft_tick_ms;
-        timers.late_heartbeats += u64::from(is_late && replicates && core.is_coordinator());
+        if is_late && replicates && core.is_coordinator() {
+            timers.late_heartbeats += 1;
+        }
         timers.raft_tick_due_ms = now_ms + timers.raft_tick_ms;
         let ticks_all = now_ms >= timers.quiet_tick_due_ms;
         if ticks_all {
             timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
         }
-        let most = if core.order.is_copied(now_ms) {
+        let entry_bytes_max = if core.order.is_copied(now_ms) {
             self.copied_bytes_max
         } else if core.order.usage().is_short_of_memory() {
             self.kept_bytes_max / SHORT_OF_MEMORY_DIVISOR
         } else {
             self.kept_bytes_max
         };
-        let (keeps_all, is_leading) = (core.order.entry_bytes() <= most, core.is_leading());
+        let keeps_all = core.order.entry_bytes() <= entry_bytes_max;
+        let is_leading = core.is_leading();
         for index in 0..core.lanes.len() {
             let state = &core.lanes[index];
-            if !(state.needs_ticks() || ticks_all && state.group.is_leader()) {
+            let is_due = state.needs_ticks() || (ticks_all && state.group.is_leader());
+            if !is_due {
                 continue;
             }
             let state = &mut core.lanes[index];

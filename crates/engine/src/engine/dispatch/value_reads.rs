@@ -9,8 +9,8 @@ use crate::request::{Error, ReadLimits};
 use crate::route::Claim;
 
 impl Engine {
-    /// Runs the operations that are ready again, within the turn's budget.
-    pub(super) fn resume_loaded(&mut self, fx: &mut Effects) {
+    /// Reruns the operations whose values have arrived, within the turn's budget.
+    pub(super) fn resume_with_values(&mut self, fx: &mut Effects) {
         let Engine { core, queries, .. } = self;
         while core.meter.has_budget()
             && let Some(ParkedOperation { lane, waiter, held, .. }) = core.value_reads.next_ready()
@@ -26,14 +26,15 @@ impl Engine {
                     shard::process(core, origin, lane, request, Arrival::WithValues, fx)
                 }
                 ValueWaiter::Part(from, part) => shard::process_read(core, from, part, fx),
-                // The keys are already latched.
+                // The keys are already latched, so the claim is empty.
                 ValueWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
                 ValueWaiter::Digest(from, op, query) => {
                     core.meter.spend(ReadLimits::RANGE.keys / 4, 0);
                     queries.reply(core, from, op, query, fx);
                 }
             }
-            // The operation may have been deferred or sent elsewhere, without an attempt.
+            // Drop the values that the shard holds, in case the operation was deferred or sent
+            // elsewhere before it read them.
             core.lane(lane).shard.end_attempt();
             core.meter.end_step();
         }

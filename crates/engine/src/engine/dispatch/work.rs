@@ -25,7 +25,8 @@ impl Engine {
         if is_forwarded(id) {
             return self.submit(Work::Request(origin, lane, request), fx);
         }
-        // The drive loop stops taking its own clients' requests when the turn's time is up.
+        // This needs no budget, because the drive loop stops taking its own clients' requests when
+        // the turn's time is up.
         self.core.meter.begin_timed_step();
         shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
         self.core.meter.end_timed_step();
@@ -44,14 +45,14 @@ impl Engine {
 
     /// Does queued work until the turn's budget is spent.
     pub(crate) fn drain_work(&mut self, fx: &mut Effects) {
-        self.resume_loaded(fx);
+        self.resume_with_values(fx);
         while self.core.meter.has_budget()
             && let Some(work) = self.work.pop()
         {
             let class = work.class();
             let keys = self.run_step(work, fx);
             self.work.charge(class, keys);
-            // An operation sends its next step to this core.
+            // The step may have sent its operation's next step to this same core.
             self.run_local(fx);
         }
         if !self.work.is_empty() {
@@ -60,7 +61,7 @@ impl Engine {
         }
     }
 
-    /// Returns the step's cost, in keys.
+    /// Runs one item of work, and returns its cost in key visits.
     fn run_step(&mut self, work: Work, fx: &mut Effects) -> usize {
         self.core.meter.begin_step();
         match work {
@@ -70,7 +71,8 @@ impl Engine {
             Work::Read(from, part) => shard::process_read(&mut self.core, from, part, fx),
             Work::Operation(message) => super::on_operation_step(self, message, fx),
             Work::Unlatched(lane) => {
-                if !self.core.resume_unlatched(lane, fx) {
+                let has_resumed_all = self.core.resume_unlatched(lane, fx);
+                if !has_resumed_all {
                     probe("the waiters for a latch take several turns");
                     self.work.push(Class::Latched, Work::Unlatched(lane));
                 }

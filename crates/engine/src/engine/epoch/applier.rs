@@ -1,6 +1,5 @@
-//! Each core's side of following (R8): applies the records that the
-//! [coordinator](super::follower) sends to it. A core without records holds nothing back and is
-//! not woken.
+//! Each core's side of following (R8): applies the records that the [coordinator](super::follower)
+//! sends to it. A core without records does not hold W back, and is not woken.
 
 use std::collections::VecDeque;
 
@@ -12,7 +11,8 @@ use crate::engine::{message::epoch::Records, turn::Effects};
 use crate::replay::CommittedState;
 
 pub struct Applier {
-    /// Batches of records, each with the position up to which it is complete.
+    /// Batches of records, each with a position: after the batch, this core has applied all its
+    /// records up to there.
     batches: VecDeque<(Vec<Records>, Position)>,
     /// The position of the last batch applied, until that is published.
     applied: Option<Position>,
@@ -35,20 +35,23 @@ impl Applier {
 
     /// Applies the next batches, about `Limits::apply_bytes` of them, and advances W.
     pub fn apply(&mut self, core: &mut Core, fx: &mut Effects) {
-        // The last turn has queued its events.
+        // Publish what the last turn applied, now that its events are in the queues.
         self.publish(core, fx);
-        let mut spent = 0;
-        while spent < core.limits.apply_bytes
+        let mut spent_bytes = 0;
+        while spent_bytes < core.limits.apply_bytes
             && let Some((records, upto)) = self.batches.pop_front()
         {
             for Records { entry, bytes } in records {
-                spent += bytes.len();
+                spent_bytes += bytes.len();
                 for record in redo::records_in(&entry[bytes]) {
                     let RecordRef::Write { at, writes, .. } = record else {
                         unreachable!("control records are in the feed")
                     };
                     core.decoded += 1;
-                    spent += if writes.is_last_part() { 0 } else { CHUNK_BYTES };
+                    if !writes.is_last_part() {
+                        // Count a full chunk, so that a large revision is spread over many turns.
+                        spent_bytes += CHUNK_BYTES;
+                    }
                     apply_writes(core, at.revision, writes);
                 }
             }
@@ -62,7 +65,9 @@ impl Applier {
     }
 
     fn publish(&mut self, core: &Core, fx: &mut Effects) {
-        if self.applied.take().is_some_and(|upto| core.order.apply(core.id, upto)) {
+        let Some(upto) = self.applied.take() else { return };
+        let must_wake = core.order.apply(core.id, upto);
+        if must_wake {
             core.wake_waiting(fx);
         }
     }
@@ -82,6 +87,7 @@ fn apply_writes(core: &mut Core, at: Revision, writes: Writes<'_>) {
     let Core { id, core_count, lanes, control, outgoing, .. } = core;
     for (sub, (key, change)) in writes.numbered() {
         let lane = control.map.lane_of(key).0;
+        // Lane k runs on core `k % core_count`, at index `k / core_count` of that core's lanes.
         if lane % *core_count == id.0 {
             let shard = &mut lanes[usize::from(lane / *core_count)].shard;
             match writes.part {
@@ -92,7 +98,9 @@ fn apply_writes(core: &mut Core, at: Revision, writes: Writes<'_>) {
     }
     if let Some(part) = writes.part {
         if part.is_last {
-            lanes.iter_mut().for_each(|state| state.shard.finish_large(at, outgoing));
+            for state in lanes.iter_mut() {
+                state.shard.finish_large(at, outgoing);
+            }
         }
         core.order.note_part(core.now_ms());
         core.order.note_applying(at, core.now_ms() + core.limits.applying_ms);

@@ -11,16 +11,26 @@ use crate::engine::transfer::tie_breaker;
 use crate::engine::{core::Core, turn::Effects};
 use crate::replay::Merge;
 
+/// The progress of this member's attempt to start an epoch. A new term resets it.
 #[derive(Default)]
 pub struct EpochStart {
     /// The term in which this member leads lane 0, and since when.
     term: u64,
     since_ms: u64,
-    /// Whether all cores have been instructed to take their lanes.
-    takes: bool,
-    /// For each lane, the index of the term's first entry, once committed.
+    stage: Stage,
+    /// For each lane, the index of the term's first entry (the barrier), once committed.
     opened: Vec<Option<u64>>,
-    is_logged: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    /// Waiting for lane 0's barrier to commit.
+    #[default]
+    Elected,
+    /// All cores have been instructed to take their lanes.
+    TakingLanes,
+    /// The epoch record is logged.
+    Logged,
 }
 
 impl EpochStart {
@@ -49,10 +59,11 @@ impl EpochStart {
         let term = group.term();
         if self.term != term {
             let opened = vec![None; usize::from(core.lane_count)];
-            *self = EpochStart { term, since_ms: core.now_ms(), opened, ..EpochStart::default() };
+            *self = EpochStart { term, since_ms: core.now_ms(), opened, stage: Stage::Elected };
             core.lanes[0].election.won = Some(term);
         }
-        if core.now_ms() >= self.since_ms + core.timeouts.epoch_start_ms && !self.is_logged {
+        let is_late = core.now_ms() >= self.since_ms + core.timeouts.epoch_start_ms;
+        if is_late && self.stage != Stage::Logged {
             // Another voter may have entries that this member cannot fetch, so let it try.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
@@ -67,13 +78,14 @@ impl EpochStart {
         }
         // Wait for lane 0's barrier to commit. Until then, this member may not know the latest
         // membership, which the other lanes' elections need (R5).
-        if self.opened[0].is_some() && !self.takes {
-            self.takes = true;
+        if self.opened[0].is_some() && self.stage == Stage::Elected {
+            self.stage = Stage::TakingLanes;
             core.send_to_all(|| Message::Take { term }, fx);
         }
         self.log_record(core, merge, members);
     }
 
+    /// Records that `lane` has committed its barrier of `term` at `index`.
     pub fn opened(&mut self, lane: LaneId, term: u64, index: u64) {
         if self.term == term {
             self.opened[usize::from(lane.0)] = Some(index);
@@ -86,17 +98,19 @@ impl EpochStart {
         let Some(barriers) = self.opened.iter().copied().collect::<Option<Vec<u64>>>() else {
             return;
         };
-        if self.is_logged || !merge.has_received(&barriers) {
+        if self.stage == Stage::Logged || !merge.has_received(&barriers) {
             return;
         }
-        self.is_logged = true;
+        self.stage = Stage::Logged;
         // Commit the quorum's directory IDs before serving the first client.
-        let mut list = (*core.members.configuration).clone();
-        if members.add_directory_ids(core, &mut list) {
-            list.version += 1;
-            core.log_members(list);
+        let mut configuration = (*core.members.configuration).clone();
+        if members.add_directory_ids(core, &mut configuration) {
+            configuration.version += 1;
+            core.log_members(configuration);
         }
-        let (resume, release) = (merge.drained().at(), core.release());
+        // `resume` is P, the end of the gap-free history (R6).
+        let resume = merge.drained().at();
+        let release = core.release();
         let epoch = Control::Epoch(Epoch { number: self.term, resume, barriers });
         redo::encode_control(
             core.lanes[0].proposals.batch(),
@@ -108,7 +122,7 @@ impl EpochStart {
 
     /// Requests the leader's role, once all cores have applied the epoch record.
     pub fn release(&self, core: &mut Core, fx: &mut Effects) {
-        if self.is_logged && core.control.epoch.number == self.term {
+        if self.stage == Stage::Logged && core.control.epoch.number == self.term {
             core.order.roles().request_lead(self.term);
             core.check_role(fx);
         }

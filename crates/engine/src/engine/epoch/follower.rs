@@ -31,13 +31,18 @@ use crate::lane::{CommittedEntry, Contradiction, Cut};
 use crate::replay::{CommittedState, Merge, OutOfOrder, RecordLocation};
 
 /// The coordinator's follower state.
+///
+/// Invariants:
+/// - `upto` and `expected` never decrease.
+/// - No record after a range move is dispatched before the move's keys have arrived.
+/// - `batches` are empty between calls of [`Follower::dispatch`].
 pub struct Follower {
     /// Committed records that are not dispatched yet.
     merge: Merge,
     /// Records up to this position may be applied.
     upto: Position,
-    /// The latest range move. Later records need the new range map, so they wait until W has
-    /// reached it (R10).
+    /// The position of the latest range move. Later records need the new range map, so they wait
+    /// until W has reached it (R10).
     moved: Position,
     /// Whether entries have arrived since the last call of [`Follower::dispatch`].
     pub has_new_entries: bool,
@@ -103,13 +108,14 @@ impl Follower {
         }
         let epoch = self.merge.last_epoch();
         if epoch.number > known {
-            // Earlier leaders can confirm no more reads, and this epoch's leader starts here.
+            // Earlier leaders can confirm no more reads, and the new leader's W starts at the epoch
+            // record, so everything up to that record may be applied.
             self.upto = self.upto.max(epoch.resume.next_control());
         }
     }
 
-    /// Receives a frontier, and tells the other cores what is new for them. It may be delayed, or
-    /// from an earlier epoch.
+    /// Receives a frontier, and tells the other cores what is new for them. The frontier may be
+    /// delayed, or from an earlier epoch.
     pub fn receive_frontier(
         &mut self,
         core: &mut Core,
@@ -118,33 +124,44 @@ impl Follower {
         fx: &mut Effects,
     ) {
         let epoch = frontier.epoch;
-        let before = self.latest.take().filter(|(from, it)| (*from, it.epoch) == (member, epoch));
+        let before = match self.latest.take() {
+            Some((from, before)) if from == member && before.epoch == epoch => Some(before),
+            _ => None,
+        };
         if before.is_none() {
             self.leaderless.extend(core.all_cores());
         }
         for to in std::mem::take(&mut self.leaderless) {
             core.send(to, Message::Leader { member, epoch }, fx);
         }
-        for (at, lane) in (0..core.lane_count).map(LaneId).enumerate() {
-            let (index, replicated) = (frontier.commits[at], frontier.replicated[at]);
-            let is_known = before.as_ref().is_some_and(|(_, it)| {
-                it.replicated[at] == replicated
-                    && (it.commits[at] == index || self.merge.received(lane) >= index)
-            });
-            if !is_known {
-                let commit = Cut { index, term: epoch };
-                core.send(core.core_of(lane), Message::Commit { lane, commit, replicated }, fx);
+        for (i, lane) in (0..core.lane_count).map(LaneId).enumerate() {
+            let index = frontier.commits[i];
+            let replicated = frontier.replicated[i];
+            // Do not wake a lane's core unless there is something new for it.
+            if let Some(before) = &before
+                && before.replicated[i] == replicated
+                && (before.commits[i] == index || self.merge.received(lane) >= index)
+            {
+                continue;
             }
+            let commit = Cut { index, term: epoch };
+            core.send(core.core_of(lane), Message::Commit { lane, commit, replicated }, fx);
         }
         self.upto = self.upto.max(frontier.at);
-        if self.exposed.take_if(|exposed| (epoch, frontier.at) >= *exposed).is_some() {
+        if let Some(exposed) = &self.exposed
+            && (epoch, frontier.at) >= *exposed
+        {
+            self.exposed = None;
             core.send_to_all(|| Message::Open { at: frontier.at }, fx);
         }
         probe_if("a frontier is behind a restarted member", self.exposed.is_some());
-        self.awaited.get_or_insert_with(|| (frontier.clone(), core.now_ms()));
+        if self.awaited.is_none() {
+            self.awaited = Some((frontier.clone(), core.now_ms()));
+        }
         self.latest = Some((member, frontier));
     }
 
+    /// Records that `core` has forgotten the leader, so that the next frontier informs it again.
     pub fn leader_gone(&mut self, core: CoreId) {
         self.leaderless.insert(core);
     }
@@ -157,47 +174,56 @@ impl Follower {
             return;
         }
         let Follower { merge, moved, batches, .. } = self;
-        if let Some((frontier, _)) = self.awaited.take_if(|(it, _)| merge.has_received(&it.commits))
+        if let Some((frontier, _)) = &self.awaited
+            && merge.has_received(&frontier.commits)
         {
             self.expected = self.expected.max(frontier.at);
+            self.awaited = None;
         }
         if core.position() < *moved || has_move {
             probe("a follower waits for a range move");
             return;
         }
-        let (before, mut bytes, mut wakes) = (merge.at(), 0, None);
-        let is_done = merge.step(self.upto, |record, source| {
+        let before = merge.at();
+        let mut bytes = 0;
+        let mut wake_at = None;
+        let is_done = merge.step(self.upto, |record, location| {
             core.decoded += 1;
             match record {
                 RecordRef::Write { at, ends, writes } => {
-                    bytes +=
-                        writes.len_bytes().max(if writes.is_last_part() { 0 } else { CHUNK_BYTES });
+                    let bytes_min = if writes.is_last_part() { 0 } else { CHUNK_BYTES };
+                    bytes += writes.len_bytes().max(bytes_min);
                     if writes.part.is_some_and(|part| part.is_last) {
-                        // Any core may have applied an earlier part.
-                        batches.iter_mut().for_each(|batch| add(batch, &source));
+                        // All cores get the last part, which finishes the large revision: any of
+                        // them may have applied an earlier part.
+                        for batch in batches.iter_mut() {
+                            add(batch, &location);
+                        }
                     }
                     for (key, _) in writes {
                         let to = core.core_of(core.control.map.lane_of(key));
-                        add(&mut batches[usize::from(to.0)], &source);
+                        add(&mut batches[usize::from(to.0)], &location);
                     }
-                    ends.into_iter()
-                        .for_each(|it| core.append_control(at, Control::Revoke(vec![it])));
+                    if let Some(lease) = ends {
+                        core.append_control(at, Control::Revoke(vec![lease]));
+                    }
                 }
                 RecordRef::Other(Record::Control { at, control }) => {
                     bytes += size_of::<Control>();
                     match control {
-                        // Leases matter only to the leader.
+                        // Leases matter only to the leader, so these wake no core.
                         Control::Grant { .. }
                         | Control::LeaseOwner { .. }
                         | Control::Remaining(_)
                         | Control::Revoke(_) => {}
                         Control::Move { .. } => *moved = at,
-                        _ => wakes = Some(at),
+                        _ => wake_at = Some(at),
                     }
                     core.append_control(at, control);
                 }
-                RecordRef::Other(_) => unreachable!("it has no position"),
+                RecordRef::Other(_) => unreachable!("only records with a position are merged"),
             }
+            // Continue until the budget is spent, or this call has reached a range move.
             bytes < core.limits.apply_bytes && *moved <= before
         });
         if is_done && merge.at() < self.expected {
@@ -205,16 +231,17 @@ impl Follower {
         }
         core.want_turn_if(!is_done);
         if bytes > 0 || merge.at() > before {
-            self.send_batches(core, before, wakes, fx);
+            self.send_batches(core, before, wake_at, fx);
         }
     }
 
-    /// Sends the records above `before`. All cores apply the control record at `wakes` promptly.
+    /// Sends each core its batch of the records merged since position `before`. Wakes all cores,
+    /// even those without a batch, to apply the control records up to `wake_at`.
     fn send_batches(
         &mut self,
         core: &mut Core,
         before: Position,
-        wakes: Option<Position>,
+        wake_at: Option<Position>,
         fx: &mut Effects,
     ) {
         let upto = self.merge.at();
@@ -227,7 +254,7 @@ impl Follower {
                 core.send(to, Message::Apply { records: std::mem::take(batch), upto }, fx);
             }
         }
-        if let Some(at) = wakes {
+        if let Some(at) = wake_at {
             core.send_to_all(|| Message::Wake { at }, fx);
         }
         if self.moved > before {
@@ -237,19 +264,21 @@ impl Follower {
 
     /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
     pub fn is_lagging(&self, core: &Core) -> bool {
-        let awaited = self.awaited.as_ref().filter(|_| core.follows());
-        awaited.is_some_and(|(_, since_ms)| core.now_ms() >= since_ms + core.timeouts.lag_ms)
+        let Some((_, since_ms)) = &self.awaited else { return false };
+        core.follows() && core.now_ms() >= since_ms + core.timeouts.lag_ms
     }
 
     /// Starts following again, once all cores have left the last epoch and removed everything above
-    /// W. `cuts` are at or below those of W.
+    /// W. The merge restarts after `cuts`, which are at or below the lanes' cuts for W.
     pub fn begin(&mut self, core: &Core, cuts: &[Cut]) {
         self.merge = Merge::new(core.position(), core.control.epoch.clone(), cuts);
-        (self.awaited, self.latest) = (None, None);
+        self.awaited = None;
+        self.latest = None;
     }
 }
 
-/// Adds a record to a core's batch, unless it is already the last one there.
+/// Adds a record to a core's batch, unless it is already the last one there. Adjacent records of
+/// one entry share a byte range.
 fn add(batch: &mut Vec<Records>, (entry, bytes): &RecordLocation<'_>) {
     match batch.last_mut() {
         Some(last) if last.entry.as_ptr() == entry.as_ptr() && last.bytes.end >= bytes.start => {
@@ -261,9 +290,10 @@ fn add(batch: &mut Vec<Records>, (entry, bytes): &RecordLocation<'_>) {
 
 /// Sends the coordinator the committed entries after `cuts`, when a leader has stepped down.
 pub fn resend_committed(core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
-    for place in 0..core.lanes.len() {
-        let state = &core.lanes[place];
-        let (lane, cut) = (state.lane(), cuts[usize::from(state.lane().0)]);
+    for lane_index in 0..core.lanes.len() {
+        let state = &core.lanes[lane_index];
+        let lane = state.lane();
+        let cut = cuts[usize::from(lane.0)];
         let mut chunk = state.group.above(cut.index, usize::MAX).expect("still in memory");
         chunk.retain(|entry| entry.index <= state.proposals.committed());
         core.send(CoreId(0), Message::Committed { lane, chunk }, fx);
@@ -277,12 +307,14 @@ pub fn send_committed(
     chunk: Vec<CommittedEntry>,
     fx: &mut Effects,
 ) {
-    let (lane, term) = (core.lanes[lane_index].lane(), core.lanes[lane_index].group.term());
+    let lane = core.lanes[lane_index].lane();
+    let term = core.lanes[lane_index].group.term();
     report_opened(core, lane_index, term, &chunk, fx);
     core.send(CoreId(0), Message::Committed { lane, chunk }, fx);
 }
 
-/// Notifies the coordinator when a lane led by this member commits the first entry of its term.
+/// Notifies the coordinator when a lane led by this member commits its barrier, the first entry of
+/// its term.
 fn report_opened(
     core: &mut Core,
     lane_index: usize,

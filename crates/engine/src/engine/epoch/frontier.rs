@@ -8,6 +8,7 @@ use crate::engine::{core::Core, turn::Effects};
 
 #[derive(Default)]
 pub struct FrontierSender {
+    /// The position in the last frontier that was sent.
     at: Position,
     /// Whether to resend the last frontier, because messages can be lost.
     must_resend: bool,
@@ -16,7 +17,10 @@ pub struct FrontierSender {
 impl FrontierSender {
     /// The next position to announce, or `None` if there are no followers.
     pub fn awaits(&self, core: &Core) -> Option<Position> {
-        (core.is_leading() && !core.members.is_alone).then(|| self.at.next_control())
+        if !core.is_leading() || core.members.is_alone {
+            return None;
+        }
+        Some(self.at.next_control())
     }
 
     /// Resends the last frontier in this turn, in case it was lost.
@@ -35,7 +39,8 @@ impl FrontierSender {
         *self = FrontierSender { at, must_resend: false };
         let (commits, replicated) = core.order.commits();
         let frontier = Frontier { epoch: core.epoch(), at, commits, replicated };
-        let message = |to| (to, PeerMessage::Frontier(frontier.clone()));
-        fx.peers.extend(core.members.others().map(message));
+        for to in core.members.others() {
+            fx.peers.push((to, PeerMessage::Frontier(frontier.clone())));
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! Elections and epoch changes (R5 to R8).
 //!
 //! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. W is
-//! the watermark, and P is the revision from which the epoch resumes: all revisions up to P are
-//! committed. A member's cores exchange these messages before an epoch starts (R5, R6):
+//! the watermark, and P (`Epoch::resume`) is the position from which the epoch resumes: the end of
+//! the gap-free history of committed records. A member's cores exchange these messages before an
+//! epoch starts (R5, R6):
 //!
 //! ```text
 //! message    sender     when

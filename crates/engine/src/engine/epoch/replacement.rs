@@ -46,7 +46,7 @@ struct ExitedLeader {
 struct PlannedCampaigns {
     term: u64,
     wait_ticks: usize,
-    left: usize,
+    attempts_left: usize,
 }
 
 impl LeaderReplacement {
@@ -54,30 +54,31 @@ impl LeaderReplacement {
     /// every tick until the election timeout, because its peers may not be connected yet.
     pub fn new(core: &Core) -> LeaderReplacement {
         let wait_ticks = LISTEN_TICKS + steps_to_wait(core, None);
-        let left = ELECTION_TICKS.saturating_sub(wait_ticks);
-        let planned = PlannedCampaigns { term: core.term(), wait_ticks, left };
+        let attempts_left = ELECTION_TICKS.saturating_sub(wait_ticks);
+        let planned = PlannedCampaigns { term: core.term(), wait_ticks, attempts_left };
         LeaderReplacement { exited_leader: None, planned: Some(planned), ignored_pre_vote: None }
     }
 
-    /// Handles a member that has exited. Called repeatedly while that lasts, so
-    /// each voter campaigns after its staggered delay and retries if its pre-vote fails. Once a new
-    /// term has begun, the group's timers take over: the voters redial in step with each other, so
-    /// they would split every further vote.
-    /// Returns a message that lane 0 must receive again.
+    /// Handles a member that has exited. Called repeatedly while it is down, so each voter
+    /// campaigns after its staggered delay and retries if its pre-vote fails. Once a new term has
+    /// begun, the group's timers take over: the voters redial in step with each other, so they
+    /// would split every further vote. Returns the ignored pre-vote request, if any, which lane 0
+    /// must receive again now that it may grant it.
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) -> Option<RaftMessage> {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
             core.set_step_down_reason("its process has exited or is unreachable");
-            let (term, since_ms) = (core.term(), core.now_ms());
-            self.exited_leader = Some(ExitedLeader { member: gone, term, since_ms });
+            self.exited_leader =
+                Some(ExitedLeader { member: gone, term: core.term(), since_ms: core.now_ms() });
         }
-        let ExitedLeader { term, since_ms, .. } =
-            self.exited_leader.filter(|it| it.member == gone)?;
-        if !can_campaign(core) || term != core.term() {
+        let exited = self.exited_leader?;
+        if exited.member != gone {
+            return None;
+        }
+        let delay_ms = core.timeouts.stagger_ms * steps_to_wait(core, Some(gone)) as u64;
+        if !can_campaign(core) || exited.term != core.term() {
             self.exited_leader = None;
-        } else if core.now_ms()
-            >= since_ms + core.timeouts.stagger_ms * steps_to_wait(core, Some(gone)) as u64
-        {
+        } else if core.now_ms() >= exited.since_ms + delay_ms {
             start_campaign(core);
         }
         self.ignored_pre_vote.take()
@@ -91,14 +92,17 @@ impl LeaderReplacement {
             core.set_step_down_reason("it has stepped down");
         }
         if message.msg_type == MessageType::MsgRequestPreVote {
-            self.ignored_pre_vote = core.lanes[0].group.leader().map(|_| message.clone());
+            let has_leader = core.lanes[0].group.leader().is_some();
+            self.ignored_pre_vote = if has_leader { Some(message.clone()) } else { None };
         }
         let is_ahead = core.lanes[0].group.is_ahead_of_candidate(message);
         if (has_resigned || is_ahead) && can_campaign(core) {
             // A former leader gets a tick to win again.
             let wait_ticks = usize::from(has_resigned) + steps_to_wait(core, Some(message.from));
-            self.planned.take_if(|planned| planned.left == 0);
-            self.planned.get_or_insert(PlannedCampaigns { term: core.term(), wait_ticks, left: 1 });
+            if self.planned.as_ref().is_none_or(|planned| planned.attempts_left == 0) {
+                self.planned =
+                    Some(PlannedCampaigns { term: core.term(), wait_ticks, attempts_left: 1 });
+            }
         }
     }
 
@@ -108,13 +112,16 @@ impl LeaderReplacement {
         if group.has_resigned() && !group.campaigns_late() && can_campaign(core) {
             start_campaign(core);
         }
-        self.planned.take_if(|it| it.left == 0 || it.term != core.term() || !can_campaign(core));
         let Some(planned) = &mut self.planned else { return };
+        if planned.attempts_left == 0 || planned.term != core.term() || !can_campaign(core) {
+            self.planned = None;
+            return;
+        }
         if planned.wait_ticks > 0 {
             planned.wait_ticks -= 1;
             return;
         }
-        planned.left -= 1;
+        planned.attempts_left -= 1;
         if !core.lanes[0].group.campaigns_late() {
             start_campaign(core);
         }
@@ -125,16 +132,18 @@ fn can_campaign(core: &Core) -> bool {
     core.lanes[0].group.leader().is_none() && core.members.has_vote() && !core.is_stopping()
 }
 
-/// Returns 0, 1, 3, 7, … depending on how many voters campaign before this one. `without` is not a
-/// candidate.
+/// This member's delay before it campaigns: 2^n - 1 steps, at most 255, if n voters other than
+/// `without` go first. A step is a Raft tick or `Timeouts::stagger_ms`, depending on the caller.
 fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let voters = &core.members.voters.voters;
     let rank = |voter: u64| (Reverse(core.lanes[0].group.priority(voter)), voter);
     let own_rank = rank(core.members.id);
-    let before = voters.iter().filter(|voter| rank(**voter) < own_rank && Some(**voter) != without);
-    // A member that should not be elected goes after all others.
-    let before =
-        before.count() + if core.lanes[0].group.campaigns_late() { voters.len() } else { 0 };
+    let goes_first = |voter: u64| rank(voter) < own_rank && Some(voter) != without;
+    let mut before = voters.iter().filter(|voter| goes_first(**voter)).count();
+    if core.lanes[0].group.campaigns_late() {
+        // A member that should not be elected goes after all others.
+        before += voters.len();
+    }
     (1 << before.min(8)) - 1
 }
 

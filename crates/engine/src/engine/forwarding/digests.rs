@@ -11,7 +11,9 @@ use crate::request::{Error, Reply, ReplyBody, RequestId};
 
 /// The pending requests. There are few, because clients cannot issue them.
 #[derive(Default)]
-pub struct PeerDigests(BTreeMap<RequestId, PendingDigest>);
+pub struct PeerDigests {
+    pending: BTreeMap<RequestId, PendingDigest>,
+}
 
 struct PendingDigest {
     member: u64,
@@ -20,11 +22,11 @@ struct PendingDigest {
 
 impl PeerDigests {
     pub fn expect(&mut self, id: RequestId, member: u64, due_ms: u64) {
-        self.0.insert(id, PendingDigest { member, due_ms });
+        self.pending.insert(id, PendingDigest { member, due_ms });
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.pending.is_empty()
     }
 
     /// Consumes the response to a digest request, and hands back any other response.
@@ -34,11 +36,14 @@ impl PeerDigests {
         reply: Result<Reply, Error>,
         fx: &mut Effects,
     ) -> Option<Result<Reply, Error>> {
-        if self.0.remove(&id).is_none() {
+        if self.pending.remove(&id).is_none() {
             return Some(reply);
         }
-        let is_digest = |reply: &Reply| matches!(reply.body, ReplyBody::Hash(_));
-        let reply = reply.and_then(|it| is_digest(&it).then_some(it).ok_or(Error::Timeout));
+        let reply = match reply {
+            // A response of the wrong kind is a bug in the peer, and counts as lost.
+            Ok(reply) if !matches!(reply.body, ReplyBody::Hash(_)) => Err(Error::Timeout),
+            reply => reply,
+        };
         fx.replies.push((id, reply));
         None
     }
@@ -53,7 +58,7 @@ impl PeerDigests {
     }
 
     fn fail(&mut self, is_lost: impl Fn(&PendingDigest) -> bool, fx: &mut Effects) {
-        let lost = self.0.extract_if(.., |_, pending| is_lost(pending));
+        let lost = self.pending.extract_if(.., |_, pending| is_lost(pending));
         fx.replies.extend(lost.map(|(id, _)| (id, Err(Error::Timeout))));
     }
 }

@@ -1,8 +1,8 @@
 //! Handles client requests while this member is not the leader (R4).
 //!
-//! Reads are served locally, once this member has reached a position confirmed by the leader. All other requests are
-//! forwarded to the leader, at most once. Their replies are held until this member has applied
-//! everything up to the reply's position.
+//! Reads are served locally, once this member has reached a position confirmed by the leader. All
+//! other requests are forwarded to the leader, at most once. Their replies are held until this
+//! member has applied everything up to the reply's position.
 //!
 //! Without a leader, a request waits for a few seconds. If the leader is lost after a request was
 //! forwarded, the outcome is unknown, and the client gets an error saying so. A leader that was
@@ -38,17 +38,20 @@ const STALLED_DISK_TIMEOUT_MS: u64 = 1000;
 
 /// This core's view of the leader, and the state of requests waiting for the leader or for a
 /// revision. The requests themselves are in `Replies::as_follower`.
+///
+/// Invariants:
+/// - A request is forwarded again only after a response has said that it was not executed.
+/// - A read is confirmed only by a read index that was requested after the read arrived.
 #[derive(Default)]
 pub struct Forwarding {
-    /// The leader and its epoch.
-    leader: Option<(u64, u64)>,
+    leader: Option<KnownLeader>,
     /// Set when the leader has rejected a request, for example because it is not serving. Nothing
     /// is sent to it until the next tick or a leader change.
     has_rejected: bool,
     /// When `leader` changed. Set while earlier leaders may still respond to forwarded requests.
     replaced_ms: Option<u64>,
     /// The latest epoch whose leader has sent a stop notice.
-    over: u64,
+    stopped_epoch: u64,
     /// Set only during shutdown.
     stop_notices: Option<StopNotices>,
     /// The requests for a confirmed position that are in flight, oldest first. A retry adds one and
@@ -59,26 +62,36 @@ pub struct Forwarding {
     /// Reads that need the next confirmed position.
     unconfirmed: Vec<RequestId>,
     digests: PeerDigests,
-    numbers: u64,
-    /// Until this member serves clients: since when it has known no leader, and whether it is
-    /// serving without one.
+    /// The last number used in the ID of a read index or of a request from a peer.
+    last_number: u64,
+    /// Since when this member has known no leader. Tracked only from startup until the core opens,
+    /// that is, starts serving clients normally.
     alone_since_ms: Option<u64>,
+    /// Whether this core serves serializable reads without a leader, before it has opened.
     serves_alone: bool,
-    /// Whether this member has restored its state and then waited for a leader in vain. Once true,
-    /// stays true.
+    /// Whether this member has restored its state and then waited for a leader in vain. It may then
+    /// authorize clients with the users from before its restart. Once true, stays true.
     has_waited_alone: bool,
     /// The peers that were found to have exited before this core opened.
     exited: BTreeSet<u64>,
     /// Counts of failed and of retried requests for a confirmed position.
     pub failed_read_indexes: u64,
     pub slow_read_indexes: u64,
-    /// Changes on every restart, so that responses to requests from an earlier run are ignored.
+    /// Changes on every restart, so that responses to requests from before the restart are ignored.
     session: u64,
 }
 
+#[derive(Clone, Copy)]
+struct KnownLeader {
+    member: u64,
+    epoch: u64,
+}
+
+/// A request to the leader for a confirmed position.
 struct ReadIndex {
     id: RequestId,
-    /// The reads that arrived since the previous request. A response also confirms all earlier ones.
+    /// The reads that arrived since the previous request. A response also confirms the reads of all
+    /// earlier requests.
     reads: Vec<RequestId>,
 }
 
@@ -88,11 +101,11 @@ impl Forwarding {
     }
 
     fn leader(&self) -> Option<u64> {
-        self.leader.map(|(member, _)| member)
+        self.leader.map(|leader| leader.member)
     }
 
     fn accepting_leader(&self) -> Option<u64> {
-        self.leader().filter(|_| !self.has_rejected)
+        if self.has_rejected { None } else { self.leader() }
     }
 
     /// Starts a request that is waiting for a leader, if possible. Returns the request if it can be
@@ -100,7 +113,8 @@ impl Forwarding {
     pub fn start(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) -> Option<Request> {
         let is_open = core.is_open();
         let serves_here = is_open || self.serves_alone;
-        let (follows, is_restored) = (core.follows(), core.is_restored());
+        let follows = core.follows();
+        let is_restored = core.is_restored();
         let waiting = core.replies.as_follower.get_mut(&id)?;
         let is_status = matches!(waiting.request, Request::Status);
         if waiting.stage != RequestStage::Waits || !follows {
@@ -119,7 +133,7 @@ impl Forwarding {
         );
         match (responder, self.accepting_leader()) {
             (Responder::This | Responder::ThisSlowly, _)
-                if serves_here || is_status && is_restored =>
+                if serves_here || (is_status && is_restored) =>
             {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
@@ -155,16 +169,18 @@ impl Forwarding {
             return;
         }
         let Some(leader) = self.accepting_leader() else { return };
-        // Some may have timed out.
+        // Some reads may have timed out.
         self.unconfirmed.retain(|id| core.replies.as_follower.contains_key(id));
         if self.unconfirmed.is_empty() && !is_retry {
             return;
         }
         probe_if("a read index is retried", is_retry);
-        self.slow_read_indexes += u64::from(is_retry);
+        if is_retry {
+            self.slow_read_indexes += 1;
+        }
         self.retry_at_ms = core.now_ms() + core.timeouts.read_retry_ms;
-        self.numbers += 1;
-        let id = RequestId::of_member(READ_INDEX | self.numbers);
+        self.last_number += 1;
+        let id = RequestId::of_member(READ_INDEX | self.last_number);
         let reads = std::mem::take(&mut self.unconfirmed);
         self.read_indexes.push_back(ReadIndex { id, reads });
         let requester = RemoteOrigin { session: self.session, core: core.id, id };
@@ -175,7 +191,8 @@ impl Forwarding {
         &mut self,
         core: &Core,
         id: RequestId,
-        (member, within_ms): (u64, u64),
+        member: u64,
+        within_ms: u64,
         request: Request,
         fx: &mut Effects,
     ) {
@@ -185,12 +202,14 @@ impl Forwarding {
     }
 
     /// Handles another member's response. If the old leader rejected the request, returns it so
-    /// that this member executes it or forwards it to the new leader.
+    /// that this member executes it or forwards it to the new leader. The revision of the reply and
+    /// `others`, the count of control records, form the position at which the sender responded.
     pub fn receive_reply(
         &mut self,
         core: &mut Core,
         requester: RemoteOrigin,
-        (reply, others): (Result<Reply, Error>, u64),
+        reply: Result<Reply, Error>,
+        others: u64,
         fx: &mut Effects,
     ) -> Option<RequestId> {
         if requester.session != self.session {
@@ -198,32 +217,21 @@ impl Forwarding {
             probe("a response arrives after a restart");
             return None;
         }
-        let (id, position) =
-            (requester.id, |reply: &Reply| Position { revision: reply.revision, others });
+        let id = requester.id;
+        let position = |reply: &Reply| Position { revision: reply.revision, others };
         if is_stop_notice(id) {
-            self.stop_notices.iter_mut().for_each(|notices| notices.on_reply(id, &reply));
+            if let Some(notices) = &mut self.stop_notices {
+                notices.on_reply(id, &reply);
+            }
             return None;
         }
         if id.number & READ_INDEX != 0 {
-            let at = self.read_indexes.iter().position(|sent| sent.id == id)?;
-            match reply {
-                Ok(reply) => {
-                    for read in self.read_indexes.drain(..=at).flat_map(|sent| sent.reads) {
-                        core.waiting.push(position(&reply), WaitAction::Read(read));
-                    }
-                }
-                // `request_read_index` retries on the next tick, or as soon as the leader changes.
-                Err(_) => {
-                    self.failed_read_indexes += 1;
-                    self.has_rejected = true;
-                    self.unconfirmed.extend(self.read_indexes.remove(at)?.reads);
-                }
-            }
-            self.drop_unneeded_read_indexes(core);
-            core.want_turn();
+            let confirmed = reply.ok().map(|reply| position(&reply));
+            self.receive_read_index(core, id, confirmed);
             return None;
         }
-        let (reply, reached) = (self.digests.receive(id, reply, fx)?, core.position());
+        let reply = self.digests.receive(id, reply, fx)?;
+        let reached = core.position();
         let is_open = core.is_open();
         let waiting = core.replies.as_follower.get_mut(&id)?;
         let RequestStage::Sent(to) = waiting.stage else { return None };
@@ -239,7 +247,8 @@ impl Forwarding {
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
             }
-            // As in etcd, the header then has this member's own revision.
+            // This reply does not wait for entries. As in etcd, its header has this member's own
+            // revision.
             Ok(Reply { body, .. }) if overtakes_entries(&waiting.request, &body, is_open) => {
                 let reply = Reply { revision: reached.revision, body };
                 core.replies.reply_as_follower(id, Ok(reply), fx);
@@ -255,27 +264,52 @@ impl Forwarding {
         None
     }
 
+    /// Handles the response to the read index `id`. `confirmed` is `None` if it was rejected.
+    fn receive_read_index(&mut self, core: &mut Core, id: RequestId, confirmed: Option<Position>) {
+        let Some(index) = self.read_indexes.iter().position(|sent| sent.id == id) else { return };
+        if let Some(confirmed) = confirmed {
+            for read in self.read_indexes.drain(..=index).flat_map(|sent| sent.reads) {
+                core.waiting.push(confirmed, WaitAction::Read(read));
+            }
+        } else {
+            // `request_read_index` retries on the next tick, or as soon as the leader changes.
+            self.failed_read_indexes += 1;
+            self.has_rejected = true;
+            let rejected = self.read_indexes.remove(index).expect("the index was just found");
+            self.unconfirmed.extend(rejected.reads);
+        }
+        self.drop_unneeded_read_indexes(core);
+        core.want_turn();
+    }
+
     /// Records that `member` leads in `epoch`. Returns true if that is new, in which case the
     /// caller must start all requests waiting for a leader.
     pub fn follow(&mut self, core: &Core, member: u64, epoch: u64) -> bool {
-        let is_old = self.leader.is_some_and(|(_, latest)| latest >= epoch);
-        if is_old || epoch <= self.over || core.is_leading() {
+        let is_old = self.leader.is_some_and(|known| known.epoch >= epoch);
+        if is_old || epoch <= self.stopped_epoch || core.is_leading() {
             return false;
         }
-        self.set_leader(core, Some((member, epoch)));
+        self.set_leader(core, Some(KnownLeader { member, epoch }));
         true
     }
 
-    fn set_leader(&mut self, core: &Core, leader: Option<(u64, u64)>) {
-        (self.leader, self.replaced_ms) = (leader, Some(core.now_ms()));
+    fn set_leader(&mut self, core: &Core, leader: Option<KnownLeader>) {
+        self.leader = leader;
+        self.replaced_ms = Some(core.now_ms());
         self.has_rejected = false;
-        self.failed_read_indexes += u64::from(!self.read_indexes.is_empty());
+        if !self.read_indexes.is_empty() {
+            self.failed_read_indexes += 1;
+        }
         self.unconfirmed.extend(self.read_indexes.drain(..).flat_map(|sent| sent.reads));
     }
 
     fn drop_unneeded_read_indexes(&mut self, core: &Core) {
         let waits = |id: &RequestId| core.replies.as_follower.contains_key(id);
-        while self.read_indexes.pop_front_if(|sent| !sent.reads.iter().any(waits)).is_some() {}
+        while let Some(oldest) = self.read_indexes.front()
+            && !oldest.reads.iter().any(waits)
+        {
+            self.read_indexes.pop_front();
+        }
     }
 
     /// Handles the possible loss of messages to and from `member`. Requests sent to it fail instead
@@ -298,7 +332,9 @@ impl Forwarding {
             self.exited.insert(member);
         }
         self.disconnected(core, member, fx);
-        self.stop_notices.iter_mut().for_each(|notices| notices.member_gone(member));
+        if let Some(notices) = &mut self.stop_notices {
+            notices.member_gone(member);
+        }
     }
 
     /// At shutdown, sends stop notices as soon as this member is no longer the leader.
@@ -326,10 +362,10 @@ impl Forwarding {
         requester: RemoteOrigin,
         fx: &mut Effects,
     ) {
-        if let Some((leader, epoch)) = self.leader
-            && leader == from
+        if let Some(leader) = self.leader
+            && leader.member == from
         {
-            self.over = epoch;
+            self.stopped_epoch = leader.epoch;
             self.set_leader(core, None);
         }
         let reply = Ok(StopNotices::reply(core));
@@ -344,8 +380,9 @@ impl Forwarding {
         // every acknowledged write.
         let replies = core.waiting.take_over();
         // Requests already sent to an earlier leader still get their response from it.
-        let is_here = |_: &_, it: &mut FollowerRequest| !matches!(it.stage, RequestStage::Sent(_));
-        let waiting: Vec<_> = core.replies.as_follower.extract_if(.., is_here).collect();
+        let is_unsent =
+            |_: &_, waiting: &mut FollowerRequest| !matches!(waiting.stage, RequestStage::Sent(_));
+        let waiting: Vec<_> = core.replies.as_follower.extract_if(.., is_unsent).collect();
         let mut replied = BTreeSet::new();
         for (id, reply) in replies {
             probe("a new leader holds a reply of its predecessor");
@@ -361,7 +398,8 @@ impl Forwarding {
     /// Returns true on that transition; the caller must then start all waiting requests.
     pub fn start_serving_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
         if core.is_open() || core.order.leader().id().is_some() {
-            (self.alone_since_ms, self.serves_alone) = (None, false);
+            self.alone_since_ms = None;
+            self.serves_alone = false;
             return false;
         }
         let since_ms = *self.alone_since_ms.get_or_insert(core.now_ms());
@@ -387,7 +425,8 @@ impl Forwarding {
     /// Times out requests. Returns true if the leader has rejected requests, which the caller must
     /// restart. Progress on a large revision restarts the timeouts.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        let (now_ms, last_part_ms) = (core.now_ms(), core.order.last_part_ms());
+        let now_ms = core.now_ms();
+        let last_part_ms = core.order.last_part_ms();
         let wait_ms = core.timeouts.request_ms;
         if core.order.is_stalled(now_ms) {
             let is_late = |id: &RequestId| {
@@ -400,18 +439,26 @@ impl Forwarding {
             }
         }
         self.digests.tick(now_ms, fx);
-        // Request IDs ascend in arrival order.
-        let waiting = core.replies.as_follower.iter();
-        let old = waiting.take_while(|(_, it)| now_ms >= it.since_ms.max(last_part_ms) + wait_ms);
-        let is_late = |(id, waiting): &(&RequestId, &FollowerRequest)| match waiting.stage {
-            RequestStage::Runs => false,
-            _ => !is_forwarded(**id) || now_ms >= waiting.since_ms + DIGEST_TIMEOUT_MS,
-        };
-        for id in old.filter(is_late).map(|(id, _)| *id).collect::<Vec<_>>() {
+        let mut timed_out = Vec::new();
+        for (&id, waiting) in &core.replies.as_follower {
+            if now_ms < waiting.since_ms.max(last_part_ms) + wait_ms {
+                // Request IDs ascend in arrival order, so all further requests are younger.
+                break;
+            }
+            // The only requests that a follower accepts from its peers are for digests.
+            let has_more_time = is_forwarded(id) && now_ms < waiting.since_ms + DIGEST_TIMEOUT_MS;
+            if waiting.stage != RequestStage::Runs && !has_more_time {
+                timed_out.push(id);
+            }
+        }
+        for id in timed_out {
             core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
         }
-        let grace_ms = core.timeouts.old_leader_ms;
-        if self.replaced_ms.take_if(|at_ms| now_ms >= *at_ms + grace_ms).is_some() {
+        if let Some(replaced_ms) = self.replaced_ms
+            && now_ms >= replaced_ms + core.timeouts.old_leader_ms
+        {
+            // Stop waiting for the responses of earlier leaders.
+            self.replaced_ms = None;
             let leader = self.leader();
             core.replies.fail_sent(|to| leader != Some(to), fx);
         }
@@ -442,11 +489,12 @@ impl Forwarding {
                 matches!(request, Request::HashKv { .. } | Request::HashContent { .. })
             }
         };
-        self.numbers += 1;
+        self.last_number += 1;
         let is_short = core.order.usage().is_short_of_memory();
-        let accepted = match accepts {
-            true => core.replies.expect_forwarded(from, requester, self.numbers, request, is_short),
-            false => None,
+        let accepted = if accepts {
+            core.replies.expect_forwarded(from, requester, self.last_number, request, is_short)
+        } else {
+            None
         };
         if accepted.is_none() {
             let reply = Err(if accepts { Error::TooManyRequests } else { Error::NoLeader });
@@ -461,7 +509,8 @@ fn overtakes_entries(request: &Request, body: &ReplyBody, is_open: bool) -> bool
     match (request, body) {
         // A member that lags, or whose disk is full, must remain available to its administrators.
         (Request::ConfirmPermit, _) => true,
-        // A renewal must not wait behind the entries on a slow link, or its lease would expire.
+        // A renewal must not wait behind the entries on a slow link, or its lease would expire. A
+        // TTL of 0 means that a renewal failed, and such a reply does wait.
         (_, ReplyBody::Ttls(all)) => is_open && !all.contains(&0),
         _ => false,
     }

@@ -21,7 +21,7 @@ pub fn is_stop_notice(id: RequestId) -> bool {
 }
 
 pub struct StopNotices {
-    open: BTreeMap<RequestId, StopNotice>,
+    unacknowledged: BTreeMap<RequestId, StopNotice>,
     deadline_ms: u64,
 }
 
@@ -34,15 +34,15 @@ struct StopNotice {
 
 impl StopNotices {
     pub fn send(core: &Core, session: u64, fx: &mut Effects) -> StopNotices {
-        let mut open = BTreeMap::new();
+        let mut unacknowledged = BTreeMap::new();
         for (count, to) in (0..).zip(core.members.others()) {
             let permit = core.control.auth.permit();
             let id = RequestId::new(STOP_NOTICE | count, permit);
-            open.insert(id, StopNotice { to, missing: None });
+            unacknowledged.insert(id, StopNotice { to, missing: None });
             let requester = RemoteOrigin { session, core: core.id, id };
             fx.peers.push((to, PeerMessage::Forward { requester, request: Request::ReadIndex }));
         }
-        StopNotices { open, deadline_ms: core.now_ms() + core.timeouts.stop_notice_ms }
+        StopNotices { unacknowledged, deadline_ms: core.now_ms() + core.timeouts.stop_notice_ms }
     }
 
     /// A core's acknowledgement of a stop notice. Its revision field carries the member's core
@@ -52,22 +52,23 @@ impl StopNotices {
     }
 
     pub fn on_reply(&mut self, id: RequestId, reply: &Result<Reply, Error>) {
-        let (Some(notice), Ok(reply)) = (self.open.get_mut(&id), reply) else { return };
+        let Some(notice) = self.unacknowledged.get_mut(&id) else { return };
+        let Ok(reply) = reply else { return };
         let Revision(cores) = reply.revision;
         let missing = notice.missing.get_or_insert(cores);
         *missing -= 1;
         if *missing <= 0 {
-            self.open.remove(&id);
+            self.unacknowledged.remove(&id);
         }
     }
 
     pub fn member_gone(&mut self, member: u64) {
-        self.open.retain(|_, notice| notice.to != member);
+        self.unacknowledged.retain(|_, notice| notice.to != member);
     }
 
     /// Whether all peers have acknowledged, or the timeout has passed.
     pub fn have_replies(&self, now_ms: u64) -> bool {
-        self.open.is_empty() || now_ms >= self.deadline_ms
+        self.unacknowledged.is_empty() || now_ms >= self.deadline_ms
     }
 }
 
@@ -79,8 +80,8 @@ mod tests {
     fn a_member_may_exit_once_every_core_of_every_peer_has_acknowledged() {
         let id = |count| RequestId::of_member(STOP_NOTICE | count);
         let notice = |to| StopNotice { to, missing: None };
-        let open = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
-        let mut notices = StopNotices { open, deadline_ms: 1100 };
+        let unacknowledged = [(id(0), notice(2)), (id(1), notice(3)), (id(2), notice(4))].into();
+        let mut notices = StopNotices { unacknowledged, deadline_ms: 1100 };
         let of_cores = |cores| Ok(Reply { revision: Revision(cores), body: ReplyBody::Done });
         notices.on_reply(id(0), &of_cores(3));
         notices.on_reply(id(1), &of_cores(1));

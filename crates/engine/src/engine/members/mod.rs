@@ -1,4 +1,5 @@
-//! Cluster membership and membership changes (R14).
+//! Cluster membership and membership changes (R14). A *configuration* is one version of the
+//! membership.
 //!
 //! ```text
 //! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed
@@ -8,8 +9,8 @@
 //!
 //! A new member is *joining*: it becomes a voter only once it has caught up and the membership
 //! records its directory ID. The leader checks this every turn and then logs another configuration.
-//! Until then, the quorum must not depend on the new member: it may need a new checkpoint, which
-//! cannot be created without a quorum.
+//! Until then, the quorum must not depend on the new member: it may first have to copy a
+//! checkpoint, and writes would wait for that.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
 //! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
@@ -48,6 +49,10 @@ const LEARNERS_MAX: usize = 1;
 const ROSTER_INTERVAL_MS: u64 = 500;
 
 /// The coordinator's queue of membership changes.
+///
+/// Invariants:
+/// - A configuration is logged only when no change is in progress.
+/// - Its voters differ from the current ones by at most one member, so that quorums overlap.
 #[derive(Default)]
 pub struct MemberChanges {
     /// The directory IDs of this member and its connected peers.
@@ -58,12 +63,17 @@ pub struct MemberChanges {
     /// The version of that configuration.
     pending_version: u64,
     waiting: VecDeque<(Origin, MemberChange)>,
-    /// Clients waiting for their change to take effect, each with the member that it promotes, if
-    /// any.
-    requesters: Vec<(Origin, Option<u64>)>,
+    /// Clients waiting for their change to take effect.
+    requesters: Vec<Requester>,
     /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
     roster_due_ms: u64,
+}
+
+struct Requester {
+    origin: Origin,
+    /// The member that the change promotes. The response waits until that member can vote.
+    promoted: Option<u64>,
 }
 
 impl MemberChanges {
@@ -105,28 +115,26 @@ impl MemberChanges {
                 core.respond(origin, Err(Error::Timeout), fx);
                 continue;
             }
+            let changed = match changed(core, &change) {
+                Ok(changed) => changed,
+                Err(error) => {
+                    core.respond(origin, Err(Error::Member(error)), fx);
+                    continue;
+                }
+            };
             let lane = &core.lanes[0];
             let is_new = |member| core.members.voters.excludes(member);
             let may_reply = |member| !is_new(member) && !lane.is_silent(member);
-            match changed(core, &change) {
-                // It changes no voter, and may be the correction of a wrong roster.
-                Ok(same) if matches!(change, MemberChange::Apply(_)) => {
-                    self.begin(core, origin, &change, same, fx);
-                }
-                Ok(changed)
-                    if has_live_quorum(core, &changed, |member| lane.has_responded(member)) =>
-                {
-                    self.begin(core, origin, &change, changed, fx);
-                }
+            // A new roster needs no check: it changes no voter, and may correct a wrong roster.
+            let is_roster = matches!(change, MemberChange::Apply(_));
+            if is_roster || has_live_quorum(core, &changed, |member| lane.has_responded(member)) {
+                self.begin(core, origin, &change, changed, fx);
+            } else if has_live_quorum(core, &changed, may_reply) {
                 // A new leader may not have heard from all live members yet, so retry later.
-                Ok(changed) if has_live_quorum(core, &changed, may_reply) => {
-                    probe("a membership change waits to hear from a member");
-                    return self.waiting.push_front((origin, change));
-                }
-                rejected => {
-                    let error = rejected.err().unwrap_or(MemberError::NotEnoughStarted);
-                    core.respond(origin, Err(Error::Member(error)), fx);
-                }
+                probe("a membership change waits to hear from a member");
+                return self.waiting.push_front((origin, change));
+            } else {
+                core.respond(origin, Err(Error::Member(MemberError::NotEnoughStarted)), fx);
             }
         }
     }
@@ -151,7 +159,7 @@ impl MemberChanges {
             MemberChange::Promote(id) => Some(*id),
             _ => None,
         };
-        self.requesters.push((origin, promoted));
+        self.requesters.push(Requester { origin, promoted });
         // The no-ops come later, so the roster is in effect before the next change starts.
         if let Some(roster) = roster::after(core, change) {
             core.log_control(Control::Roster(roster));
@@ -186,11 +194,13 @@ impl MemberChanges {
         }
     }
 
-    /// Gives a process without data the place to which it was invited, if that is still vacant.
+    /// Admits an applicant, a process without data, at the peer URLs to which it was invited (R18).
+    /// Does nothing if a member now responds there, or the membership has changed since.
     pub fn admit(&mut self, core: &mut Core, application: Application) {
         let Application { member: new, directory_id, version } = application;
         let current = Arc::clone(&core.members.configuration);
-        let is_vacant = || roster::vacancies(core).iter().any(|it| it.peer_urls == new.peer_ur_ls);
+        let is_vacant =
+            || roster::vacancies(core).iter().any(|place| place.peer_urls == new.peer_ur_ls);
         if !core.is_leading()
             || self.pending_lanes > 0
             || version != current.version
@@ -199,10 +209,10 @@ impl MemberChanges {
             return;
         }
         let id = new.id;
-        let old = current.members.iter().find(|it| it.peer_ur_ls == new.peer_ur_ls);
+        let old = current.members.iter().find(|member| member.peer_ur_ls == new.peer_ur_ls);
         let change = match old.map(|old| (old.id, current.directory_ids.get(&old.id))) {
             None => MemberChange::Add(new),
-            // It was admitted before, and the invitation has told it so.
+            // The applicant is already admitted, and has learned that from the invitation.
             Some((_, Some(recorded))) if *recorded == directory_id => return,
             Some((old, Some(_))) => {
                 probe("a member that has lost its data is replaced");
@@ -214,8 +224,8 @@ impl MemberChanges {
                 return self.log_directory_ids(core);
             }
         };
-        // The new member has no vote yet and the old one is lost, so this needs no more running
-        // voters than its own commit does.
+        // No check for a live quorum is needed: the new member has no vote yet and the old one is
+        // lost, so the voters that commit this change are also a quorum afterward.
         if let Ok(mut changed) = changed(core, &change) {
             changed.directory_ids.insert(id, directory_id);
             self.log(core, changed);
@@ -223,6 +233,7 @@ impl MemberChanges {
     }
 
     fn log(&mut self, core: &mut Core, mut configuration: Configuration) {
+        assert_eq!(self.pending_lanes, 0, "a membership change began during another");
         let before = BTreeSet::from_iter(core.members.voters.voters.iter().copied());
         let after = BTreeSet::from_iter(Voters::from(&configuration).voters);
         assert!(before.symmetric_difference(&after).count() <= 1, "the quorums might not overlap");
@@ -236,11 +247,12 @@ impl MemberChanges {
     /// On the leader, logs directory IDs that the membership is missing, unless a change is in
     /// progress.
     pub fn log_directory_ids(&mut self, core: &mut Core) {
+        if !core.is_leading() || self.pending_lanes != 0 {
+            return;
+        }
         let mut configuration = (*core.members.configuration).clone();
-        if core.is_leading()
-            && self.pending_lanes == 0
-            && self.add_directory_ids(core, &mut configuration)
-        {
+        let has_added = self.add_directory_ids(core, &mut configuration);
+        if has_added {
             self.log(core, configuration);
         }
     }
@@ -249,7 +261,7 @@ impl MemberChanges {
     /// once that holds on all cores.
     pub fn caught_up(&mut self, core: &mut Core, from: CoreId, member: u64) {
         self.caught_up.insert((member, from));
-        let cores = self.caught_up.iter().filter(|(of, _)| *of == member).count();
+        let cores = self.caught_up.iter().filter(|(id, _)| *id == member).count();
         if self.pending_lanes > 0 || cores < usize::from(core.core_count) {
             return;
         }
@@ -257,12 +269,13 @@ impl MemberChanges {
         let mut changed = (*core.members.configuration).clone();
         self.add_directory_ids(core, &mut changed);
         // Without its directory ID in the membership, the others could reject it after a restart
-        // even though they need its vote (R14). The cores will report again.
+        // even though they need its vote (R14). It then stays joining until the cores report again.
+        // Incarnation 0 means that directory IDs are not in use.
         let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
-        if let Some(at) = changed.joining.iter().position(|joining| *joining == member)
+        if let Some(index) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed
         {
-            changed.joining.remove(at);
+            changed.joining.remove(index);
             self.log(core, changed);
         }
     }
@@ -272,6 +285,7 @@ impl MemberChanges {
     /// can vote.
     pub fn lane_configured(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
         // A core that already leads when it gets the epoch's first configuration reports that too.
+        // Such a report must not count for the pending change.
         if version != self.pending_version {
             return;
         }
@@ -280,12 +294,13 @@ impl MemberChanges {
             return;
         }
         let configuration = Arc::clone(&core.members.configuration);
-        let done = |requester: &mut (Origin, Option<u64>)| {
-            requester.1.is_none_or(|promoted| !configuration.joining.contains(&promoted))
+        let done = |requester: &mut Requester| {
+            requester.promoted.is_none_or(|promoted| !configuration.joining.contains(&promoted))
         };
-        for (origin, _) in self.requesters.extract_if(.., done) {
+        for Requester { origin, .. } in self.requesters.extract_if(.., done) {
             let members = core.control.known_members(&configuration).members;
-            let (revision, body) = (core.revision(), ReplyBody::Members(members));
+            let revision = core.revision();
+            let body = ReplyBody::Members(members);
             core.respond(origin, Ok(Reply { revision, body }), fx);
         }
         self.proceed(core, fx);
@@ -294,10 +309,10 @@ impl MemberChanges {
     /// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
     /// recorded ID never changes. A single member needs none.
     pub fn add_directory_ids(&self, core: &Core, list: &mut Configuration) -> bool {
-        let Some(own) = self.directory_ids.get(&core.members.id).filter(|_| list.members.len() > 1)
-        else {
+        let Some(own) = self.directory_ids.get(&core.members.id) else { return false };
+        if list.members.len() <= 1 {
             return false;
-        };
+        }
         if list.incarnation == 0 {
             list.incarnation = *own;
         }
@@ -320,17 +335,10 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
     let has_url = |url: &String| members.iter().any(|member| member.peer_ur_ls.contains(url));
     match change {
         MemberChange::Add(member) => {
-            if find(member.id).is_some() {
-                return Err(MemberError::Exists);
+            check_addition(&members, member)?;
+            if !member.is_learner {
+                joining.push(member.id);
             }
-            if member.peer_ur_ls.iter().any(has_url) {
-                return Err(MemberError::UrlExists);
-            }
-            let learners = members.iter().filter(|member| member.is_learner).count();
-            if member.is_learner && learners >= LEARNERS_MAX {
-                return Err(MemberError::TooManyLearners);
-            }
-            joining.extend((!member.is_learner).then_some(member.id));
             members.push(member.clone());
             members.sort_by_key(|member| member.id);
         }
@@ -340,39 +348,43 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
             directory_ids.remove(id);
         }
         MemberChange::Promote(id) => {
-            let at = find(*id).ok_or(MemberError::NotFound)?;
-            if !members[at].is_learner {
+            let index = find(*id).ok_or(MemberError::NotFound)?;
+            if !members[index].is_learner {
                 return Err(MemberError::NotLearner);
             }
             if !core.has_caught_up(*id) {
                 return Err(MemberError::LearnerNotReady);
             }
-            members[at].is_learner = false;
+            members[index].is_learner = false;
             joining.push(*id);
         }
         MemberChange::Update(pb::Member { id, peer_ur_ls: peer_urls, .. }) => {
-            let at = find(*id).ok_or(MemberError::NotFound)?;
-            let is_new = |url: &&String| !members[at].peer_ur_ls.contains(url);
+            let index = find(*id).ok_or(MemberError::NotFound)?;
+            let is_new = |url: &&String| !members[index].peer_ur_ls.contains(url);
             if peer_urls.iter().filter(is_new).any(has_url) {
                 return Err(MemberError::UrlExists);
             }
-            members[at].peer_ur_ls.clone_from(peer_urls);
+            members[index].peer_ur_ls.clone_from(peer_urls);
         }
         MemberChange::Replace { old, new } => {
-            let at = find(*old).ok_or(MemberError::NotFound)?;
+            let index = find(*old).ok_or(MemberError::NotFound)?;
             if find(new.id).is_some() {
                 return Err(MemberError::Exists);
             }
-            if members.iter().any(|it| it.id != *old && roster::shares_url(it, new)) {
+            if members.iter().any(|member| member.id != *old && roster::shares_url(member, new)) {
                 return Err(MemberError::UrlExists);
             }
-            let has_taken_part = directory_ids.remove(old).is_some() || core.members.is_voter(*old);
-            if has_taken_part || members[at].peer_ur_ls != new.peer_ur_ls {
-                let is_learner = members[at].is_learner;
-                members[at] = pb::Member { is_learner, ..new.clone() };
+            let had_directory = directory_ids.remove(old).is_some();
+            let has_taken_part = had_directory || core.members.is_voter(*old);
+            // A member that has never taken part keeps its ID, unless its URLs change.
+            if has_taken_part || members[index].peer_ur_ls != new.peer_ur_ls {
+                let is_learner = members[index].is_learner;
+                members[index] = pb::Member { is_learner, ..new.clone() };
                 members.sort_by_key(|member| member.id);
                 joining.retain(|member| member != old);
-                joining.extend((!is_learner).then_some(new.id));
+                if !is_learner {
+                    joining.push(new.id);
+                }
             }
         }
         MemberChange::Apply(roster) if roster::splits_a_member(roster, &members) => {
@@ -383,19 +395,34 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
     Ok(Configuration { version, members, joining, directory_ids, incarnation })
 }
 
+fn check_addition(members: &[pb::Member], new: &pb::Member) -> Result<(), MemberError> {
+    if members.iter().any(|member| member.id == new.id) {
+        return Err(MemberError::Exists);
+    }
+    if members.iter().any(|member| roster::shares_url(member, new)) {
+        return Err(MemberError::UrlExists);
+    }
+    let learners = members.iter().filter(|member| member.is_learner).count();
+    if new.is_learner && learners >= LEARNERS_MAX {
+        return Err(MemberError::TooManyLearners);
+    }
+    Ok(())
+}
+
 /// Whether this member and those for which `runs` is true form a quorum after the change, both with
 /// and without joining members.
 fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
     let is_started = |id: &&u64| **id == core.members.id || runs(**id);
     let have_quorum = |voters: &[u64]| voters.iter().filter(is_started).count() > voters.len() / 2;
-    let voters = |of: &Configuration| -> Vec<u64> {
-        of.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
+    let voters = |list: &Configuration| -> Vec<u64> {
+        list.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
     };
-    let (before, after) = (voters(&core.members.configuration), voters(changed));
+    let before = voters(&core.members.configuration);
+    let after = voters(changed);
     // A single-member cluster may always grow, because the second member can only start after the
     // change.
-    let begins = before.len() == 1 && after.len() == 2;
-    have_quorum(&Voters::from(changed).voters) && (begins || have_quorum(&after))
+    let adds_second_voter = before.len() == 1 && after.len() == 2;
+    have_quorum(&Voters::from(changed).voters) && (adds_second_voter || have_quorum(&after))
 }
 
 /// Reports to the coordinator which joining members have caught up on this core's lanes.
@@ -404,7 +431,8 @@ pub fn report_caught_up(core: &mut Core, fx: &mut Effects) {
         return;
     }
     for member in core.members.configuration.joining.clone() {
-        // Nearly all entries of a short log can be none, and an admitted member may never start.
+        // With a short log, even a member without any entry counts as caught up. It may never
+        // start, so also require an acknowledged entry in every lane.
         let has_started = core.lanes.iter().all(|state| state.group.matched(member) > 0);
         if has_started && core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
             core.send(CoreId(0), Message::CaughtUp { core: core.id, member }, fx);
@@ -419,7 +447,8 @@ pub fn note_changes(core: &Core, configuration: &Configuration, fx: &mut Effects
     }
     let before = core.control.known_members(&core.members.configuration);
     let after = core.control.known_members(configuration);
-    let find = |list: &Configuration, id| list.members.iter().find(|it| it.id == id).cloned();
+    let find =
+        |list: &Configuration, id| list.members.iter().find(|member| member.id == id).cloned();
     for member in &after.members {
         let urls = || member.peer_ur_ls.clone();
         let has_joined = |list: &Configuration| !list.joining.contains(&member.id);
@@ -471,26 +500,28 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
 /// this member at a new address, or reply that this member was removed.
 pub fn share_with_silent_peers(core: &Core, fx: &mut Effects) {
     if core.is_coordinator() {
-        let (group, configuration) = (&core.lanes[0].group, &core.members.configuration);
-        let is_silent = |peer: &u64| group.misses_leader() || group.misses_follower(*peer);
-        let known = |to| (to, PeerMessage::Members(Arc::clone(configuration)));
-        fx.peers.extend(core.members.others().filter(is_silent).map(known));
+        let group = &core.lanes[0].group;
+        let configuration = &core.members.configuration;
+        for peer in core.members.others() {
+            if group.misses_leader() || group.misses_follower(peer) {
+                fx.peers.push((peer, PeerMessage::Members(Arc::clone(configuration))));
+            }
+        }
     }
 }
 
 /// Handles a peer's configuration. A removed member exits only when a peer says so, because its own
 /// log does not show whether the others still need its vote.
 pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Effects) {
-    let births = (theirs.incarnation, core.members.configuration.incarnation);
-    if births.0 != births.1 && births.0 != 0 && births.1 != 0 {
-        // The configuration belongs to another cluster.
+    let own = &core.members.configuration;
+    if theirs.incarnation != own.incarnation && theirs.incarnation != 0 && own.incarnation != 0 {
+        // The configuration belongs to another cluster. Incarnation 0 means not assigned yet.
         return;
     }
     // `replaces` alone is not enough: it ranks a new member's configuration, which has no directory
     // IDs yet, below even an older one from a peer that has not heard of the member.
-    let own = &core.members.configuration;
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
-    if is_new && theirs.members.iter().all(|it| it.id != core.members.id) {
+    if is_new && theirs.members.iter().all(|member| member.id != core.members.id) {
         fx.rare.push(Effect::Removed);
     }
     // A leader must not adopt a peer's configuration. It would apply the new quorum to

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Peer URLs identify an entry. The control state holds a roster only until the membership has
-//! reached it; at all other times, the roster is the membership. This file changes nothing.
+//! reached it; at all other times, the roster is the membership. This file only computes the steps,
+//! and the parent module logs them.
 
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::coredpb::roster_entry::State;
@@ -24,13 +25,13 @@ pub enum Step {
     Finish,
 }
 
-/// All members, and then the entries of the roster that have none.
+/// All members, and then the entries of the roster that have no member yet, with member ID 0.
 pub fn entries(core: &Core) -> Vec<RosterEntry> {
     let roster = &core.control.roster;
     let known = core.control.known_members(&core.members.configuration);
     let mut entries = Vec::new();
     for member in &known.members {
-        let wanted = roster.iter().find(|it| it.peer_ur_ls == member.peer_ur_ls);
+        let wanted = roster.iter().find(|entry| entry.peer_ur_ls == member.peer_ur_ls);
         let state = if wanted.is_none() && !roster.is_empty() {
             State::Leaving
         } else if member.is_learner {
@@ -49,7 +50,7 @@ pub fn entries(core: &Core) -> Vec<RosterEntry> {
         entries.push(RosterEntry { name, peer_urls, member_id: member.id, state: state.into() });
     }
     for wanted in roster {
-        if known.members.iter().all(|it| it.peer_ur_ls != wanted.peer_ur_ls) {
+        if known.members.iter().all(|member| member.peer_ur_ls != wanted.peer_ur_ls) {
             entries.push(RosterEntry {
                 name: wanted.name.clone(),
                 peer_urls: wanted.peer_ur_ls.clone(),
@@ -61,49 +62,58 @@ pub fn entries(core: &Core) -> Vec<RosterEntry> {
     entries
 }
 
-/// On the leader, the places from which no member responds. That includes members that are leaving,
-/// because the cluster still needs them if the roster is wrong.
+/// On the leader, an invitation for each entry whose member is absent or does not respond. That
+/// includes members that are leaving, because the cluster still needs them if the roster is wrong.
 pub fn vacancies(core: &Core) -> Vec<Invitation> {
     let version = core.members.configuration.version;
-    let vacant = entries(core).into_iter().filter(|it| !responds(core, it.member_id));
-    vacant.map(|it| Invitation { name: it.name, peer_urls: it.peer_urls, version }).collect()
+    let vacant = entries(core).into_iter().filter(|entry| !responds(core, entry.member_id));
+    vacant
+        .map(|entry| Invitation { name: entry.name, peer_urls: entry.peer_urls, version })
+        .collect()
 }
 
-/// On the leader. Nothing is removed until the roster's members could do without all others, so a
-/// wrong roster costs neither the quorum nor the fault tolerance.
+/// The leader's next step toward the roster. Nothing is removed until the roster's members could do
+/// without all others, so a wrong roster costs neither the quorum nor the fault tolerance.
 pub fn next_step(core: &Core) -> Option<Step> {
     if core.control.roster.is_empty() {
         return None;
     }
     let (leaving, staying): (Vec<_>, Vec<_>) =
-        entries(core).into_iter().partition(|it| it.state() == State::Leaving);
-    let has_joined = |it: &RosterEntry| matches!(it.state(), State::Voter | State::Learner);
+        entries(core).into_iter().partition(|entry| entry.state() == State::Leaving);
+    let has_joined = |entry: &RosterEntry| matches!(entry.state(), State::Voter | State::Learner);
     if !staying.iter().all(has_joined) {
         return None;
     }
     if leaving.is_empty() {
-        // Only the roster has the name of a replacement that has not started.
+        // Only the roster has the name of a replacement that has not started, so keep the roster
+        // until that member has published its name.
         let known = core.control.known_members(&core.members.configuration).members;
         let has_names = known.iter().zip(&staying).all(|(member, entry)| member.name == entry.name);
-        return has_names.then_some(Step::Finish);
+        return if has_names { Some(Step::Finish) } else { None };
     }
     let own = core.members.id;
-    let voters: Vec<u64> =
-        staying.iter().filter(|it| it.state() == State::Voter).map(|it| it.member_id).collect();
-    let is_current = |id: u64| id == own || responds(core, id) && core.has_caught_up(id);
+    let voters: Vec<u64> = staying
+        .iter()
+        .filter(|entry| entry.state() == State::Voter)
+        .map(|entry| entry.member_id)
+        .collect();
+    let is_current = |id: u64| id == own || (responds(core, id) && core.has_caught_up(id));
     if voters.is_empty() || !voters.into_iter().all(is_current) {
         return None;
     }
-    // While a silent voter remains, the quorum may need the ones that respond.
+    // Remove silent members first: while they count as voters, the quorum may need all those that
+    // respond. The leader goes last.
     let order = |id: &u64| (responds(core, *id), *id == own);
-    leaving.iter().map(|it| it.member_id).min_by_key(order).map(Step::Remove)
+    leaving.iter().map(|entry| entry.member_id).min_by_key(order).map(Step::Remove)
 }
 
-/// The roster to log with a valid `change`, if any. etcd's commands edit a roster that has not been
-/// reached, because the leader would otherwise undo them.
+/// The roster to log with a valid `change`, if any. etcd's member add, remove and update also edit
+/// a roster that has not been reached, because the leader would otherwise undo them.
 pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
+    if !core.release().has_roster() {
+        return None;
+    }
     let (old, new) = match change {
-        _ if !core.release().has_roster() => return None,
         MemberChange::Apply(roster) => return Some(roster.clone()),
         MemberChange::Replace { old, new } => (Some(*old), Some(new)),
         _ if core.control.roster.is_empty() => return None,
@@ -113,9 +123,10 @@ pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
         MemberChange::Update(moved) => (Some(moved.id), Some(moved)),
     };
     let mut roster = Vec::new();
-    // The name of the entry for `new`. A member that is leaving gets none.
-    let mut new_name = old.is_none().then(String::new);
-    for entry in entries(core).into_iter().filter(|it| it.state() != State::Leaving) {
+    // The name of the entry for `new`. It stays `None` if `old` is leaving, and `new` then gets no
+    // entry.
+    let mut new_name = if old.is_none() { Some(String::new()) } else { None };
+    for entry in entries(core).into_iter().filter(|entry| entry.state() != State::Leaving) {
         let wanted =
             pb::Member { name: entry.name, peer_ur_ls: entry.peer_urls, ..Default::default() };
         if old == Some(entry.member_id) || new.is_some_and(|new| shares_url(new, &wanted)) {
@@ -124,16 +135,21 @@ pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
             roster.push(wanted);
         }
     }
-    if let Some((new, name)) = new.zip(new_name) {
+    if let Some(new) = new
+        && let Some(name) = new_name
+    {
         roster.push(pb::Member { name, peer_ur_ls: new.peer_ur_ls.clone(), ..Default::default() });
     }
     Some(roster)
 }
 
-/// Whether an entry has some of a member's URLs, but not the same. It could never be admitted.
+/// Whether an entry's URLs overlap with a member's without being equal. Such an entry could never
+/// be admitted.
 pub fn splits_a_member(roster: &[pb::Member], members: &[pb::Member]) -> bool {
     roster.iter().any(|entry| {
-        members.iter().any(|it| it.peer_ur_ls != entry.peer_ur_ls && shares_url(it, entry))
+        members
+            .iter()
+            .any(|member| member.peer_ur_ls != entry.peer_ur_ls && shares_url(member, entry))
     })
 }
 
@@ -141,8 +157,9 @@ pub fn shares_url(one: &pb::Member, other: &pb::Member) -> bool {
     one.peer_ur_ls.iter().any(|url| other.peer_ur_ls.contains(url))
 }
 
-/// raft-rs counts a member as active when it is added, so it must also have acknowledged an entry.
+/// Whether `member` is this leader or responds to it. raft-rs counts a member as active when it is
+/// added, so it must also have acknowledged an entry.
 fn responds(core: &Core, member: u64) -> bool {
     let lane = &core.lanes[0];
-    member == core.members.id || lane.has_responded(member) && lane.group.matched(member) > 0
+    member == core.members.id || (lane.has_responded(member) && lane.group.matched(member) > 0)
 }

@@ -24,7 +24,7 @@ pub enum Message {
         /// Whether the checkpoint's only purpose was to keep the logs small.
         is_early: bool,
     },
-    /// The reply to [`Message::Swap`].
+    /// The reply to [`Message::Swap`], with the replaced layers, which are freed in the background.
     Swapped { dropped: Vec<ReplacedLayers> },
     /// The sender's log and memory usage since its last report.
     Grown {
@@ -34,7 +34,7 @@ pub enum Message {
     },
     /// The receiver's client write limit in bytes per second, or `None` for no limit.
     Backpressure(Option<u64>),
-    /// The receiver's new `Core::deletions_max`.
+    /// How many latched range deletions the receiver may run at a time (`Core::deletions_max`).
     Deletions(usize),
     /// To the coordinator: this member is missing entries that another member has only in its
     /// checkpoint (R16).

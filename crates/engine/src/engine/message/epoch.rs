@@ -15,14 +15,14 @@ pub enum Message {
     /// This member has won lane 0 in `term`. The receiver campaigns for its lanes in the same term
     /// (R5).
     Take { term: u64 },
-    /// A lane led by this member has committed the first entry of its term.
+    /// A lane led by this member has committed its barrier, the first entry of `term`, at `index`.
     Opened { lane: LaneId, term: u64, index: u64 },
     /// To a follower's coordinator: one of the sender's lanes has committed these entries.
     Committed { lane: LaneId, chunk: Vec<CommittedEntry> },
     /// A frontier has advanced the commit index of the receiver's lane, or the index that all
     /// members have replicated. The term of `commit` is the leader's.
     Commit { lane: LaneId, commit: Cut, replicated: u64 },
-    /// The receiver applies these records, which are all that concern it up to `upto` (R8).
+    /// The receiver applies these records. No other record up to position `upto` concerns it (R8).
     Apply { records: Vec<Records>, upto: Position },
     /// The receiver runs a turn when W reaches the control record at `at`.
     Wake { at: Position },
@@ -35,7 +35,7 @@ pub enum Message {
     LeaderGone,
 }
 
-/// Consecutive records of one entry.
+/// Consecutive records of one entry: `entry[bytes]`.
 pub struct Records {
     pub entry: Bytes,
     pub bytes: Range<usize>,

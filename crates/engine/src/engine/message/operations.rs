@@ -67,7 +67,7 @@ pub enum ClaimResult {
     /// For [`Want::KeysOf`]: each lease's keys. Covers only the first leases if there are many
     /// keys.
     Keys(Vec<Vec<Bytes>>),
-    /// The read hit a corrupt checkpoint block.
+    /// The read needs a value that is corrupt.
     Corrupt,
     /// Another shard owns some of the keys. The operation must release its latches and restart.
     WrongOwner,

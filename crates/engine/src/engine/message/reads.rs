@@ -1,5 +1,6 @@
 //! Messages between cores for reads that span shards (see `engine::reads`). Valid in every epoch.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -29,6 +30,7 @@ pub enum Message {
         op: u64,
         query: ShardsQuery,
     },
+    /// The reply to [`Message::QueryAll`].
     All {
         /// The operation's ID on the receiver.
         op: u64,
@@ -41,6 +43,7 @@ pub enum Message {
 pub struct PartRead {
     /// The operation's ID on the sender.
     pub op: u64,
+    /// The index among the operation's parts, which the reply repeats.
     pub part: usize,
     pub lane: LaneId,
     pub range: KeyRange,
@@ -54,7 +57,8 @@ pub enum ShardRead {
         /// The client's request, shared by all parts.
         request: Arc<pb::RangeRequest>,
         at: Revision,
-        /// See [`Coverage::Part`](crate::shard::Coverage::Part).
+        /// How many rows are needed at most; 0 for only the count. See
+        /// [`Coverage::Part`](crate::shard::Coverage::Part).
         rows_max: usize,
         /// Limits for this part of the response.
         limits: ReadLimits,
@@ -63,10 +67,11 @@ pub enum ShardRead {
         from: VersionId,
         /// The last revision, inclusive.
         through: Revision,
+        /// Whether events include the key's previous version (`prev_kv`).
         previous: bool,
         /// Soft limit on the size of the reply.
         max_bytes: usize,
-        /// Keeps the history from this revision on, even if it is compacted.
+        /// Keeps the history from the pinned revision on readable, even if it is compacted.
         pin: Option<Pin>,
     },
     /// Registers a watcher, so that the shard sends it all future events. The reply contains the
@@ -74,8 +79,9 @@ pub enum ShardRead {
     Register {
         watcher: WatcherId,
         from: Revision,
+        /// Whether events include the key's previous version (`prev_kv`).
         previous: bool,
-        /// As for [`ShardRead::History`].
+        /// Keeps the history from the pinned revision on readable, even if it is compacted.
         pin: Option<Pin>,
     },
 }
@@ -83,12 +89,13 @@ pub enum ShardRead {
 /// The reply to a [`ShardRead`].
 #[derive(Debug)]
 pub enum ShardReadReply {
-    /// For [`ShardRead::Range`]. The second field tells for how long the count stays valid.
+    /// For [`ShardRead::Range`]. The second field tracks the shard's latest creation or deletion of
+    /// a key. The count holds at later revisions until that passes the revision that was read.
     Rows(Result<Rows, RangeTooLarge>, KeySetRevision),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
-    /// For [`ShardRead::Register`]: the existing events do not fit in one reply or need the disk, so the watcher was
-    /// not registered.
+    /// For [`ShardRead::Register`]: the existing events do not fit in one reply or need the disk,
+    /// so the watcher was not registered.
     TooFar,
     /// The requested revision is compacted. Contains the compaction revision.
     Compacted(Revision),
@@ -108,8 +115,8 @@ pub enum ShardsQuery {
         at: Revision,
         /// Selects which versions up to the compaction are included; see `HashWalk::new`.
         kept_at: Revision,
-        /// The compaction and the range map version with which the digest started.
-        began: (Revision, u64),
+        /// The compaction revision and range map version when the digest started.
+        began: DigestBasis,
     },
     /// Cancel the digest and discard its progress. Has no reply.
     Forget,
@@ -117,7 +124,22 @@ pub enum ShardsQuery {
     Stats,
 }
 
-/// A search for forbidden keys attached to leases.
+/// What must stay the same while a digest runs. After a compaction or a range move, shards lose
+/// versions that the digest needs, so it restarts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct DigestBasis {
+    pub compacted: Revision,
+    pub map_version: u64,
+}
+
+/// Omits the field names, to keep traces short.
+impl fmt::Debug for DigestBasis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&(self.compacted, self.map_version), f)
+    }
+}
+
+/// A search for keys that are attached to leases, and that the caller may not access.
 #[derive(Debug)]
 pub struct LeasedSearch {
     /// `None` searches all leases.
@@ -133,11 +155,12 @@ pub enum ShardsReply {
     TooManyKeys,
     Found(bool),
     Records {
-        /// Each record's position and bytes.
-        records: Vec<((Revision, u32), Bytes)>,
-        /// The records are complete before this position.
+        /// Each version's ID, and the bytes to hash for it.
+        records: Vec<(VersionId, Bytes)>,
+        /// The core has now sent all its records before this version ID.
         next: VersionId,
-        /// Whether any key is live at the digest's revision.
+        /// Whether any key is live at the digest's revision. Computed only for the core's last
+        /// reply, and only after a compaction; otherwise false.
         live: bool,
     },
     Corrupt,

@@ -17,6 +17,7 @@ pub enum Message {
         term: u64,
         /// Whether no write has completed within an election timeout.
         is_stalled: bool,
+        /// The members that are candidates to take over.
         faster: Vec<u64>,
     },
     /// To the coordinator: these members lag far behind in the lanes of `core`, so they could not

@@ -17,19 +17,24 @@ use crate::route::balance::{Balancer, Move};
 use crate::route::latch::ClaimKind;
 use crate::route::{Claim, ClaimId};
 
+/// The range moves in progress.
+///
+/// Invariants:
+/// - The leader plans a move only when no other is planned or running.
+/// - Hand-overs run one at a time, in the order of their records.
 pub struct RangeMoves {
     /// The move that this member, as the leader, has planned or started.
     current: Option<PlannedMove>,
-    /// The applied moves whose keys have not arrived yet, and whether those of the first are being
-    /// sent.
+    /// The applied moves whose keys have not arrived yet, oldest first.
     hand_overs: VecDeque<RangeMove>,
+    /// Whether the keys of the first of `hand_overs` are being sent.
     is_handing_over: bool,
     pub loads: LoadCollector,
     balancer: Balancer,
     /// Whether the load or the range map has changed since the last balancing decision.
     is_due: bool,
     /// Whether `balance` has already requested a checkpoint for the current series of moves.
-    has_waited: bool,
+    has_requested_checkpoint: bool,
 }
 
 /// The outcome of a balancing decision.
@@ -56,12 +61,12 @@ impl RangeMoves {
             loads: LoadCollector::new(core.core_count),
             balancer: Balancer::new(core.lane_count, core.core_count, &core.limits),
             is_due: false,
-            has_waited: false,
+            has_requested_checkpoint: false,
         }
     }
 
-    /// Drops the leader's part of the move when the epoch ends. If the record was logged, it takes
-    /// effect or becomes void like any other.
+    /// Forgets the move that this leader has planned or started, but no hand-over, when the epoch
+    /// ends. If the record was logged, it takes effect or becomes void like any other.
     pub fn leave(&mut self) {
         self.current = None;
         self.balancer.forget();
@@ -74,7 +79,8 @@ impl RangeMoves {
 
     /// Whether a move is running, not merely planned.
     pub fn is_moving(&self) -> bool {
-        self.current.as_ref().is_some_and(|it| it.op.is_some()) || !self.hand_overs.is_empty()
+        self.current.as_ref().is_some_and(|current| current.op.is_some())
+            || !self.hand_overs.is_empty()
     }
 
     /// Whether keys are in transit between two shards.
@@ -86,9 +92,10 @@ impl RangeMoves {
         self.current.as_ref().is_some_and(|current| current.op == Some(op))
     }
 
-    /// Passes each second's load to the balancer, which on a follower is the leader's.
+    /// Passes each second's load to the balancer, or on a follower to the leader.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
+        // The core that owns all keys, or `usize::MAX` if the range map has several ranges.
         let core_with_keys = match core.control.map.starts() {
             [(_, lane)] => core.core_of(*lane).0.into(),
             _ => usize::MAX,
@@ -116,34 +123,46 @@ impl RangeMoves {
         self.is_due = false;
         let is_cluster = !core.members.is_alone;
         let Some(Move { range, to }) = self.balancer.decide(&core.control.map, is_cluster) else {
-            self.has_waited = false;
+            self.has_requested_checkpoint = false;
             return Balance::Nothing;
         };
-        if sends_much && !self.has_waited {
-            self.has_waited = true;
+        if sends_much && !self.has_requested_checkpoint {
+            self.has_requested_checkpoint = true;
             return Balance::Checkpoint;
         }
         if self.plan(core, range, to) { Balance::Move } else { Balance::Nothing }
     }
 
-    /// Plans to move `range` to lane `to`. Returns false if it spans several lanes or `to` already
-    /// owns it.
+    /// Plans to move `range` to lane `to`. Returns false if it spans several lanes, or if `to`
+    /// already owns it or does not exist.
     pub fn plan(&mut self, core: &mut Core, range: KeyRange, to: LaneId) -> bool {
-        let from = core.control.map.source(&range, to).filter(|_| to.0 < core.lane_count);
-        let planned = |from| PlannedMove { range_move: RangeMove { range, from, to }, op: None };
-        self.current = from.map(planned);
-        self.current.is_some()
+        assert!(!self.has_move(), "a range move was planned during another");
+        let Some(from) = core.control.map.source(&range, to) else { return false };
+        if to.0 >= core.lane_count {
+            return false;
+        }
+        self.current = Some(PlannedMove { range_move: RangeMove { range, from, to }, op: None });
+        true
     }
 
     /// Starts the planned move, if any, by latching its range.
     pub fn begin(&mut self, core: &mut Core, fx: &mut Effects) {
-        let Some(planned) = self.current.as_mut().filter(|it| it.op.is_none()) else { return };
-        let op = *planned.op.insert(ClaimId { core: core.id, number: core.new_operation() });
+        let Some(planned) = &mut self.current else { return };
+        if planned.op.is_some() {
+            return;
+        }
+        let op = ClaimId { core: core.id, number: core.new_operation() };
+        planned.op = Some(op);
         let RangeMove { range, from, to } = planned.range_move.clone();
         fx.log_events.push(LogEvent::Decision(Decision::Move { range: range.clone(), from, to }));
         let claim = Claim { ranges: vec![range], ..Claim::default() };
-        let (kind, want) = (ClaimKind::First, Want::Latches);
-        let claim = operations::Message::Claim { op, lane: from, claim, kind, want };
+        let claim = operations::Message::Claim {
+            op,
+            lane: from,
+            claim,
+            kind: ClaimKind::First,
+            want: Want::Latches,
+        };
         core.send(core.core_of(from), claim, fx);
     }
 
@@ -163,7 +182,9 @@ impl RangeMoves {
 
     /// Starts the next hand-over, unless one is running.
     pub fn hand_over(&mut self, core: &mut Core, fx: &mut Effects) {
-        if let Some(next) = self.hand_overs.front().filter(|_| !self.is_handing_over) {
+        if !self.is_handing_over
+            && let Some(next) = self.hand_overs.front()
+        {
             self.is_handing_over = true;
             core.send(core.core_of(next.from), Message::HandOver(next.clone()), fx);
         }
@@ -171,11 +192,14 @@ impl RangeMoves {
 
     /// Finishes the hand-over once the new owner has all keys. The leader releases its latch.
     pub fn arrived(&mut self, core: &mut Core, fx: &mut Effects) {
+        debug_assert!(self.is_handing_over, "keys arrived without a hand-over");
         let lane = self.hand_overs.pop_front().expect("a running hand-over").from;
-        (self.is_handing_over, self.is_due) = (false, true);
+        self.is_handing_over = false;
+        self.is_due = true;
         // A checkpoint, the next hand-over or the next move may be waiting.
         core.want_turn();
-        if let Some(op) = self.current.take().and_then(|current| current.op) {
+        let finished = self.current.take();
+        if let Some(PlannedMove { op: Some(op), .. }) = finished {
             core.send(core.core_of(lane), operations::Message::Release { op, lane }, fx);
         }
     }

@@ -19,11 +19,12 @@ const FOLLOWER_REPORT_MS: u64 = 1250;
 
 pub struct LoadCollector {
     loads: Vec<Load>,
+    /// For each core, the requests that it has reported since the last second was taken.
     requests: Vec<u64>,
     busy_us: u64,
     /// Each follower's latest report.
     followers: BTreeMap<u64, FollowerReport>,
-    /// The number of the last second that was taken.
+    /// The last second that `take` has returned, as clock time divided by `REPORT_MS`.
     taken: u64,
 }
 
@@ -62,7 +63,8 @@ impl LoadCollector {
     pub fn take(&mut self, core: &Core) -> Option<Second> {
         let second = core.now_ms().saturating_sub(COLLECT_MS) / REPORT_MS;
         // More than one second has passed if this core was delayed.
-        let seconds = second - std::mem::replace(&mut self.taken, second);
+        let seconds = second - self.taken;
+        self.taken = second;
         if seconds == 0 {
             return None;
         }
@@ -70,8 +72,10 @@ impl LoadCollector {
         let average = |load: Load| Load { operations: load.operations / seconds, ..load };
         let followers = self.followers.values().map(|report| report.load.clone());
         let keys = Distribution::new(self.loads.drain(..).map(average).chain(followers));
-        let requests = self.requests.iter_mut().map(|it| std::mem::take(it) / seconds).collect();
+        let requests = self.requests.iter().map(|count| count / seconds).collect();
+        self.requests.fill(0);
         let own_us = std::mem::take(&mut self.busy_us) / seconds;
+        // The balancer gets the busy time of the busiest member.
         let busy_us = self.followers.values().map(|report| report.busy_us).fold(own_us, u64::max);
         Some(Second { keys, requests, busy_us })
     }

@@ -25,8 +25,11 @@ impl Core {
     pub fn send_chunk(&mut self, chunk_bytes: usize, fx: &mut Effects) {
         let Some(state) = self.lanes.active_mut().find(|state| state.is_sending()) else { return };
         let Some(MoveRole::Sending(RangeMove { range, to, .. })) = &state.moving else { return };
-        let (to, (chunk, last)) = (*to, state.shard.export(range, chunk_bytes));
-        state.moving.take_if(|_| last);
+        let to = *to;
+        let (chunk, last) = state.shard.export(range, chunk_bytes);
+        if last {
+            state.moving = None;
+        }
         self.want_turn_if(!last);
         self.send(self.core_of(to), Message::Chunk { to, chunk, last }, fx);
     }
@@ -41,7 +44,7 @@ impl Core {
         fx: &mut Effects,
     ) -> Vec<(CoreId, message::Message)> {
         let state = self.lane(to);
-        assert!(state.is_waiting_for_keys(), "this core has reached the sender's position");
+        assert!(state.is_waiting_for_keys(), "keys arrived before their move was applied");
         state.shard.import(chunk);
         if !last {
             return Vec::new();

@@ -55,8 +55,10 @@ struct LoggedRecords {
     lane: LaneId,
     /// The positions of the first and last record. The lane took none in between for another
     /// operation.
-    span: (Position, Position),
-    applies: usize,
+    first: Position,
+    last: Position,
+    /// The number of shards that have yet to apply what was last sent to them.
+    pending_shards: usize,
     /// For a large revision, the records not yet sent to the shards.
     unapplied: Option<VecDeque<LoggedChunk>>,
 }
@@ -102,7 +104,8 @@ impl Claims {
     }
 
     /// Logs the writes for the ascending positions that `lane` has just taken, and starts applying
-    /// them. If one is large, [`Claims::proceed`] must be called every turn.
+    /// them. If a revision is large (logged in parts), the caller must instead apply them by
+    /// calling [`Claims::proceed`] every turn.
     pub fn log(
         &mut self,
         core: &mut Core,
@@ -129,30 +132,35 @@ impl Claims {
             let records = unapplied.into_iter().map(LoggedChunk::decode).collect();
             return self.apply(core, lane, records, fx);
         }
-        let span = (unapplied[0].at, unapplied[unapplied.len() - 1].at);
-        core.waiting.push(span.0.before_write(), WaitAction::Turn);
+        let first = unapplied[0].at;
+        let last = unapplied[unapplied.len() - 1].at;
+        core.waiting.push(first.before_write(), WaitAction::Turn);
         core.want_turn();
-        let unapplied = Some(unapplied);
-        self.logged = Some(LoggedRecords { lane, span, applies: 0, unapplied });
+        self.logged = Some(LoggedRecords {
+            lane,
+            first,
+            last,
+            pending_shards: 0,
+            unapplied: Some(unapplied),
+        });
     }
 
     /// Sends the next part of a large revision once the shards have applied the previous one.
     /// Returns true when all parts are applied; the caller must then finish the operation.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        let Some(LoggedRecords { lane, span, applies: 0, unapplied: Some(unapplied) }) =
-            &mut self.logged
-        else {
+        let Some(logged) = &mut self.logged else { return false };
+        let LoggedRecords { lane, first, last, pending_shards, .. } = *logged;
+        let Some(unapplied) = &mut logged.unapplied else { return false };
+        if pending_shards > 0 {
             return false;
-        };
-        let (first, last) = *span;
-        if core.position() < first.before_write() || !core.lane(*lane).proposals.is_committed(last)
-        {
+        }
+        if core.position() < first.before_write() || !core.lane(lane).proposals.is_committed(last) {
             return false;
         }
         let Some(next) = unapplied.pop_front() else {
             // Finish the revision one turn after its last part was applied. Otherwise the watermark
             // would advance before that part's events are queued (R11).
-            core.lane(*lane).proposals.applied(first, last);
+            core.lane(lane).proposals.applied(first, last);
             return true;
         };
         core.order.note_applying(last.revision, core.now_ms() + core.limits.applying_ms);
@@ -160,6 +168,7 @@ impl Claims {
         false
     }
 
+    /// Starts applying records that the caller has already logged in lane `logged_by`.
     pub fn apply(
         &mut self,
         core: &mut Core,
@@ -167,15 +176,20 @@ impl Claims {
         records: Vec<RecordToApply>,
         fx: &mut Effects,
     ) {
-        let at = |record: Option<&RecordToApply>| record.expect("at least one record").at;
-        let span = (at(records.first()), at(records.last()));
-        let unapplied = None;
-        self.logged = Some(LoggedRecords { lane: logged_by, span, applies: 0, unapplied });
+        let first = records.first().expect("at least one record").at;
+        let last = records[records.len() - 1].at;
+        self.logged = Some(LoggedRecords {
+            lane: logged_by,
+            first,
+            last,
+            pending_shards: 0,
+            unapplied: None,
+        });
         self.send(core, records, fx);
     }
 
     /// Sends records to the shards whose keys they change. The last part of a large revision goes
-    /// to all shards with keys, for the watchers.
+    /// to every shard that owns keys, so that each can notify its watchers of the revision.
     fn send(&mut self, core: &mut Core, records: Vec<RecordToApply>, fx: &mut Effects) {
         let mut per_lane: BTreeMap<LaneId, Vec<RecordToApply>> = BTreeMap::new();
         for RecordToApply { at, writes, part } in records {
@@ -191,7 +205,7 @@ impl Claims {
                 per_lane.entry(lane).or_default().push(RecordToApply { at, writes, part });
             }
         }
-        self.logged.as_mut().expect("records are logged first").applies = per_lane.len();
+        self.logged.as_mut().expect("records are logged first").pending_shards = per_lane.len();
         for (lane, records) in per_lane {
             core.send(core.core_of(lane), Message::Apply { op: self.op, lane, records }, fx);
         }
@@ -202,16 +216,16 @@ impl Claims {
     /// instead.
     pub fn applied(&mut self, core: &mut Core) -> bool {
         let logged = self.logged.as_mut().expect("records are logged before they are applied");
-        logged.applies -= 1;
-        if logged.applies > 0 {
+        debug_assert!(logged.pending_shards > 0, "a shard applied records that were never sent");
+        logged.pending_shards -= 1;
+        if logged.pending_shards > 0 {
             return false;
         }
         if logged.unapplied.is_some() {
             core.want_turn();
             return false;
         }
-        let (first, last) = logged.span;
-        core.lane(logged.lane).proposals.applied(first, last);
+        core.lane(logged.lane).proposals.applied(logged.first, logged.last);
         true
     }
 

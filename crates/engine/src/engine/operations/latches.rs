@@ -19,6 +19,7 @@ use crate::route::{Claim, ClaimId};
 const LATCH_KEYS: usize = 8;
 
 impl Core {
+    /// Latches keys in the shard of `lane` for operation `op`, or queues the claim until they are free.
     pub fn claim(
         &mut self,
         op: ClaimId,
@@ -34,7 +35,8 @@ impl Core {
             let message = Message::Claim { op, lane, claim, kind, want };
             return self.lanes[index].awaiting_keys.push((op.core, message.into()));
         }
-        let (kept, wanted) = (claim.clone(), want.clone());
+        let kept = claim.clone();
+        let wanted = want.clone();
         let waiter = || LatchWaiter::Claim(op, kept, wanted);
         match self.lanes[index].latches.claim(op, claim.clone(), kind, waiter) {
             Grant::Now => self.grant(op, lane, &claim, want, fx),
@@ -64,10 +66,11 @@ impl Core {
                 }
                 Want::Reads(mut reads) => {
                     let attempt = self.attempt(index, |core| {
-                        let (shard, control) = (&core.lanes[index].shard, &core.control);
+                        let shard = &core.lanes[index].shard;
+                        let control = &core.control;
                         let context =
                             Core::context(control, &core.order, core.position(), shard.highest());
-                        // This is the only reference, so nothing is copied.
+                        // This is the only reference, so `make_mut` copies nothing.
                         let reads = Arc::make_mut(&mut reads);
                         let keys = shard.read_for_txn(reads, &claim.ranges, context);
                         core.meter.spend(keys, 0);
@@ -85,9 +88,9 @@ impl Core {
         self.send(op.core, Message::Claimed { op, result }, fx);
     }
 
-    /// Lists the keys of `leases` in a local shard, truncating leases that have very many. If
-    /// `claim` has ranges, lists only keys within them. Otherwise, stops after the lease that
-    /// reaches `Limits::lease_batch_keys`, or the bytes of `limit`.
+    /// Lists the keys of each of `leases` in a local shard, up to `limit` per lease. If `claim` has
+    /// ranges, lists only keys within them. Otherwise, stops after the lease with which the total
+    /// reaches `Limits::lease_batch_keys` keys or exceeds `limit.bytes`.
     fn keys_of(
         &self,
         index: usize,
@@ -96,7 +99,8 @@ impl Core {
         claim: &Claim,
     ) -> Vec<Vec<Bytes>> {
         let ranges = &claim.ranges;
-        let held = |key: &[u8]| ranges.is_empty() || ranges.iter().any(|r| r.contains(key));
+        let is_claimed =
+            |key: &[u8]| ranges.is_empty() || ranges.iter().any(|range| range.contains(key));
         let end = ranges.last().and_then(|last| last.end.as_deref());
         let is_before_end = |key: &&AttachedKey| end.is_none_or(|end| key[..] < *end);
         let attached = self.lanes[index].shard.attached();
@@ -110,7 +114,8 @@ impl Core {
             }
             // Skip keys outside this claim. They are not latched yet, so clients can still delete
             // them or attach them to another lease.
-            let keys = || attached.keys(lease).take_while(is_before_end).filter(|key| held(key));
+            let keys =
+                || attached.keys(lease).take_while(is_before_end).filter(|key| is_claimed(key));
             let keys_max = first_keys(keys().map(|key| &key[..]), limit).unwrap_or(usize::MAX);
             let keys: Vec<Bytes> = keys().take(keys_max).map(AttachedKey::to_bytes).collect();
             count += keys.len();
@@ -160,13 +165,16 @@ impl Core {
 }
 
 /// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
+/// The limits are soft: the count includes the first key that exceeds them.
 pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limit: KeyLimit) -> Option<usize> {
     let mut bytes = 0;
-    let exceeds = |(before, key): (usize, &[u8])| {
+    for (index, key) in keys.enumerate() {
         bytes += key.len();
-        before == limit.keys || bytes > limit.bytes
-    };
-    keys.enumerate().position(exceeds).map(|last| last + 1)
+        if index == limit.keys || bytes > limit.bytes {
+            return Some(index + 1);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 //! (`claims`).
 //!
 //! A range deletion is a small request that can take much memory: for its list of keys, its log
-//! entries, and its tombstones until the next checkpoint. So the number that run at a time depends on
-//! the spare memory, and a large one is rejected if that would not hold it.
+//! entries, and its tombstones until the next checkpoint. The spare memory therefore limits how
+//! many deletions run at a time, and a large deletion that does not fit in it is rejected.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use cored_store::probe::probe;
 use cored_store::txn::reads::{self, TxnReads};
 use cored_store::txn::{self, Footprint, TxnError};
-use cored_store::types::{LaneId, Position};
+use cored_store::types::LaneId;
 use cored_store::work::Meter;
 
 use super::claims::{ClaimStep, Claims};
@@ -25,6 +25,8 @@ use crate::route::{Claim, ClaimId};
 use crate::shard::{WRITE_KEYS, has_range_delete};
 
 /// The transactions that this core runs, because one of its lanes will log them.
+///
+/// Invariant: every ID in `paused`, `logged` and `deleting` is in `running`.
 #[derive(Default)]
 pub struct CrossShardTransactions {
     running: BTreeMap<ClaimId, CrossShardTransaction>,
@@ -34,7 +36,7 @@ pub struct CrossShardTransactions {
     logged: BTreeSet<ClaimId>,
     /// The running transactions that delete a range, with the bytes of the keys that they have listed.
     deleting: BTreeMap<ClaimId, usize>,
-    /// Those that wait to begin. The limit on the requests in flight bounds them.
+    /// The range deletions that wait to begin. The limit on the requests in flight bounds them.
     waiting_deletions: VecDeque<(Origin, Request)>,
 }
 
@@ -42,8 +44,8 @@ struct CrossShardTransaction {
     claims: Claims,
     /// The claims, with their lanes, in ascending key order.
     parts: Vec<(LaneId, Claim)>,
-    /// The parts still to be queried. A first pass evaluates the compares, and a second one reads
-    /// the rows.
+    /// The rest of `parts` to query in this pass. A first pass evaluates the compares, and a second
+    /// one reads the rows.
     left: std::vec::IntoIter<(LaneId, Claim)>,
     queried_lane: LaneId,
     origin: Origin,
@@ -81,10 +83,11 @@ impl CrossShardTransactions {
     }
 
     fn can_delete(&self, core: &Core) -> bool {
-        self.deleting.len() < core.deletions_max || core.is_stopping() && self.deleting.is_empty()
+        self.deleting.len() < core.deletions_max || (core.is_stopping() && self.deleting.is_empty())
     }
 
-    /// Notes how much a deletion has listed, and returns whether it may continue.
+    /// Records the bytes of the keys that `op` has listed for deletion, and returns whether there
+    /// is enough memory for it to continue.
     fn has_memory_for(&mut self, core: &Core, op: ClaimId, listed_bytes: usize) -> bool {
         let Some(own_bytes) = self.deleting.get_mut(&op) else { return true };
         *own_bytes = listed_bytes;
@@ -92,8 +95,9 @@ impl CrossShardTransactions {
         if listed_bytes <= reads::guaranteed_deletion_bytes(usage.deleted_key_bytes()) {
             return true;
         }
-        // The measurement may not include the lists yet. The entries for a member that lags, and the
-        // tombstones, each take as much again.
+        // Require 3 × the listed bytes of all deletions ≤ the spare memory: once for the lists,
+        // which the last memory measurement may not include, once for the log entries kept for a
+        // lagging member, and once for the tombstones.
         let needed_bytes = 3 * self.deleting.values().sum::<usize>();
         needed_bytes as u64 <= usage.spare_memory_bytes()
     }
@@ -132,9 +136,15 @@ impl CrossShardTransactions {
         let mut limits = origin.id.allowance.restrict(&txn, core.limits);
         limits.deleted_key_bytes = core.order.usage().deleted_key_bytes();
         let reads = Arc::new(TxnReads::new(txn, footprint, limits));
-        let queried_lane = lowest;
-        let running =
-            CrossShardTransaction { claims, parts, left, queried_lane, origin, request, reads };
+        let running = CrossShardTransaction {
+            claims,
+            parts,
+            left,
+            queried_lane: lowest,
+            origin,
+            request,
+            reads,
+        };
         self.running.insert(op, running);
         self.query_next(core, op, fx);
     }
@@ -172,20 +182,25 @@ impl CrossShardTransactions {
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some(op) = self.paused.pop_front() {
             let running = self.running.get_mut(&op).expect("a running operation");
-            // The keys are already latched.
+            // The keys are already latched, so the claim is empty.
             running.send_claim(core, running.queried_lane, Claim::default(), fx);
             core.want_turn_if(!self.paused.is_empty());
         }
-        let is_applied = |op: &ClaimId| {
-            self.running.get_mut(op).expect("a running operation").claims.proceed(core, fx)
-        };
-        for op in self.logged.extract_if(.., is_applied).collect::<Vec<_>>() {
+        let mut applied = Vec::new();
+        for op in &self.logged {
+            let running = self.running.get_mut(op).expect("a running operation");
+            let is_applied = running.claims.proceed(core, fx);
+            if is_applied {
+                applied.push(*op);
+            }
+        }
+        for op in applied {
             self.end(core, op, fx);
         }
         if self.can_delete(core)
             && let Some((origin, request)) = self.waiting_deletions.pop_front()
         {
-            // The queue has already given it a step.
+            // The deletion has already passed the work queue, so it needs no budget.
             core.meter.begin_timed_step();
             self.start(core, origin, request, fx);
             core.meter.end_timed_step();
@@ -206,9 +221,11 @@ impl CrossShardTransactions {
     /// the transaction once no shard remains.
     fn query_next(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
-        if running.left.as_slice().is_empty() && Arc::make_mut(&mut running.reads).choose_branches()
-        {
-            running.left = running.parts.clone().into_iter();
+        if running.left.as_slice().is_empty() {
+            let needs_another_pass = Arc::make_mut(&mut running.reads).choose_branches();
+            if needs_another_pass {
+                running.left = running.parts.clone().into_iter();
+            }
         }
         let Some((lane, claim)) = running.left.next() else {
             return self.execute(core, op, fx);
@@ -219,6 +236,7 @@ impl CrossShardTransactions {
     /// Removes a transaction, releases its latches, and returns its request.
     fn end(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) -> (Origin, Request) {
         let ended = self.running.remove(&op).expect("a running operation");
+        debug_assert!(!self.paused.contains(&op), "a paused transaction has finished");
         self.logged.remove(&op);
         self.deleting.remove(&op);
         core.want_turn_if(!self.waiting_deletions.is_empty());
@@ -235,14 +253,17 @@ impl CrossShardTransactions {
     fn execute(&mut self, core: &mut Core, op: ClaimId, fx: &mut Effects) {
         let running = self.running.get_mut(&op).expect("a running operation");
         let CrossShardTransaction { claims, origin, request, reads, .. } = running;
-        let (origin, is_delete) = (*origin, matches!(request, Request::DeleteRange(_)));
+        let origin = *origin;
+        let is_delete = matches!(request, Request::DeleteRange(_));
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
         let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
-        // This step cannot pause. It only visits gathered rows, which is several times as fast as a
-        // scan, and the largest sorted response needs most of this budget.
+        // This step cannot pause, yet it gets half of a transaction's work limit, because the
+        // largest sorted response needs most of that. It only visits rows that are already
+        // gathered, which is several times as fast as a scan.
         let meter = Meter::new(core.limits.txn_work_keys / 2);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish(&meter);
+        // Without a write, the reply waits for the highest revision that it may depend on (R1).
         let seen = state.highest.max(state.current);
         let wrap = |body: ReplyBody| if is_delete { delete_reply(body) } else { body };
         if !core.lanes[lane_index].proposals.has_capacity() {
@@ -264,17 +285,18 @@ impl CrossShardTransactions {
         let mut taken = None;
         let mut take = || taken.insert(core.order.take_write(core.id)).revision;
         let mut executed = txn::execute(&mut state, &txn, &plan, &mut take);
-        let Some(at @ Position { revision, .. }) = taken else {
+        let Some(at) = taken else {
             txn::fill_headers(&mut executed.response, seen);
             let body = wrap(ReplyBody::Txn(executed.response));
             self.end(core, op, fx);
             return core.respond_at(seen, origin, Ok(Reply { revision: seen, body }));
         };
+        let revision = at.revision;
         txn::fill_headers(&mut executed.response, revision.prev());
         let body = wrap(ReplyBody::Txn(executed.response));
         core.respond_at(revision, origin, Ok(Reply { revision, body }));
         core.charge_kept(lane_index, growth.kept_bytes);
-        // A larger revision is logged in later turns, one chunk in each.
+        // Charge for at most one chunk. Later turns process the other chunks of a large revision.
         let written_keys = state.writes.writes().take(core.limits.chunk_writes).count();
         core.meter.spend(written_keys * WRITE_KEYS, 0);
         claims.log(core, lane, vec![(at, state.writes)], fx);

@@ -17,20 +17,21 @@ use crate::route::load::Load;
 
 pub use validate::InvalidMessage;
 
-/// The bit in a request ID that marks a core's own request for a confirmed revision.
+/// The bit in a request ID that marks a core's own request for a confirmed position (R4).
 pub(super) const READ_INDEX: u64 = 1 << 62;
 
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
     Raft(LaneId, RaftMessage),
     /// The sender has won lane 0 in `term`, and requests the entries that it is missing in another
-    /// lane (R5).
+    /// lane (R5). `commit` and `last` are its commit index and its last entry there.
     FetchEntries {
         lane: LaneId,
         term: u64,
         commit: u64,
         last: Cut,
     },
+    /// The response to `FetchEntries`. `last` is the sender's last entry in the lane.
     SendEntries {
         lane: LaneId,
         term: u64,
@@ -76,7 +77,7 @@ pub enum PeerMessage {
     /// The reads that a follower has served in the last second, if any, for the leader's balancer.
     Load {
         load: Load,
-        /// The total busy time of the cores that had a part in them.
+        /// The total busy time of the cores that served these reads.
         busy_us: u64,
     },
     /// The form of [`PeerMessage::Load`] in release 0.4. Only the codec creates it.
@@ -85,7 +86,8 @@ pub enum PeerMessage {
     Priority {
         /// The sender's `--leader-priority`, or 0 while it is unfit to lead.
         priority: u64,
-        /// For how long the receiver is still the leader that an operator has chosen.
+        /// For how long the receiver is still the leader that an operator has chosen, or 0 if it is
+        /// not.
         chosen_ms: u64,
     },
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
@@ -102,7 +104,7 @@ impl PeerMessage {
     pub fn is_urgent(&self) -> bool {
         use MessageType::{MsgAppend, MsgTimeoutNow};
         match self {
-            // These two refer to the entries before them.
+            // An append and an order to campaign must not overtake the entries sent before them.
             PeerMessage::Raft(_, message) => !matches!(message.msg_type, MsgAppend | MsgTimeoutNow),
             PeerMessage::Forward { request: Request::LeaseKeepAlive { .. }, .. }
             | PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }
@@ -125,10 +127,14 @@ impl PeerMessage {
         self.sum_of_entries(mvcc::version_bytes)
     }
 
-    fn sum_of_entries(&self, of: impl Fn(&[u8]) -> usize) -> usize {
+    fn sum_of_entries(&self, size: impl Fn(&[u8]) -> usize) -> usize {
         match self {
-            PeerMessage::Raft(_, message) => message.entries.iter().map(|it| of(&it.data)).sum(),
-            PeerMessage::SendEntries { entries, .. } => entries.iter().map(|it| of(&it.data)).sum(),
+            PeerMessage::Raft(_, message) => {
+                message.entries.iter().map(|entry| size(&entry.data)).sum()
+            }
+            PeerMessage::SendEntries { entries, .. } => {
+                entries.iter().map(|entry| size(&entry.data)).sum()
+            }
             _ => 0,
         }
     }
@@ -147,7 +153,7 @@ pub struct NeedsCheckpoint {
 /// Identifies a request sent to another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RemoteOrigin {
-    /// Changes on every restart, so that responses to requests from an earlier run are ignored.
+    /// Changes on every restart, so that responses to requests from before the restart are ignored.
     pub session: u64,
     pub core: CoreId,
     pub id: RequestId,
@@ -161,6 +167,7 @@ pub struct Frontier {
     pub at: Position,
     /// A committed index for each lane.
     pub commits: Arc<[u64]>,
-    /// For each lane, the index that every member has replicated.
+    /// For each lane, the index that every member has replicated, or `u64::MAX` if no follower
+    /// needs entries.
     pub replicated: Arc<[u64]>,
 }

@@ -48,36 +48,39 @@ impl PeerMessage {
         match self {
             PeerMessage::Raft(lane, message) => check_raft(*lane, lanes, message),
             PeerMessage::FetchEntries { term, commit, last, .. } => {
-                numbers([term, commit])?;
+                check_numbers([term, commit])?;
                 check_cut(*last)
             }
             PeerMessage::SendEntries { lane, term, previous, entries, last } => {
-                numbers([term])?;
+                check_numbers([term])?;
                 check_cut(*previous)?;
                 check_cut(*last)?;
-                entries.iter().try_for_each(|it| entry(*lane, lanes, (it.index, it.term), &it.data))
+                for entry in entries {
+                    check_entry(*lane, lanes, entry.index, entry.term, &entry.data)?;
+                }
+                Ok(())
             }
-            PeerMessage::NeedsCheckpoint { kept, .. } => numbers([kept]),
+            PeerMessage::NeedsCheckpoint { kept, .. } => check_numbers([kept]),
             PeerMessage::Frontier(Frontier { epoch, at, commits, replicated }) => {
-                if [commits, replicated].iter().any(|it| it.len() != usize::from(lanes)) {
+                if commits.len() != usize::from(lanes) || replicated.len() != usize::from(lanes) {
                     return Err(InvalidMessage::Lanes);
                 }
                 // `replicated` is not checked: a leader sends `u64::MAX` if no follower needs
                 // entries.
-                numbers([epoch])?;
-                position(*at)?;
-                numbers(&**commits)
+                check_numbers([epoch])?;
+                check_position(*at)?;
+                check_numbers(&**commits)
             }
             PeerMessage::Load { load: Load { operations, keys }, .. }
             | PeerMessage::Reads(Load { operations, keys }) => {
                 if keys.len() > SAMPLES_MAX || keys.iter().any(|key| key.len() > SAMPLE_BYTES_MAX) {
                     return Err(InvalidMessage::Samples);
                 }
-                numbers([operations])
+                check_numbers([operations])
             }
-            PeerMessage::Members(list) => numbers([&list.version]),
+            PeerMessage::Members(list) => check_numbers([&list.version]),
             PeerMessage::Reply { reply: Ok(reply), others, .. } => {
-                position(Position { revision: reply.revision, others: *others })
+                check_position(Position { revision: reply.revision, others: *others })
             }
             // A forwarded request is validated like a client's, when it is decoded.
             PeerMessage::Forward { .. }
@@ -92,54 +95,64 @@ impl PeerMessage {
     }
 }
 
-fn numbers<'a>(all: impl IntoIterator<Item = &'a u64>) -> Result<(), InvalidMessage> {
-    let wrong = all.into_iter().find(|number| **number > NUMBER_MAX);
-    wrong.map_or(Ok(()), |number| Err(InvalidMessage::Number(*number)))
+fn check_numbers<'a>(all: impl IntoIterator<Item = &'a u64>) -> Result<(), InvalidMessage> {
+    for &number in all {
+        if number > NUMBER_MAX {
+            return Err(InvalidMessage::Number(number));
+        }
+    }
+    Ok(())
 }
 
-fn position(at: Position) -> Result<(), InvalidMessage> {
-    numbers([&(at.revision.0 as u64), &at.others])
+fn check_position(at: Position) -> Result<(), InvalidMessage> {
+    check_numbers([&(at.revision.0 as u64), &at.others])
 }
 
 /// Only the cut before the first entry has term 0. raft-rs would mistake an entry with that
 /// term for one that it already has.
 fn check_cut(Cut { index, term }: Cut) -> Result<(), InvalidMessage> {
-    numbers([&index, &term])?;
+    check_numbers([&index, &term])?;
     if (index == 0) == (term == 0) { Ok(()) } else { Err(InvalidMessage::Term { index, term }) }
 }
 
 fn check_raft(lane: LaneId, lanes: u16, message: &RaftMessage) -> Result<(), InvalidMessage> {
     use raft::eraftpb::MessageType::{MsgAppend, MsgHeartbeat};
     let RaftMessage { msg_type, term, index, log_term, commit, reject_hint, .. } = *message;
-    numbers([&term, &index, &log_term, &commit, &reject_hint])?;
+    check_numbers([&term, &index, &log_term, &commit, &reject_hint])?;
     if matches!(msg_type, MsgAppend | MsgHeartbeat) {
         check_cut(Cut { index, term: log_term })?;
     }
-    // A heartbeat carries the last entry that the receiver has acknowledged, if any.
+    // A heartbeat's `index` is the last entry that the receiver has acknowledged, or 0 if there is
+    // none. Its commit index must not exceed that entry.
     if msg_type == MsgHeartbeat && index > 0 && commit > index {
         return Err(InvalidMessage::Commit { commit, matched: index });
     }
-    let mut entries = message.entries.iter();
-    entries.try_for_each(|it| entry(lane, lanes, (it.index, it.term), &it.data))
+    for entry in &message.entries {
+        check_entry(lane, lanes, entry.index, entry.term, &entry.data)?;
+    }
+    Ok(())
 }
 
-fn entry(
+/// Checks that all records of an entry decode, belong in `lane`, and refer to existing lanes.
+fn check_entry(
     lane: LaneId,
     lanes: u16,
-    (index, term): (u64, u64),
+    index: u64,
+    term: u64,
     data: &[u8],
 ) -> Result<(), InvalidMessage> {
     check_cut(Cut { index, term })?;
     let mut reader = Reader::new(data);
     let malformed = |source| InvalidMessage::Entry { lane: lane.0, index, source };
-    while let Some(seen) = reader.record().map_err(malformed)? {
-        let has_all_lanes = match seen {
+    while let Some(record) = reader.record().map_err(malformed)? {
+        // Only no-ops and writes that revoke no lease (`ends: None`) may be outside lane 0.
+        let has_valid_lanes = match record {
             RecordRef::Write { ends: None, .. }
             | RecordRef::Other(Record::Control { control: Control::NoOp, .. }) => continue,
             _ if lane != LaneId(0) => return Err(InvalidMessage::Control { lane: lane.0, index }),
             RecordRef::Other(Record::Control { control, .. }) => match control {
                 Control::Epoch(epoch) => {
-                    position(epoch.resume)?;
+                    check_position(epoch.resume)?;
                     epoch.barriers.len() == usize::from(lanes)
                 }
                 Control::Move { to, .. } => to.0 < lanes,
@@ -149,7 +162,7 @@ fn entry(
             },
             _ => continue,
         };
-        if !has_all_lanes {
+        if !has_valid_lanes {
             return Err(InvalidMessage::Lanes);
         }
     }

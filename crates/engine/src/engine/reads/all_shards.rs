@@ -14,14 +14,15 @@ use cored_store::probe::{probe, probe_if};
 use cored_store::txn::TxnError;
 use cored_store::types::{CoreId, LeaseId, Revision};
 
-use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
+use crate::engine::message::reads::{DigestBasis, LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, HashReply, Import, Reply, ReplyBody, TimeToLiveReply};
 
 /// How many digests run at a time. Each holds a batch of values on every core.
 const DIGESTS_MAX: usize = 2;
 
-/// A list of a lease's keys may always take this much memory.
+/// A list of a lease's keys may take this much memory, or a quarter of the spare memory if that is
+/// more.
 const GUARANTEED_LIST_BYTES: u64 = 2 << 20;
 
 /// An operation over all shards. It may have to wait for a move to finish.
@@ -33,7 +34,7 @@ pub enum ShardsOperation {
     Import { import: Box<Import>, origin: Origin },
     /// Return a lease's remaining TTL and its keys.
     KeysOf { lease: LeaseId, granted_s: i64, ttl_s: i64, origin: Origin },
-    /// Check whether any of the leases has a forbidden key.
+    /// Check whether any of the leases has a key that the caller may not access.
     Search { search: Arc<LeasedSearch>, origin: Origin },
     /// Compute a digest.
     Hash(DigestRequest),
@@ -42,18 +43,19 @@ pub enum ShardsOperation {
 #[derive(Clone, Copy, Debug)]
 pub struct DigestRequest {
     at: Revision,
-    /// Equals `at`, or the compaction revision if no key is live at `at`; see
-    /// [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
+    /// Selects which versions up to the compaction are hashed. Equals `at`, or the compaction
+    /// revision if no key is live at `at`; see [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
     kept_at: Revision,
     /// Whether the client named no revision, so that any later one serves as well.
     is_current: bool,
-    /// The digest of no records.
+    /// The initial state of the hash, before any record is added.
     empty: Digest,
     origin: Origin,
 }
 
 #[derive(Default)]
 pub struct ShardsOperations {
+    /// The number of running operations, including those that write.
     pub running: usize,
     /// Operations waiting for a move, or for others of their kind, to finish.
     pub waiting: VecDeque<ShardsOperation>,
@@ -65,13 +67,17 @@ struct ShardsRead {
     operation: ShardsOperation,
     /// The revision at which the result is exact.
     at: Revision,
+    /// The number of queried cores that have not replied yet.
     missing: u16,
     keys: Vec<Bytes>,
+    /// Whether a search has found a forbidden key.
     found: bool,
+    /// The records (versions encoded for hashing) that are not hashed yet, because another core may
+    /// still send earlier ones.
     records: Vec<(VersionId, Bytes)>,
     /// The [`digest_basis`] when the read started.
-    began: (Revision, u64),
-    /// For each core, the position before which all its records have arrived.
+    began: DigestBasis,
+    /// For each core, the version ID before which all its records have arrived.
     reached: Vec<VersionId>,
     digest: Digest,
     /// Whether any key is live at the digest's revision.
@@ -87,10 +93,9 @@ pub fn can_list<'a>(core: &Core, keys: impl Iterator<Item = &'a [u8]>) -> bool {
     bytes as u64 <= GUARANTEED_LIST_BYTES.max(core.order.usage().spare_memory_bytes() / 4)
 }
 
-/// The compaction and the range map version. A digest restarts if either changes, because shards
-/// then lose versions that it needs.
-pub fn digest_basis(core: &Core) -> (Revision, u64) {
-    (core.control.compacted, core.control.map.version())
+/// This core's compaction revision and range map version. A digest restarts if either changes.
+pub fn digest_basis(core: &Core) -> DigestBasis {
+    DigestBasis { compacted: core.control.compacted, map_version: core.control.map.version() }
 }
 
 /// Whether an operation has finished, which may unblock a range move.
@@ -143,7 +148,8 @@ impl ShardsOperations {
             at if at > watermark.0 => Err(TxnError::FutureRevision.into()),
             at if at != 0 && at < compact_revision => Err(TxnError::Compacted.into()),
             at => {
-                let (at, is_current) = (if at == 0 { watermark } else { Revision(at) }, at == 0);
+                let is_current = at == 0;
+                let at = if is_current { watermark } else { Revision(at) };
                 let request = DigestRequest { at, kept_at: at, is_current, empty, origin };
                 return Some(ShardsOperation::Hash(request));
             }
@@ -185,7 +191,8 @@ impl ShardsOperations {
                 return OperationProgress::Ended;
             }
             probe("a compaction overtakes the current revision of a digest");
-            (request.at, request.kept_at) = (core.revision(), core.revision());
+            request.at = core.revision();
+            request.kept_at = core.revision();
         }
         let DigestRequest { at, kept_at, .. } = request;
         let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
@@ -244,7 +251,7 @@ impl ShardsOperations {
                 read.reached[usize::from(from.0)] = next;
             }
             ShardsReply::Corrupt => read.corrupt = true,
-            // This core has applied the same record by now.
+            // This core has applied the same compaction or move by now, so `continue_digest` restarts.
             ShardsReply::Overtaken => {}
             ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
         }
@@ -267,16 +274,17 @@ impl ShardsOperations {
     ) -> OperationProgress {
         let DigestRequest { at, kept_at, origin, .. } = request;
         let read = self.reads.get_mut(&op).expect("a read in progress");
+        debug_assert_eq!(read.missing, 0, "a queried core has not replied");
         if read.corrupt || read.began != digest_basis(core) {
             probe_if("a digest restarts", !read.corrupt);
             let corrupt = read.corrupt;
             self.reads.remove(&op);
             core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Forget }, fx);
-            match corrupt {
-                true => core.respond(origin, Err(Error::Corrupt), fx),
-                false => self
-                    .waiting
-                    .push_back(ShardsOperation::Hash(DigestRequest { kept_at: at, ..request })),
+            if corrupt {
+                core.respond(origin, Err(Error::Corrupt), fx);
+            } else {
+                let restarted = DigestRequest { kept_at: at, ..request };
+                self.waiting.push_back(ShardsOperation::Hash(restarted));
             }
             return OperationProgress::Ended;
         }
@@ -286,24 +294,27 @@ impl ShardsOperations {
         for (_, bytes) in read.records.drain(..complete) {
             read.digest.add(&bytes);
         }
-        let (compacted, _) = read.began;
+        let compacted = read.began.compacted;
         if next.0 <= at {
             // Query only the cores that are furthest behind, so that the others' records do not
             // pile up here.
-            let behind = (0..).map(CoreId).zip(&read.reached).filter(|(_, it)| **it == next);
-            let behind: Vec<CoreId> = behind.map(|(core, _)| core).collect();
-            read.missing = behind.len() as u16;
-            for to in behind {
-                let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
-                core.send(to, Message::QueryAll { op, query }, fx);
+            for (to, reached) in core.all_cores().zip(&read.reached) {
+                if *reached == next {
+                    read.missing += 1;
+                    let query = ShardsQuery::Records { at, kept_at, began: digest_basis(core) };
+                    core.send(to, Message::QueryAll { op, query }, fx);
+                }
             }
             return OperationProgress::Waits;
         }
+        // If no key is live at `at`, etcd selects the versions to hash by the compaction revision
+        // instead, so start over with that as `kept_at`.
         if !read.live && kept_at == at && (Revision::FIRST..at).contains(&compacted) {
             self.reads.remove(&op);
             return self.begin_digest(core, DigestRequest { kept_at: compacted, ..request }, fx);
         }
-        let (hash, compact_revision) = (read.digest.value(), compacted.0);
+        let hash = read.digest.value();
+        let compact_revision = compacted.0;
         self.reads.remove(&op);
         let body = ReplyBody::Hash(HashReply { hash, compact_revision, hash_revision: at.0 });
         // As in etcd, the header carries the current revision and the body the digest's.

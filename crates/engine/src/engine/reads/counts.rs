@@ -1,5 +1,5 @@
-//! The counts that shards have reported to this core. A page needs the count of its whole range,
-//! and waking every core for that would cost more than reading the rows.
+//! A cache of the key counts that shards have reported to this core. A page of a list needs the
+//! count of its whole range, and waking every core for that would cost more than reading the rows.
 //!
 //! A count at a committed revision never changes, which serves the later pages of a list. It also
 //! holds at later revisions as long as the same shard owns the range and neither creates nor
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use cored_store::mvcc::KeySetRevision;
 use cored_store::types::{KeyRange, Revision};
 
-/// All counts are discarded when they use about this much memory, which is room for 4,000.
+/// All counts are discarded when they exceed this much memory, which holds about 4,000 counts.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The approximate memory of a count, excluding the bounds of its range.
@@ -28,7 +28,8 @@ pub(super) struct ReportedCount {
     pub(super) count: i64,
     /// The version of the range map at revision `at`, if it is known.
     pub(super) map_version: Option<u64>,
-    /// The reporting shard's latest creation or deletion.
+    /// The revision at which the reporting shard last created or deleted a key. The shard keeps
+    /// updating this shared value.
     pub(super) key_set: KeySetRevision,
 }
 
@@ -38,9 +39,12 @@ impl ReportedCounts {
     pub(super) fn get(&self, range: &KeyRange, at: Revision, map_version: u64) -> Option<i64> {
         let counts = self.ranges.get(range)?;
         let known = counts[..counts.partition_point(|known| known.at <= at)].last()?;
+        if known.at == at {
+            return Some(known.count);
+        }
         let is_unchanged =
-            || known.map_version == Some(map_version) && known.key_set.get() <= known.at;
-        (known.at == at || is_unchanged()).then_some(known.count)
+            known.map_version == Some(map_version) && known.key_set.get() <= known.at;
+        if is_unchanged { Some(known.count) } else { None }
     }
 
     pub(super) fn insert(&mut self, range: &KeyRange, reported: ReportedCount) {

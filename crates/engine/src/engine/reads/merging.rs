@@ -14,7 +14,7 @@ use crate::shard::{HistoryReply, Rows, encode_kvs};
 
 /// The merged result of a watcher's read.
 pub enum WatcherRead {
-    /// The next part of the history, which is complete before the given position.
+    /// The next events of the history, which are complete before the given version ID.
     History(Vec<Event>, VersionId),
     /// The watcher is now registered with all shards in its range. Contains the events that
     /// preceded the registration.
@@ -23,14 +23,16 @@ pub enum WatcherRead {
     TooFar,
     /// The watcher's next revision is compacted. Contains the compaction revision.
     Compacted(Revision),
-    /// The history that the watcher needs is in a corrupt block.
+    /// The history that the watcher needs has a corrupt value.
     Corrupt,
 }
 
-/// Merges the shards' histories. The result is complete up to the earliest position that any part
-/// reached.
+/// Merges the shards' histories. The result is complete only before the lowest version ID at which
+/// a shard stopped.
 pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
-    let (mut events, mut next, mut too_far) = (Vec::new(), (Revision::MAX, 0), false);
+    let mut events = Vec::new();
+    let mut next = (Revision::MAX, 0);
+    let mut too_far = false;
     for part in parts {
         match part {
             ShardReadReply::History(HistoryReply { events: mut more, next: until }) => {
@@ -73,7 +75,7 @@ pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) 
     let mut left = if limit == 0 { usize::MAX } else { limit };
     for rows in &mut parts {
         if rows.rows > left {
-            let bytes = first_fields(&rows.kvs, left);
+            let bytes = first_fields_len(&rows.kvs, left);
             rows.kvs.truncate(bytes);
             rows.rows = left;
         }
@@ -89,10 +91,10 @@ pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) 
 }
 
 /// The length in bytes of the first `count` length-delimited fields.
-fn first_fields(fields: &[u8], count: usize) -> usize {
+fn first_fields_len(fields: &[u8], count: usize) -> usize {
     let mut rest = fields;
     for _ in 0..count {
-        rest.advance(1);
+        rest.advance(1); // The field's tag.
         let len = prost::decode_length_delimiter(&mut rest).expect("encoded by a shard");
         rest.advance(len);
     }

@@ -9,23 +9,36 @@ use cored_store::types::{CoreId, LeaseId, Revision};
 
 use super::all_shards::{can_list, digest_basis};
 use crate::engine::core::value_reads::{Attempt, ValueWaiter};
-use crate::engine::message::reads::{LeasedSearch, Message, ShardsQuery, ShardsReply};
+use crate::engine::message::reads::{DigestBasis, LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, turn::Effects};
 
 /// This core's share of the digests in progress.
 #[derive(Default)]
 pub struct ShardsQueries {
-    /// The progress of each, by the coordinator's operation ID.
+    /// The progress of each digest, by the coordinator's operation ID.
     digests: BTreeMap<u64, DigestProgress>,
-    /// Queued digest queries in arrival order, each with its sender and operation ID.
-    waiting: VecDeque<(CoreId, u64, ShardsQuery)>,
+    /// Queued digest queries in arrival order.
+    waiting: VecDeque<QueuedQuery>,
+}
+
+struct QueuedQuery {
+    from: CoreId,
+    op: u64,
+    query: ShardsQuery,
 }
 
 struct DigestProgress {
-    /// One for each local shard.
+    /// The progress through the versions of each local shard, indexed like `Core::lanes`.
     walks: Vec<HashWalk>,
-    /// The records that were not sent yet, because others of the same reply wait for the disk.
+    /// The records gathered for the next reply, kept here while the rest of it waits for the disk.
     records: Vec<(VersionId, Bytes)>,
+}
+
+impl DigestProgress {
+    /// The next version of the walk that is furthest behind, or `None` on a core without shards.
+    fn next_version(&self) -> Option<VersionId> {
+        self.walks.iter().map(HashWalk::next).min()
+    }
 }
 
 impl ShardsQueries {
@@ -39,7 +52,7 @@ impl ShardsQueries {
         fx: &mut Effects,
     ) {
         if let ShardsQuery::Records { .. } = query {
-            self.waiting.push_back((from, op, query));
+            self.waiting.push_back(QueuedQuery { from, op, query });
             core.want_turn();
         } else {
             self.reply(core, from, op, query, fx);
@@ -49,19 +62,21 @@ impl ShardsQueries {
     /// Serves one queued digest query. Only one per turn, because clients may request many digests
     /// of large stores.
     pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
-        if let Some((from, op, query)) = self.waiting.pop_front() {
+        if let Some(QueuedQuery { from, op, query }) = self.waiting.pop_front() {
             self.reply(core, from, op, query, fx);
             core.want_turn_if(!self.waiting.is_empty());
         }
     }
 
     pub fn checkpoint_changed(&mut self) {
-        self.digests
-            .values_mut()
-            .flat_map(|it| &mut it.walks)
-            .for_each(HashWalk::checkpoint_changed);
+        for digest in self.digests.values_mut() {
+            for walk in &mut digest.walks {
+                walk.checkpoint_changed();
+            }
+        }
     }
 
+    /// Serves a query now. If it lacks values, it is parked and served again once they are read.
     pub fn reply(
         &mut self,
         core: &mut Core,
@@ -71,18 +86,15 @@ impl ShardsQueries {
         fx: &mut Effects,
     ) {
         let found = match query {
-            ShardsQuery::Forget => return drop(self.digests.remove(&op)),
+            ShardsQuery::Forget => {
+                self.digests.remove(&op);
+                return;
+            }
             ShardsQuery::Stats => unreachable!("the engine handles this"),
             ShardsQuery::KeysOf(lease, at) => keys_of(core, lease, at),
-            ShardsQuery::Search(search) => {
-                let LeasedSearch { leases, forbidden } = &*search;
-                let mut ranges = forbidden.ranges.iter();
-                ShardsReply::Found(ranges.any(|range| {
-                    core.lanes.iter().any(|state| state.shard.holds(leases.as_deref(), range))
-                }))
-            }
+            ShardsQuery::Search(search) => ShardsReply::Found(has_forbidden_key(core, &search)),
             ShardsQuery::Records { at, kept_at, began } => {
-                let Some(found) = self.next_records(core, (from, op), at, kept_at, began) else {
+                let Some(found) = self.next_records(core, from, op, at, kept_at, began) else {
                     return;
                 };
                 found
@@ -96,52 +108,50 @@ impl ShardsQueries {
     fn next_records(
         &mut self,
         core: &mut Core,
-        (from, op): (CoreId, u64),
+        from: CoreId,
+        op: u64,
         at: Revision,
         kept_at: Revision,
-        began @ (compacted, _): (Revision, u64),
+        began: DigestBasis,
     ) -> Option<ShardsReply> {
         if began != digest_basis(core) {
             return Some(ShardsReply::Overtaken);
         }
-        let begin = || DigestProgress {
+        let compacted = began.compacted;
+        let mut digest = self.digests.remove(&op).unwrap_or_else(|| DigestProgress {
             walks: core.lanes.iter().map(|_| HashWalk::new(at, kept_at, compacted)).collect(),
             records: Vec::new(),
-        };
-        let DigestProgress { mut walks, mut records } =
-            self.digests.remove(&op).unwrap_or_else(begin);
+        });
         let end = (at.next(), 0);
-        let reached = |walks: &[HashWalk]| walks.iter().map(HashWalk::next).min().unwrap_or(end);
-        let before = reached(&walks);
-        // A walk that has waited for its values continues alone, while its shard holds them.
-        let waiting = walks.iter().position(HashWalk::lacks_values);
-        for index in 0..walks.len() {
-            let walk = &mut walks[index];
-            if waiting.map_or(walk.next() != before, |waiting| waiting != index) {
+        let furthest_behind = digest.next_version().unwrap_or(end);
+        let resumed = digest.walks.iter().position(HashWalk::lacks_values);
+        for (index, walk) in digest.walks.iter_mut().enumerate() {
+            let is_due = match resumed {
+                // A walk that has waited for its values continues alone, while its shard holds them.
+                Some(resumed) => index == resumed,
+                None => walk.next() == furthest_behind,
+            };
+            if !is_due {
                 continue;
             }
-            let mut each = |id, bytes: &[u8]| records.push((id, Bytes::copy_from_slice(bytes)));
+            let mut add_record =
+                |id, bytes: &[u8]| digest.records.push((id, Bytes::copy_from_slice(bytes)));
             let attempt = core.attempt(index, |core| {
                 let store = core.lanes[index].shard.store();
-                store.hash_records(walk, core.limits.digest_versions, &mut each);
+                store.hash_records(walk, core.limits.digest_versions, &mut add_record);
             });
-            match attempt {
-                Attempt::Done(()) => {}
-                Attempt::Missing((), missing) => {
-                    let query = ShardsQuery::Records { at, kept_at, began };
-                    core.value_reads.park(
-                        core.lanes[index].lane(),
-                        ValueWaiter::Digest(from, op, query),
-                        missing,
-                    );
-                    self.digests.insert(op, DigestProgress { walks, records });
-                    return None;
-                }
+            if let Attempt::Missing((), missing) = attempt {
+                let lane = core.lanes[index].lane();
+                let query = ShardsQuery::Records { at, kept_at, began };
+                core.value_reads.park(lane, ValueWaiter::Digest(from, op, query), missing);
+                self.digests.insert(op, digest);
+                return None;
             }
         }
-        let next = reached(&walks);
+        let records = std::mem::take(&mut digest.records);
+        let next = digest.next_version().unwrap_or(end);
         if next < end {
-            self.digests.insert(op, DigestProgress { walks, records: Vec::new() });
+            self.digests.insert(op, digest);
         }
         // The coordinator uses `live` only in the last reply, and only after a compaction.
         let live = next >= end
@@ -149,6 +159,16 @@ impl ShardsQueries {
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
         Some(ShardsReply::Records { records, next, live })
     }
+}
+
+/// Whether any of the searched leases has a forbidden key in this core's shards.
+fn has_forbidden_key(core: &Core, search: &LeasedSearch) -> bool {
+    for range in search.forbidden.ranges.iter() {
+        if core.lanes.iter().any(|state| state.shard.holds(search.leases.as_deref(), range)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Lists the keys that `lease` had at revision `at` in this core's shards.

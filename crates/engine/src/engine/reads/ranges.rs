@@ -1,7 +1,8 @@
 //! Reads a range that spans shards, at one revision, in *rounds* of concurrent requests.
 //!
-//! A *page* is a request with a limit, in key order and without filters. It takes rows only from
-//! the parts that it returns, and from the others only the counts that this core does not know:
+//! A *part* is a subrange that one shard owns. A *page* is a request with a limit, in key order and
+//! without filters. It reads rows only from the parts that contribute to the response. From the
+//! other parts it needs only the key count, unless this core has cached that:
 //!
 //! ```text
 //! limit 500   part A            part B            part C       part D
@@ -56,6 +57,14 @@ struct Part {
     state: PartState,
 }
 
+/// What a round requests from one part.
+struct PartNeed {
+    /// An index into [`RangeRead::parts`].
+    part: usize,
+    /// 0 if only the count is needed.
+    rows_max: usize,
+}
+
 enum PartState {
     Unknown,
     /// This round has requested rows. A part is never read twice, so the rounds terminate.
@@ -76,20 +85,29 @@ impl RangeReads {
         request: pb::RangeRequest,
         fx: &mut Effects,
     ) {
-        let (watermark, map_version) = (core.revision(), core.control.map.version());
+        let watermark = core.revision();
+        let map_version = core.control.map.version();
         let at = match read_revision(&request, watermark, core.control.compacted) {
             Ok(at) => at,
             Err(error) => return core.reply(id, Err(error), fx),
         };
         let keys = KeyRange::from_request(&request.key, &request.range_end);
-        let (request, parts) = (Arc::new(request), self.split(core, &keys, at).collect());
-        let (missing, is_too_large) = (0, false);
-        let read =
-            RangeRead { id, request, watermark, map_version, at, parts, missing, is_too_large };
+        let request = Arc::new(request);
+        let parts = self.split(core, &keys, at).collect();
+        let read = RangeRead {
+            id,
+            request,
+            watermark,
+            map_version,
+            at,
+            parts,
+            missing: 0,
+            is_too_large: false,
+        };
         self.next_round(core, read, fx);
     }
 
-    /// Drops all reads, whose requests fail or are restarted.
+    /// Drops all reads at a role change. Their requests fail or are restarted.
     pub fn leave(&mut self) {
         self.reads.clear();
     }
@@ -108,8 +126,8 @@ impl RangeReads {
             ShardReadReply::WrongOwner => part.state = PartState::Moved,
             ShardReadReply::Rows(rows, key_set) => {
                 read.is_too_large |= rows.is_err();
-                // The rest of a list starts at another key for each page, so its first part is
-                // not worth keeping.
+                // Each page of a list starts at a different key, so the count of its first part
+                // would never be reused.
                 let is_reusable = index > 0 || read.request.count_only;
                 part.state = match rows {
                     Ok(rows) if matches!(part.state, PartState::Reading) => PartState::Read(rows),
@@ -118,10 +136,10 @@ impl RangeReads {
                     }
                     Err(RangeTooLarge { count: None }) => PartState::Uncountable,
                 };
-                if let Some(count) = part.count().filter(|_| is_reusable) {
-                    let (at, is_current) = (read.at, read.at == read.watermark);
+                if is_reusable && let Some(count) = part.count() {
+                    let is_current = read.at == read.watermark;
                     let map_version = is_current.then_some(read.map_version);
-                    let reported = ReportedCount { at, count, map_version, key_set };
+                    let reported = ReportedCount { at: read.at, count, map_version, key_set };
                     self.counts.insert(&part.range, reported);
                 }
             }
@@ -162,6 +180,7 @@ impl RangeReads {
 
     /// Requests what is still missing, or responds if nothing is.
     fn next_round(&mut self, core: &mut Core, mut read: RangeRead, fx: &mut Effects) {
+        debug_assert_eq!(read.missing, 0, "the previous round has not finished");
         let mut needs = read.needs();
         if needs.is_empty() {
             let id = read.id;
@@ -169,24 +188,33 @@ impl RangeReads {
             return core.reply(id, reply, fx);
         }
         // Consecutive messages to one core travel together.
-        needs.sort_by_key(|(part, _)| core.core_of(read.parts[*part].lane));
+        needs.sort_by_key(|need| core.core_of(read.parts[need.part].lane));
         let op = core.new_operation();
         read.missing = needs.len();
-        // The parts form one response, so they share its limits. No part can have more rows than
-        // that limit, which also keeps the arithmetic from overflowing.
+        // The parts form one response, so they share its limits in proportion to the rows needed
+        // from each. Capping those at the response's row limit prevents overflow.
         let weight = |rows_max: usize| rows_max.min(ReadLimits::RANGE.keys);
-        let total = needs.iter().map(|(_, rows_max)| weight(*rows_max)).sum::<usize>().max(1);
+        let total = needs.iter().map(|need| weight(need.rows_max)).sum::<usize>().max(1);
         let left = read.limits_left();
-        for (part, rows_max) in needs {
+        for PartNeed { part, rows_max } in needs {
             let share = |limit: usize| limit * weight(rows_max) / total;
             let limits = ReadLimits { keys: share(left.keys), bytes: share(left.bytes) };
             if rows_max > 0 {
                 read.parts[part].state = PartState::Reading;
             }
-            let (request, at) = (Arc::clone(&read.request), read.at);
-            let (range, lane) = (read.parts[part].range.clone(), read.parts[part].lane);
-            let read = ShardRead::Range { request, at, rows_max, limits };
-            let part = PartRead { op, part, lane, range, read };
+            let lane = read.parts[part].lane;
+            let part = PartRead {
+                op,
+                part,
+                lane,
+                range: read.parts[part].range.clone(),
+                read: ShardRead::Range {
+                    request: Arc::clone(&read.request),
+                    at: read.at,
+                    rows_max,
+                    limits,
+                },
+            };
             core.send(core.core_of(lane), Message::Read(part), fx);
         }
         self.reads.insert(op, read);
@@ -195,17 +223,25 @@ impl RangeReads {
 
 impl RangeRead {
     /// The parts to request next, each with the number of rows needed from it.
-    fn needs(&self) -> Vec<(usize, usize)> {
+    fn needs(&self) -> Vec<PartNeed> {
         let mut left = if self.is_too_large { 0 } else { page_rows(&self.request) };
+        // `page_rows` returns `usize::MAX` if every row is needed.
         let is_page = left < usize::MAX;
         let mut needs = Vec::new();
         for (index, part) in self.parts.iter().enumerate() {
-            // Without this part's count, it is unknown whether later parts contribute rows.
-            let rows = part.count().map_or(left, |count| left.min(count as usize));
+            // If this part's count is unknown, assume that it fills the page. Later parts are then
+            // asked only for their counts in this round.
+            let rows = match part.count() {
+                Some(count) => left.min(count as usize),
+                None => left,
+            };
             match part.state {
                 PartState::Counted(_) if rows == 0 => {}
                 PartState::Unknown | PartState::Counted(_) => {
-                    needs.push((index, if is_page { rows } else { left }));
+                    needs.push(PartNeed {
+                        part: index,
+                        rows_max: if is_page { rows } else { left },
+                    });
                 }
                 PartState::Read(_) | PartState::Uncountable => {}
                 PartState::Reading | PartState::Moved => unreachable!("the round has finished"),
@@ -217,7 +253,7 @@ impl RangeRead {
         needs
     }
 
-    /// What the rows received so far leave of the limits for one response.
+    /// The limits for one response, minus the rows and bytes received so far.
     fn limits_left(&self) -> ReadLimits {
         let mut left = ReadLimits::RANGE;
         for part in &self.parts {
@@ -232,8 +268,9 @@ impl RangeRead {
     fn finish(self, core: &Core) -> Result<Reply, Error> {
         core.control.auth.admit(self.id.permit)?;
         let count: Option<i64> = self.parts.iter().map(Part::count).sum();
-        let Some(count) = count.filter(|_| !self.is_too_large) else {
-            return pin_large_range(core, self.request, self.watermark, self.at, count);
+        let count = match count {
+            Some(count) if !self.is_too_large => count,
+            _ => return pin_large_range(core, self.request, self.watermark, self.at, count),
         };
         let rows = self.parts.into_iter().filter_map(|part| match part.state {
             PartState::Read(rows) => Some(rows),

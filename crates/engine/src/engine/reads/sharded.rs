@@ -24,8 +24,16 @@ pub struct ShardedReads {
 struct ShardedRead {
     watcher: WatcherId,
     read: ShardRead,
-    parts: Vec<(KeyRange, Option<ShardReadReply>)>,
+    parts: Vec<Part>,
+    /// The number of parts whose shards have not replied yet.
     missing: usize,
+}
+
+struct Part {
+    range: KeyRange,
+    /// `None` until the shard replies. It stays `None` if the keys have moved, and parts appended
+    /// for the new owners then cover the range.
+    reply: Option<ShardReadReply>,
 }
 
 /// A status request, and the sum of the statistics received from the cores so far.
@@ -35,15 +43,18 @@ struct StatusRequest {
     missing: u16,
 }
 
-/// A result that the caller must pass to the watch hub.
+/// A watcher's completed read, which the caller must pass to the watch hub. `None` if no such read
+/// has completed.
 pub type WatcherResult = Option<(WatcherId, WatcherRead)>;
 
 impl ShardedReads {
     /// Starts collecting sizes and Raft indexes from all cores.
     pub fn begin_status(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) {
         let op = core.new_operation();
-        let (stats, missing) = (CoreStats::default(), core.core_count);
-        self.statuses.insert(op, StatusRequest { id, stats, missing });
+        self.statuses.insert(
+            op,
+            StatusRequest { id, stats: CoreStats::default(), missing: core.core_count },
+        );
         core.send_to_all(|| Message::QueryAll { op, query: ShardsQuery::Stats }, fx);
     }
 
@@ -69,14 +80,15 @@ impl ShardedReads {
         let read = running.read.clone();
         for (range, lane) in core.control.map.split(keys) {
             let part = running.parts.len();
-            running.parts.push((range.clone(), None));
+            running.parts.push(Part { range: range.clone(), reply: None });
             running.missing += 1;
             let part = PartRead { op, part, lane, range, read: read.clone() };
             core.send(core.core_of(lane), Message::Read(part), fx);
         }
     }
 
-    /// Drops client range reads, whose requests fail or are restarted. Watcher reads continue.
+    /// Drops client range reads at a role change; their requests fail or are restarted. Watcher
+    /// reads continue.
     pub fn leave(&mut self) {
         self.ranges.leave();
     }
@@ -85,8 +97,8 @@ impl ShardedReads {
     /// void.
     pub fn drop_above(&mut self, at: Revision) {
         let parts = self.reads.values_mut().flat_map(|running| &mut running.parts);
-        for (_, part) in parts {
-            if let Some(ShardReadReply::History(history)) = part {
+        for part in parts {
+            if let Some(ShardReadReply::History(history)) = &mut part.reply {
                 probe_if("a watcher's read is rolled back", history.next.0 > at.next());
                 history.events.retain(|event| event.revision <= at);
                 history.next = history.next.min((at.next(), 0));
@@ -109,24 +121,21 @@ impl ShardedReads {
         running.missing -= 1;
         if let ShardReadReply::WrongOwner = found {
             probe("a watcher's read follows a move");
-            let range = running.parts[part].0.clone();
+            let range = running.parts[part].range.clone();
             self.add_parts(core, op, &range, fx);
         } else {
-            running.parts[part].1 = Some(found);
+            running.parts[part].reply = Some(found);
         }
         self.end_if_complete(op)
     }
 
     fn end_if_complete(&mut self, op: u64) -> WatcherResult {
-        if self.reads.get(&op).is_none_or(|running| running.missing > 0) {
+        if self.reads.get(&op)?.missing > 0 {
             return None;
         }
-        let done = self.reads.remove(&op).expect("just seen");
-        let parts = done.parts.into_iter();
-        let mut parts: Vec<_> =
-            parts.filter_map(|(range, part)| Some((range.start, part?))).collect();
-        parts.sort_by(|a, b| a.0.cmp(&b.0));
-        let parts = parts.into_iter().map(|(_, part)| part);
+        let mut done = self.reads.remove(&op).expect("a running read");
+        done.parts.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        let parts = done.parts.into_iter().filter_map(|part| part.reply);
         let read = match (&done.read, merge_history(parts)) {
             (ShardRead::Register { .. }, WatcherRead::History(events, _)) => {
                 WatcherRead::Registered(events)
@@ -149,7 +158,8 @@ impl ShardedReads {
         if *missing > 0 {
             return;
         }
-        let (id, stats) = (*id, *stats);
+        let id = *id;
+        let stats = *stats;
         self.statuses.remove(&op);
         let status = StatusReply {
             db_bytes: stats.bytes as i64,

@@ -5,8 +5,8 @@
 //!
 //! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
 //! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
-//! members proceeds without it. It also drops those that would use up its memory before that can be
-//! noticed: one that has lagged gets within milliseconds what the leader spread over many checkpoints.
+//! members proceeds without it. A follower also limits the rate of entries, because after lagging it
+//! can receive several checkpoints' worth within milliseconds, before its memory is measured again.
 
 use std::collections::VecDeque;
 
@@ -28,19 +28,20 @@ pub const STARTED_MAX: usize = 64;
 /// because an idle core only resumes on the next tick.
 const BURST_MS: u64 = 200;
 
-/// A follower always accepts entries up to this size, because a new leader needs them to start its
-/// epoch.
+/// A follower always accepts a message with at most this many bytes of entries, because a new
+/// leader must commit a few small entries to start its epoch.
 const ALWAYS_ACCEPTED_BYTES: usize = 1024;
 
-/// A follower accepts entries at the rate that would use up its room in this time.
+/// A follower accepts entries at the rate that would use up its spare memory in this time.
 const ENTRIES_HEADROOM_S: u64 = 2;
 
-/// A burst may take a quarter of the room. It is generous, because a dropped entry may be resent only
-/// with the next Raft tick.
+/// A follower's burst allowance, as time at the full rate: a quarter of `ENTRIES_HEADROOM_S`, and
+/// so of the spare memory. It is generous, because a dropped entry may not be resent until the next
+/// Raft tick.
 const ENTRIES_BURST_MS: u64 = 500;
 
-/// However little room it has, a follower accepts this fraction (1/n) of its largest index per second,
-/// because the entries may be the deletions that make room.
+/// However little memory is spare, the rate limit on a follower's entries is at least
+/// `index_bytes_max` divided by this, per second. The entries may be deletions that free memory.
 const ENTRIES_MIN_SHARE: u64 = 16;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
@@ -49,7 +50,8 @@ const ENTRIES_MIN_SHARE: u64 = 16;
 pub struct Backpressure {
     /// `None` if there is no limit.
     bytes_per_s: Option<u64>,
-    /// For small and for large writes. If both have a queue, each gets half the rate.
+    /// Index 0 is for small writes, and 1 for large ones. If both have requests waiting, each gets
+    /// half the rate.
     shares: [TokenBucket; 2],
     /// For the entries that a follower accepts.
     entries: TokenBucket,
@@ -72,25 +74,28 @@ impl Backpressure {
     pub fn limit(&mut self, core: &mut Core, bytes_per_s: Option<u64>) {
         if self.bytes_per_s.is_none() {
             for share in &mut self.shares {
-                (share.credit, share.credited_ms) = (0, core.now_ms());
+                share.credit = 0;
+                share.credited_ms = core.now_ms();
             }
         }
-        self.bytes_per_s = bytes_per_s.filter(|_| !core.is_stopping());
+        self.bytes_per_s = if core.is_stopping() { None } else { bytes_per_s };
         core.want_turn();
     }
 
     /// Drops the throttled requests when the epoch ends. The limit stays.
     pub fn leave(&mut self) {
-        self.shares.iter_mut().for_each(|share| share.waiting.clear());
+        for share in &mut self.shares {
+            share.waiting.clear();
+        }
     }
 
-    /// Whether this follower drops the entries in `message`.
+    /// Whether this follower drops the entries in `message`. Charges them to the rate limits.
     pub fn rejects(&mut self, core: &Core, message: &PeerMessage) -> bool {
         let entry_bytes = message.entry_bytes();
         if core.is_leading() || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
-        // Raft rejects those behind a dropped one anyway, and that tells the leader to resend it.
+        // Raft rejects entries that follow a gap anyway, and its rejection makes the leader resend.
         if let PeerMessage::Raft(lane, append) = message
             && append.index > core.lanes[core.lane_index(*lane)].group.last_index()
         {
@@ -100,11 +105,12 @@ impl Backpressure {
         if !self.entries.take(entry_bytes, bytes_per_s, ENTRIES_BURST_MS, core.now_ms()) {
             return true;
         }
-        if self.bytes_per_s.is_none_or(|left| left > WRITE_BYTES_MIN) {
+        // The write limit applies to a follower only once it has fallen to its minimum.
+        if self.bytes_per_s.is_none_or(|limit| limit > WRITE_BYTES_MIN) {
             return false;
         }
-        // The leader logs nothing that needs space then, and its deletions are the remedy, unless
-        // their tombstones wait for a checkpoint here.
+        // Under a NOSPACE alarm, the leader logs nothing that needs space, and its deletions free
+        // some. Accept them, unless this member needs a checkpoint before it can hold more tombstones.
         if core.control.alarms.is_raised(AlarmType::Nospace) && core.deletions_max > 0 {
             return false;
         }
@@ -112,8 +118,8 @@ impl Backpressure {
         !self.take(message.version_bytes(), core.now_ms())
     }
 
-    /// The rate at which a follower's memory lasts until its limits can react. It is not divided
-    /// between the cores, because one often has all keys.
+    /// The rate limit on a follower's entries, low enough that its spare memory lasts until it is
+    /// measured again. It is not divided between the cores, because one core often has all keys.
     fn entry_bytes_per_s(&self, core: &Core) -> u64 {
         let usage = core.order.usage();
         let for_room = match self.bytes_per_s {
@@ -129,19 +135,30 @@ impl Backpressure {
             return false;
         }
         let bytes = request.written_bytes(id.allowance);
-        bytes > 0 && (!self.share(bytes).waiting.is_empty() || !self.take(bytes, now_ms))
+        if bytes == 0 {
+            return false;
+        }
+        // A write must not overtake the throttled writes of its size class.
+        if !self.share(bytes).waiting.is_empty() {
+            return true;
+        }
+        !self.take(bytes, now_ms)
     }
 
     pub fn wait(&mut self, id: RequestId, request: Request) {
         self.share(request.written_bytes(id.allowance)).waiting.push_back((id, request));
     }
 
+    /// Removes and charges the next throttled request that the rate allows, small writes first.
     pub fn next(&mut self, now_ms: u64) -> Option<(RequestId, Request)> {
-        (0..self.shares.len()).find_map(|at| {
-            let (id, request) = self.shares[at].waiting.front()?;
+        for class in 0..self.shares.len() {
+            let Some((id, request)) = self.shares[class].waiting.front() else { continue };
             let bytes = request.written_bytes(id.allowance);
-            self.take(bytes, now_ms).then(|| self.shares[at].waiting.pop_front())?
-        })
+            if self.take(bytes, now_ms) {
+                return self.shares[class].waiting.pop_front();
+            }
+        }
+        None
     }
 
     fn share(&mut self, bytes: usize) -> &mut TokenBucket {
@@ -158,15 +175,16 @@ impl Backpressure {
 }
 
 impl TokenBucket {
-    /// Charges `bytes` and returns true, unless earlier ones have used up the rate.
+    /// Refills the credit. If it is then positive, charges `bytes` and returns true, even if that
+    /// overdraws it.
     fn take(&mut self, bytes: usize, bytes_per_s: u64, burst_ms: u64, now_ms: u64) -> bool {
-        let earned = |ms: u64| i64::try_from(bytes_per_s.saturating_mul(ms) / 1000);
-        let earned = |ms| earned(ms).unwrap_or(i64::MAX);
+        let earned =
+            |ms: u64| i64::try_from(bytes_per_s.saturating_mul(ms) / 1000).unwrap_or(i64::MAX);
         let passed_ms = now_ms - self.credited_ms;
         if earned(passed_ms) > 0 {
             self.credited_ms = now_ms;
-            let most = earned(burst_ms).max(1);
-            self.credit = self.credit.saturating_add(earned(passed_ms)).min(most);
+            let credit_max = earned(burst_ms).max(1);
+            self.credit = self.credit.saturating_add(earned(passed_ms)).min(credit_max);
         }
         let may_write = self.credit > 0;
         if may_write {

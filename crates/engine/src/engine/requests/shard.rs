@@ -27,11 +27,12 @@ const REGISTER_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
     First,
-    /// It has had its turn, but lacked values. It does not queue behind other waiters again: it
-    /// would lose the values meanwhile, and two writes could displace each other forever.
+    /// The request has run before, but lacked values. It does not queue behind other latch waiters
+    /// again: it would lose the values meanwhile, and two writes could displace each other forever.
     WithValues,
 }
 
+/// Executes a request on the shard of `lane`, unless it must wait for keys, latches or values.
 pub fn process(
     core: &mut Core,
     origin: Origin,
@@ -67,7 +68,7 @@ pub fn process(
     };
     let reply = match attempt {
         Attempt::Done(reply) => reply,
-        // The slices will read the values.
+        // The range will be read in slices, each of which fetches its own values.
         Attempt::Missing(reply @ Ok(Reply { body: ReplyBody::LargeRange(_), .. }), _) => reply,
         Attempt::Missing(_, missing) => {
             return core.value_reads.park(lane, ValueWaiter::Request(origin, request), missing);
@@ -109,6 +110,7 @@ fn read_slice(core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Err
     Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
 }
 
+/// Reads one shard's part of a cross-shard read, and replies to core `from`.
 pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effects) {
     let PartRead { op, part, lane, range, read } = part;
     let index = core.lane_index(lane);
@@ -116,6 +118,7 @@ pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effe
         KeyLocation::Here => {
             match core.attempt(index, |core| read_part(core, index, &range, &read)) {
                 Attempt::Done(found) => found,
+                // These replies contain no values, so the missing ones need not be read.
                 Attempt::Missing(
                     found @ (ShardReadReply::Rows(Err(_), _) | ShardReadReply::TooFar),
                     _,
@@ -137,14 +140,16 @@ pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effe
 }
 
 fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) -> ShardReadReply {
-    let (compacted, pins) = (core.control.compacted, core.order.pins());
-    let is_gone = |from: Revision, pin: &Option<Pin>| {
-        from < compacted && pin.as_ref().is_none_or(|pin| from < **pin || pins.is_revoked(**pin))
+    let compacted = core.control.compacted;
+    let pins = core.order.pins();
+    // The revision from which a pin keeps the history, or `Revision::MAX` if it keeps none.
+    let pinned = |pin: &Option<Pin>| match pin.as_deref() {
+        Some(&revision) if !pins.is_revoked(revision) => revision,
+        _ => Revision::MAX,
     };
-    let pinned = |pin: &Option<Pin>| {
-        pin.as_deref().copied().filter(|at| !pins.is_revoked(*at)).unwrap_or(Revision::MAX)
-    };
-    let (shard, events_max) = (&mut core.lanes[index].shard, core.limits.history_events);
+    let is_gone = |from: Revision, pin: &Option<Pin>| from < compacted && from < pinned(pin);
+    let shard = &mut core.lanes[index].shard;
+    let events_max = core.limits.history_events;
     match *read {
         ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
         ShardRead::Range { ref request, at, rows_max, limits } => {
@@ -158,8 +163,8 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
         ShardRead::History { from, through, previous, max_bytes, ref pin } => {
             let limits = ReadLimits { keys: events_max, bytes: max_bytes };
             let history = shard.history(range, from, through, previous, pinned(pin), limits);
-            // A read that stops early has used the turn's whole budget, even if it only skipped
-            // versions.
+            // A read that stops before `through` has hit a limit. Charge it a whole turn's budget,
+            // even if it only skipped versions and found no events.
             let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
             core.meter.spend(keys.max(history.events.len()), 0);
             ShardReadReply::History(history)
@@ -168,12 +173,15 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
             ShardReadReply::Compacted(compacted)
         }
         ShardRead::Register { watcher, from, previous, ref pin } => {
-            let (from, through) = ((from, 0), shard.highest());
-            // It must cover all writes in flight, or the watcher would never become live.
+            let from = (from, 0);
+            let through = shard.highest();
+            // Allow more events than in a history read. The limits must cover all writes above the
+            // watermark, or the watcher could never register.
             let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
             let history = shard.history(range, from, through, previous, pinned(pin), limits);
             core.meter.spend(history.events.len(), 0);
-            // Waiting for values would not help, because newer writes may need more by then.
+            // Missing values also fail the registration. Waiting for them would not help, because
+            // newer writes may need further values by then.
             if history.next.0 <= through || shard.store().has_missed() {
                 probe("a watcher is too far behind to register");
                 return ShardReadReply::TooFar;
@@ -213,7 +221,8 @@ pub fn pin_large_range(
             return Err(TxnError::Compacted.into());
         }
         watermark = core.order.watermark();
-        (at, count) = (watermark, None);
+        at = watermark;
+        count = None;
     }
 }
 

@@ -72,8 +72,8 @@ impl Core {
     }
 
     /// Evaluates a write whose keys the shard owns and no latch blocks. One that reads or deletes
-    /// too much for a turn becomes a latched operation that takes many (R12). One that needs
-    /// a value from the disk waits for it without a position (R17).
+    /// too much for a turn becomes a latched operation that spans many turns (R12). One that
+    /// needs a value from the disk waits for it without a position (R17).
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
@@ -83,12 +83,15 @@ impl Core {
             self.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
-        let (position, state) = (self.position(), &mut self.lanes[index]);
-        let (shard, batch) = (&mut state.shard, state.proposals.batch());
+        let position = self.position();
+        let state = &mut self.lanes[index];
+        let shard = &mut state.shard;
+        let batch = state.proposals.batch();
         let mut context = Core::context(&self.control, &self.order, position, shard.highest());
         context.allowance = origin.id.allowance;
         let current = context.current;
-        let (order, core) = (&self.order, self.id);
+        let order = &self.order;
+        let core = self.id;
         let mut take = || order.take_write(core);
         let outgoing = &mut self.outgoing;
         let auth = &self.control.auth;
@@ -107,34 +110,33 @@ impl Core {
                 other => unreachable!("{other:?} is not a write to one shard"),
             }
         };
-        let outcome = evaluate().transpose();
+        let outcome = evaluate();
         self.meter.spend(shard.take_work_keys(), batch.len() - logged_bytes);
         let missing = state.shard.end_attempt();
         let (gate, response) = match outcome {
-            None => {
+            Ok(None) => {
                 let missing = missing.expect("a write stops only for a missing value");
                 let lane = state.lane();
                 return self.await_values(lane, origin, request, missing, fx);
             }
-            Some(Err(Error::Rejected(TxnError::TooMuchWork)))
-                if !origin.id.allowance.is_small() =>
-            {
+            Err(Error::Rejected(TxnError::TooMuchWork)) if !origin.id.allowance.is_small() => {
                 return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
             }
-            Some(Ok(Outcome { body, at: Some(at), kept_bytes })) => {
+            Ok(Some(Outcome { body, at: Some(at), kept_bytes })) => {
                 self.charge_kept(index, kept_bytes);
                 self.lanes[index].add_write(at, true);
                 (at.revision, Ok(Reply { revision: at.revision, body }))
             }
             // Without a write, the gate is the highest revision that the result may depend on (R1).
-            Some(Ok(Outcome { body, .. })) => (current, Ok(Reply { revision: current, body })),
-            Some(Err(error)) => (current, Err(error)),
+            Ok(Some(Outcome { body, .. })) => (current, Ok(Reply { revision: current, body })),
+            Err(error) => (current, Err(error)),
         };
         self.respond_at(gate, origin, response);
     }
 
-    /// Parks a write until it has its values. Without latches it needs them all together, so one that
-    /// needs too many takes latches instead.
+    /// Parks a write until its values are read from the disk. Without latches it must hold all of
+    /// them in memory together. If they reach `Limits::held_value_bytes`, it therefore becomes a
+    /// latched operation, which reads them in batches.
     #[cold]
     fn await_values(
         &mut self,
@@ -144,8 +146,8 @@ impl Core {
         missing: MissingValues,
         fx: &mut Effects,
     ) {
-        let needs_one = matches!(request, Request::Put(_));
-        if needs_one || missing.needed_bytes() < self.limits.held_value_bytes {
+        let needs_one_value = matches!(request, Request::Put(_));
+        if needs_one_value || missing.needed_bytes() < self.limits.held_value_bytes {
             self.value_reads.park(lane, ValueWaiter::Request(origin, request), missing);
         } else {
             probe("a write needs more values than it may hold");
@@ -154,6 +156,7 @@ impl Core {
     }
 }
 
+/// The key ranges that a request may read or write.
 pub fn ranges_of(request: &Request) -> Vec<KeyRange> {
     match request {
         Request::Put(put) => vec![KeyRange::single(&put.key)],

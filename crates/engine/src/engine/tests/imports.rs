@@ -88,7 +88,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     assert_eq!(node.put_leased(0, "c", "1", 0), Err(Error::NoLeader), "clients do not write");
     let earlier = import(&node, 5, &[&["c=1"]], true);
     let mut node = node.restart();
-    assert!(node.engines.iter().all(Engine::follows));
+    assert!(node.engines.iter().all(Engine::is_standby));
     let is_late = Some(Error::NoLeader);
     assert_eq!(node.call(0, earlier).err(), is_late, "another leader may have served meanwhile");
     for _ in 0..300 {
@@ -101,7 +101,7 @@ fn imported_revisions_keep_their_numbers_until_the_last_one() {
     node.replies.remove(&last).expect("a reply").expect("the last one");
     let late = node.replies.remove(&late).expect("a reply").err();
     assert_eq!(late, not_next, "the last one was logged, though it was not in effect");
-    assert!(!node.engines.iter().any(Engine::follows));
+    assert!(!node.engines.iter().any(Engine::is_standby));
     assert_eq!(node.put(1, "c", "1"), 6);
     assert_eq!(node.call(0, import(&node, 7, &[&["a=1"]], false)).err(), not_next);
     node.tick(9_000);

@@ -19,6 +19,7 @@ struct TransferProgress {
     /// The target, or `None` for the best voter.
     to: Option<u64>,
     deadline_ms: u64,
+    /// The number of cores that have replied to all their requests.
     drained: u16,
 }
 
@@ -71,7 +72,8 @@ impl LeaderTransfer {
         }
     }
 
-    /// Advances a transfer, or starts one if requested. Returns whether one just started.
+    /// Advances a transfer, or starts one if requested. Returns whether one just started. `is_full`
+    /// tells whether a member's disk is full.
     pub fn proceed(
         &mut self,
         core: &mut Core,
@@ -81,7 +83,7 @@ impl LeaderTransfer {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
-            // Once it has begun, it would end with a leader that nobody has asked for.
+            // A transfer is never cancelled, so a silent target would make some other voter lead.
             && to.is_none_or(|to| !core.lanes[0].is_silent(to))
             && successor(core, is_full, to, false).is_some()
         {
@@ -90,20 +92,31 @@ impl LeaderTransfer {
             core.send_to_all(|| Message::HoldRequests, fx);
             return true;
         }
-        let Some(TransferProgress { to, deadline_ms, drained }) = &self.progress else {
-            return false;
-        };
-        let is_late = core.now_ms() >= *deadline_ms;
-        if *drained < core.core_count && !is_late {
-            return false;
+        self.step_down_if_ready(core, is_full, fx);
+        false
+    }
+
+    /// Completes the transfer once all cores have drained and the successor has all entries of
+    /// lane 0, or else at the deadline.
+    fn step_down_if_ready(
+        &mut self,
+        core: &mut Core,
+        is_full: &dyn Fn(u64) -> bool,
+        fx: &mut Effects,
+    ) {
+        let Some(TransferProgress { to, deadline_ms, drained }) = self.progress else { return };
+        let is_late = core.now_ms() >= deadline_ms;
+        if drained < core.core_count && !is_late {
+            return;
         }
-        // The target may have been removed meanwhile, or its disk may have stalled.
         let last = core.lanes[0].group.last_index();
-        let chosen = successor(core, is_full, *to, is_late)
-            .filter(|(_, matched)| !is_late || *matched == last);
-        let successor = chosen.or_else(|| successor(core, is_full, None, is_late));
-        if successor.is_some_and(|(_, matched)| matched < last) && !is_late {
-            return false;
+        let successor = match successor(core, is_full, to, is_late) {
+            Some((member, matched)) if !is_late || matched == last => Some((member, matched)),
+            // The target was removed meanwhile, or has not caught up in time.
+            _ => successor(core, is_full, None, is_late),
+        };
+        if !is_late && successor.is_some_and(|(_, matched)| matched < last) {
+            return;
         }
         let reason = match to {
             Some(_) => "it was asked to transfer leadership",
@@ -111,14 +124,14 @@ impl LeaderTransfer {
         };
         core.step_down_as_leader(successor.map(|(member, _)| member), reason, fx);
         self.progress = None;
-        false
     }
 }
 
-/// Picks another voter, or exactly `to` if given, and returns it with its last index. Voters that
-/// are caught up, responsive and have disk space are preferred, then those with a higher priority,
-/// then those with more entries. Once the transfer `is_late`, it cannot wait for a preferred voter's
-/// entries. `None` if there is no such voter.
+/// Picks another voter, or exactly `to` if given, and returns it with the last index that it has
+/// acknowledged in lane 0. Voters that are caught up, responsive and have disk space are preferred,
+/// then those with a higher priority, then those with more entries. Once the transfer `is_late`,
+/// priorities are ignored, because there is no time left for a voter to catch up. `None` if there
+/// is no such voter.
 fn successor(
     core: &Core,
     is_full: &dyn Fn(u64) -> bool,

@@ -26,6 +26,7 @@ const SLOWER_TIMES: u64 = 4;
 
 const SLOWER_MS: u64 = 50;
 
+/// The pause between two samples.
 const COMPARE_MS: u64 = 100;
 
 /// The disk counts as slow once recent slow samples outnumber normal ones by this many. A few slow
@@ -38,7 +39,8 @@ pub struct DiskComparison {
     next_ms: u64,
     /// Slow samples minus normal ones, clamped to between 0 and [`SLOW_ENTRIES`].
     slow_entries: u32,
-    /// The other voters that acknowledged the last slow entry first.
+    /// The other voters that most recently formed a quorum for a sampled entry before it was
+    /// durable here.
     faster: Vec<u64>,
 }
 
@@ -56,8 +58,8 @@ impl DiskComparison {
     /// Samples an entry that this leader logged in this turn, if a comparison is due.
     pub fn logged(&mut self, lane_index: usize, index: u64, turn: u64, now_ms: u64) {
         if self.compared.is_none() && now_ms >= self.next_ms {
-            let (logged_ms, others_ms) = (now_ms, None);
-            self.compared = Some(ComparedEntry { lane_index, index, turn, logged_ms, others_ms });
+            self.compared =
+                Some(ComparedEntry { lane_index, index, turn, logged_ms: now_ms, others_ms: None });
         }
     }
 
@@ -75,38 +77,52 @@ impl DiskComparison {
 
     /// Called when all records up to and including `turn` are durable locally.
     pub fn persisted(&mut self, turn: u64, now_ms: u64) {
-        let Some(entry) = self.compared.take_if(|entry| entry.turn <= turn) else { return };
+        let Some(entry) = &self.compared else { return };
+        if entry.turn > turn {
+            return;
+        }
         self.next_ms = now_ms + COMPARE_MS;
         let own_ms = now_ms - entry.logged_ms;
         let is_slow = entry.others_ms.is_some_and(|others_ms| {
             own_ms >= SLOWER_TIMES * others_ms && own_ms >= others_ms + SLOWER_MS
         });
-        self.slow_entries = match is_slow {
-            true => (self.slow_entries + 1).min(SLOW_ENTRIES),
-            false => self.slow_entries.saturating_sub(1),
-        };
+        self.compared = None;
+        if is_slow {
+            self.slow_entries = (self.slow_entries + 1).min(SLOW_ENTRIES);
+        } else {
+            self.slow_entries = self.slow_entries.saturating_sub(1);
+        }
     }
 
     /// Notifies the coordinator if another member should lead. Called on every Raft tick.
     /// `is_stalled` is set if no write has completed within an election timeout.
     pub fn tick(&self, core: &mut Core, is_stalled: bool, fx: &mut Effects) {
-        let leading = |state: &&LaneState| state.group.is_leader();
-        let mut lanes = core.lanes.iter().filter(leading);
-        let found = if is_stalled {
-            lanes.find_map(|state| {
-                let faster = successors(core, state)?;
-                Some(Message::DiskBehind { term: state.group.term(), is_stalled: true, faster })
-            })
-        } else if self.slow_entries == SLOW_ENTRIES {
-            let term = lanes.next().map(|state| state.group.term());
-            let faster = self.faster.clone();
-            term.map(|term| Message::DiskBehind { term, is_stalled: false, faster })
-        } else {
-            None
-        };
-        if let Some(message) = found {
+        if let Some(message) = self.report(core, is_stalled) {
             core.send(CoreId(0), message, fx);
         }
+    }
+
+    fn report(&self, core: &Core, is_stalled: bool) -> Option<Message> {
+        let mut led_lanes = core.lanes.iter().filter(|state| state.group.is_leader());
+        if is_stalled {
+            for state in led_lanes {
+                if let Some(faster) = successors(core, state) {
+                    return Some(Message::DiskBehind {
+                        term: state.group.term(),
+                        is_stalled: true,
+                        faster,
+                    });
+                }
+            }
+        } else if self.slow_entries == SLOW_ENTRIES {
+            let term = led_lanes.next()?.group.term();
+            return Some(Message::DiskBehind {
+                term,
+                is_stalled: false,
+                faster: self.faster.clone(),
+            });
+        }
+        None
     }
 
     pub fn leave(&mut self) {
@@ -116,21 +132,26 @@ impl DiskComparison {
 
 /// The other voters that have the entry at `index`, if they form a quorum without this member.
 fn quorum_with(core: &Core, group: &Group, index: u64) -> Option<Vec<u64>> {
-    let has_it =
+    let has_entry =
         |(member, matched): &(u64, u64)| *matched >= index && core.members.is_voter(*member);
-    let others = || group.followers().filter(has_it);
+    let others = || group.followers().filter(has_entry);
     // Count first, so that the common case does not allocate.
-    (others().count() >= core.members.quorum())
-        .then(|| others().map(|(member, _)| member).collect())
+    if others().count() < core.members.quorum() {
+        return None;
+    }
+    Some(others().map(|(member, _)| member).collect())
 }
 
-/// The other voters that have the lane's first entry that is not durable here, if there are any,
-/// and if the others that respond form a quorum. Those need not have the entry: one may be waiting
-/// for a checkpoint from this member's stalled disk.
+/// The other voters that have the lane's first entry that is not durable here. `None` if there are
+/// none, or if the responding voters form no quorum without this member. Not all of that quorum
+/// need the entry: one may be waiting for a checkpoint from this member's stalled disk.
 fn successors(core: &Core, state: &LaneState) -> Option<Vec<u64>> {
     let voters = || state.group.followers().filter(|(member, _)| core.members.is_voter(*member));
     let responding = voters().filter(|(member, _)| !state.is_silent(*member)).count();
     let ahead = voters().filter(|(_, matched)| *matched > state.group.durable_index());
     let ahead: Vec<u64> = ahead.map(|(member, _)| member).collect();
-    (responding >= core.members.quorum() && !ahead.is_empty()).then_some(ahead)
+    if responding < core.members.quorum() || ahead.is_empty() {
+        return None;
+    }
+    Some(ahead)
 }

@@ -7,9 +7,9 @@
 //! Drained        each core  it has replied to all earlier requests
 //! ```
 //!
-//! When all cores have drained, or after a second, core 0 tells another voter to campaign
-//! immediately and steps down. The epoch ends as usual (R7), and each core forwards its held
-//! requests to the new leader.
+//! When all cores have drained, or after an election timeout, core 0 tells another voter to
+//! campaign immediately and steps down. The epoch ends as usual (R7), and each core forwards its
+//! held requests to the new leader.
 //!
 //! A transfer is never cancelled, because requests that followers forward meanwhile are rejected
 //! and must be retried with the next leader.
@@ -32,14 +32,17 @@ use crate::engine::{core::Core, turn::Effects};
 /// Breaks ties between equally suitable successors. The choice varies by term, in case one of them
 /// has a fault that only shows when it leads.
 pub fn tie_breaker(member: u64, term: u64) -> u64 {
+    // Fibonacci hashing: the factor is 2^64 divided by the golden ratio.
     (member ^ term).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 /// Reports lagging members to the coordinator. Called on each of the leader's Raft ticks.
 pub fn report_lagging(core: &mut Core, fx: &mut Effects) {
-    let is_far_behind = |member: &u64| !core.lanes.iter().all(|it| it.group.has_caught_up(*member));
+    let is_far_behind =
+        |member: &u64| !core.lanes.iter().all(|state| state.group.has_caught_up(*member));
     let members: BTreeSet<u64> = core.members.others().filter(is_far_behind).collect();
-    if core.note_behind(core.id, &members) {
+    let has_changed = core.note_behind(core.id, &members);
+    if has_changed {
         core.send(CoreId(0), Message::Behind { core: core.id, members }, fx);
     }
 }

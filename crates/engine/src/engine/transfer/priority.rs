@@ -11,8 +11,8 @@
 //! an operator has chosen the leader         it stays for 10 minutes
 //! ```
 //!
-//! raft-rs's own priorities are not used. They reject candidates with an equal log, as every
-//! election in the other lanes has (R5).
+//! raft-rs's own priorities are not used. With them, a voter rejects a candidate with a lower
+//! priority and an equal log, so lane 0's winner could not win the other lanes (R5).
 
 use std::collections::BTreeMap;
 
@@ -31,10 +31,12 @@ const REPORT_LIFETIME: u64 = 4;
 /// How long a voter must be ready before the first transfer to it.
 const WAIT_MS: u64 = 10_000;
 
-/// The same if the leader has priority 0. It needs a moment to hear whether an operator chose it.
+/// Replaces [`WAIT_MS`] on a leader with priority 0, which waits only long enough to hear whether
+/// an operator has chosen it.
 const ARBITER_WAIT_MS: u64 = 1_000;
 
-/// The longest wait, the tenure that resets it, and how long an operator's choice lasts.
+/// The longest wait before a transfer to a voter. Also how long that voter must lead for its
+/// backoff to be reset, and how long an operator's choice lasts.
 const SETTLED_MS: u64 = 600_000;
 
 /// The coordinator's knowledge of priorities. It outlives epochs.
@@ -43,7 +45,7 @@ pub struct Priorities {
     own: u64,
     reports: BTreeMap<u64, Report>,
     report_due_ms: u64,
-    /// For each member, this one's transfers to it since it last led for [`SETTLED_MS`].
+    /// For each member, the number of transfers to it. Reset once it has led for [`SETTLED_MS`].
     attempts: BTreeMap<u64, u32>,
     leader: Option<u64>,
     leader_since_ms: u64,
@@ -51,17 +53,20 @@ pub struct Priorities {
     choice: Option<Choice>,
     /// Until when this member is an operator's choice.
     chosen_until_ms: u64,
-    /// When this member last made a choice, or heard that it is one.
+    /// When an operator last chose a leader through this member, or a peer last reported that this
+    /// member is the chosen one.
     choice_seen_ms: u64,
 }
 
 struct Report {
     priority: u64,
     received_ms: u64,
-    /// The last tick at which this member did not lead, or the other was not ready to take over.
+    /// The last tick at which this member did not lead, or the report's sender was not ready to
+    /// take over.
     unready_ms: u64,
 }
 
+/// The leader that an operator has chosen, which overrides the priorities until `until_ms`.
 struct Choice {
     member: u64,
     until_ms: u64,
@@ -97,7 +102,8 @@ impl Priorities {
 
         let mut priorities = BTreeMap::new();
         if self.are_in_use() {
-            priorities.extend(self.reports.iter().map(|(member, it)| (*member, it.priority)));
+            priorities
+                .extend(self.reports.iter().map(|(member, report)| (*member, report.priority)));
             priorities.insert(core.members.id, self.own);
         }
         core.lanes[0].group.set_priorities(priorities);
@@ -120,26 +126,36 @@ impl Priorities {
         self.report_due_ms = 0;
     }
 
+    fn chosen_member(&self) -> Option<u64> {
+        self.choice.as_ref().map(|choice| choice.member)
+    }
+
+    /// Tracks who leads since when, and expires the choices and attempts that depend on that.
     fn note_tenure(&mut self, core: &Core) {
         let leader = core.lanes[0].group.leader();
         if leader != self.leader {
             // A choice lasts only as long as that member leads.
-            self.choice.take_if(|choice| Some(choice.member) == self.leader);
+            if self.chosen_member() == self.leader {
+                self.choice = None;
+            }
             if self.leader == Some(core.members.id) {
                 self.chosen_until_ms = 0;
             }
             self.leader = leader;
             self.leader_since_ms = core.now_ms();
         }
-        // If the chosen member does not lead by now, the operator has got an error.
+        // If the chosen member does not lead by now, the operator's request has timed out.
         if core.now_ms() >= self.choice_seen_ms + core.timeouts.request_ms {
-            self.choice.take_if(|choice| Some(choice.member) != leader);
+            if self.chosen_member() != leader {
+                self.choice = None;
+            }
             if leader != Some(core.members.id) {
                 self.chosen_until_ms = 0;
             }
         }
         if core.now_ms() >= self.leader_since_ms + SETTLED_MS {
-            self.attempts.retain(|it, _| Some(*it) != leader && core.members.is_voter(*it));
+            self.attempts
+                .retain(|member, _| Some(*member) != leader && core.members.is_voter(*member));
         }
     }
 
@@ -161,7 +177,8 @@ impl Priorities {
         }
     }
 
-    /// Whether this member could win an election and then serve. The leader cannot see that.
+    /// Whether this member could win an election and then serve. The leader cannot tell, so an
+    /// unfit member reports priority 0.
     fn is_fit(&self, core: &Core) -> bool {
         let heard = self.reports.keys().filter(|member| core.members.is_voter(**member)).count();
         heard + 1 >= core.members.quorum()
@@ -182,17 +199,24 @@ impl Priorities {
             }
         }
         let due_ms = |member: u64| self.reports[&member].unready_ms + self.wait_ms(member);
-        // Reports arrive at different times, which must not cause a detour through a worse voter.
+        // Include the voters that are due within two report intervals. Otherwise the leadership
+        // would first go to a voter with a lower priority whose report happened to arrive earlier.
         let candidates = self.reports.iter().filter(|(member, report)| {
             report.unready_ms < now_ms && due_ms(**member) <= now_ms + 2 * REPORT_INTERVAL_MS
         });
-        let Some((&best, report)) = candidates.max_by_key(|(_, it)| it.priority) else { return };
+        let Some((&best, report)) = candidates.max_by_key(|(_, report)| report.priority) else {
+            return;
+        };
         if now_ms < due_ms(best) {
             return;
         }
         let is_chosen = now_ms < self.chosen_until_ms;
         probe_if("an operator's choice outranks a priority", is_chosen);
-        if is_chosen || !core.order.leader().offer_to(best) {
+        if is_chosen {
+            return;
+        }
+        let is_accepted = core.order.leader().offer_to(best);
+        if !is_accepted {
             return;
         }
         core.want_turn();
@@ -206,7 +230,8 @@ impl Priorities {
     fn wait_ms(&self, member: u64) -> u64 {
         let first_ms = if self.own == 0 { ARBITER_WAIT_MS } else { WAIT_MS };
         let attempts = self.attempts.get(&member).copied().unwrap_or(0);
-        // A single restart is no sign of a fault.
-        first_ms.saturating_mul(2u64.saturating_pow(attempts.saturating_sub(1))).min(SETTLED_MS)
+        // The first repeated transfer has no backoff, because one restart is no sign of a fault.
+        let doublings = attempts.saturating_sub(1);
+        first_ms.saturating_mul(2u64.saturating_pow(doublings)).min(SETTLED_MS)
     }
 }

@@ -16,26 +16,31 @@ const STALL_TICKS: u32 = 50;
 /// record of which peers are active.
 const RETRY_TICKS: u32 = 7;
 
-/// For each core, the coordinator's ticks since its own last tick.
-pub struct StallDetector(Vec<u32>);
+pub struct StallDetector {
+    /// For each core, how often the coordinator has ticked since that core last did.
+    missed_ticks: Vec<u32>,
+}
 
 impl StallDetector {
     pub fn new(core_count: u16) -> StallDetector {
-        StallDetector(vec![0; usize::from(core_count)])
+        StallDetector { missed_ticks: vec![0; usize::from(core_count)] }
     }
 
     pub fn has_stalled_core(&self) -> bool {
-        self.0.iter().any(|ticks| *ticks >= STALL_TICKS)
+        self.missed_ticks.iter().any(|ticks| *ticks >= STALL_TICKS)
     }
 
-    /// If a core has stalled, transfers lane 0 to another voter without draining.
+    /// If a core has stalled, transfers lane 0 to another voter without waiting for the requests in
+    /// flight.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
-        for (ticks, has_ticked) in self.0.iter_mut().zip(core.order.activity().take_ticks()) {
+        for (ticks, has_ticked) in
+            self.missed_ticks.iter_mut().zip(core.order.activity().take_ticks())
+        {
             *ticks = if has_ticked { 0 } else { *ticks + 1 };
         }
         let is_due = |ticks: &u32| *ticks >= STALL_TICKS && ticks.is_multiple_of(RETRY_TICKS);
         let lane = &core.lanes[0];
-        if !self.0.iter().any(is_due) || !lane.group.is_leader() {
+        if !self.missed_ticks.iter().any(is_due) || !lane.group.is_leader() {
             return;
         }
         let others = lane

@@ -29,7 +29,8 @@ pub struct CheckpointBuild {
     pub layers: Vec<Arc<Layer>>,
     /// The previous checkpoint.
     pub checkpoint: Option<Arc<Checkpoint>>,
-    /// See [`Cleaning::defragments_through`].
+    /// Defragment the files of the checkpoints up to this number; see
+    /// [`Cleaning::defragments_through`].
     pub defragments_through: Option<u64>,
 }
 
@@ -54,8 +55,8 @@ impl CheckpointBuild {
         self.compact(self.at.revision);
     }
 
-    /// Writes the segments and blocks to `sink`, and cleans as much as fits in `space_bytes`. See
-    /// [`Build`].
+    /// Writes the segments and blocks to `sink`. Also cleans the garbage out of old segments, as
+    /// far as `space_bytes` of disk space allow. See [`Build`].
     pub fn contents<S: Sink>(
         &self,
         sink: &mut S,

@@ -1,10 +1,10 @@
-//! What the engine is told about the member's memory. It measures nothing itself, so that a
-//! simulation is deterministic.
+//! What the engine is told about the member's memory. The engine measures nothing itself, so that
+//! a simulation is deterministic.
 
 /// How short the member is of memory. Each level also has the effects of those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// Only the cache yields.
+    /// Only the value cache shrinks.
     Low,
     /// Writes are throttled.
     Moderate,
@@ -12,7 +12,7 @@ pub enum Pressure {
     High,
     /// The largest clients are disconnected.
     Critical,
-    /// All that has not been enough, so the cluster rejects writes that need space.
+    /// The other measures have not freed enough, so the cluster rejects writes that need space.
     Full,
 }
 
@@ -20,7 +20,8 @@ pub enum Pressure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
     pub pressure: Pressure,
-    /// How much more writes may use until the member is full. The cache counts as free.
+    /// How many more bytes writes may use before the memory is full. The value cache counts as
+    /// free.
     pub room_bytes: u64,
     /// A checkpoint is due when the versions since the last one use this much, or earlier if there
     /// is little room.

@@ -94,11 +94,11 @@ pub struct Invitation {
 /// The response to an [`Invitation`] from a process that has no usable data.
 #[derive(Debug)]
 pub struct Application {
-    /// Its name, the invitation's URLs, and an ID that no member has ever had.
+    /// The applicant's name, the invitation's URLs, and an ID that no member has ever had.
     pub member: pb::Member,
     /// The ID that its data directory will have.
     pub directory_id: u64,
-    /// From the invitation.
+    /// The membership version from the invitation.
     pub version: u64,
 }
 
@@ -108,6 +108,7 @@ pub enum Input {
     /// The request's client is no longer waiting.
     Abandoned(RequestId),
     Watch(StreamId, WatchInput),
+    /// A message from another core of this member.
     Mesh(CoreId, CoreMessage),
     /// A message from the member with this Raft ID. It has passed [`PeerMessage::check`].
     Peer(u64, PeerMessage),
@@ -116,9 +117,9 @@ pub enum Input {
         member: u64,
         directory_id: u64,
     },
-    /// To the coordinator.
+    /// To the coordinator: an applicant has responded to an invitation.
     Application(Box<Application>),
-    /// To the coordinator: the release of this member or a connected peer.
+    /// To the coordinator: the software release that this member or a connected peer runs.
     Release {
         member: u64,
         release: Release,
@@ -126,17 +127,19 @@ pub enum Input {
     /// A connection with a peer has closed, or could not be opened. Messages to and from it may be
     /// lost, but it may still be running.
     Disconnected(u64),
-    /// Likewise, and its process has exited: its address rejects connections, or it has restarted.
+    /// Like [`Input::Disconnected`], but the peer's process has exited: its address rejects
+    /// connections, or it has restarted.
     PeerGone(u64),
-    /// All records up to and including this turn are durable.
+    /// All records up to and including those of the turn with this number (`Effects::turn`) are
+    /// durable.
     Persisted(u64),
     /// The result of one of [`Effects::reads`], or `None` if it has failed.
     Read(ValueReadId, Option<HeldValues>),
-    /// Sent about every 100 ms.
+    /// Sent about every 100 ms, or once a second to an idle core.
     Tick {
         /// Bytes written to this core's log since the last tick, including padding.
         logged_bytes: u64,
-        /// For how long this core's thread was not idle since then.
+        /// The time that this core's thread was busy since the last tick.
         busy_us: u64,
     },
     /// To the coordinator: move a range to another lane. Ignored if the range spans several lanes
@@ -174,7 +177,8 @@ pub struct Effects {
     /// Messages to other members, by Raft ID. They may be lost, but requests and responses must not
     /// be duplicated.
     pub peers: Vec<(u64, PeerMessage)>,
-    /// Cores to wake because the watermark has reached the revision that they wait for.
+    /// Cores to wake, because the watermark has reached the position that they wait for, or because
+    /// the role must change.
     pub wake: Vec<CoreId>,
     pub replies: Vec<(RequestId, Result<Reply, Error>)>,
     /// To carry out in order, after `replies` and before `watch`.
@@ -195,12 +199,13 @@ impl Effects {
 pub enum Effect {
     /// This core can serve clients from now on.
     Serve,
-    /// Fail all remaining requests up to this one.
+    /// Fail all of this core's pending client requests with an ID up to and including this one.
     Fail(RequestId, Error),
-    /// [`Effects::watch`] cancels a watcher of this stream because it needs a corrupt block. The
+    /// [`Effects::watch`] cancels a watcher of this stream because it needs a corrupt value. The
     /// drive loop may fail the stream instead, so that its client resumes at another member.
     CorruptWatch(StreamId),
-    /// This stream has ended on this core. [`Effects::watch`] has its last responses.
+    /// This stream is suspended here, and can be resumed on another core from the given state.
+    /// [`Effects::watch`] has its last responses from this core.
     SuspendedWatch(StreamId, Box<SuspendedStream>),
     /// For each lane, the latest entry that this core's log no longer needs.
     Recycle(Arc<[Cut]>),
@@ -214,7 +219,7 @@ pub enum Effect {
     Invite(Box<Invitation>),
     /// From the coordinator: the cluster has removed this member, so the process must exit.
     Removed,
-    /// From the coordinator.
+    /// From the coordinator: start this work in the background.
     Background(BackgroundWork),
 }
 

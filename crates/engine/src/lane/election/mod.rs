@@ -23,10 +23,12 @@ use super::{Cut, ELECTION_TICKS, Group};
 /// last heartbeat, and their ticks are not in phase with this member's.
 const CAMPAIGN_TICKS: usize = ELECTION_TICKS + 2;
 
+/// When the first voter retries after a failed pre-vote or a split vote.
 const RETRY_TICKS: usize = 2;
 
 /// How long lane 0's leader may go without responses from a quorum. raft-rs checks only once per
-/// election timeout, so it can take two, while the heartbeats keep the followers from campaigning.
+/// election timeout, so it can take two timeouts to step down. Meanwhile, the leader's heartbeats
+/// would keep the followers from campaigning.
 const QUORUM_TICKS: usize = ELECTION_TICKS + 3;
 
 /// The default of `--leader-priority`.
@@ -36,9 +38,10 @@ pub const DEFAULT_PRIORITY: u64 = 1;
 pub(super) struct Election {
     campaigns_late: bool,
     priorities: BTreeMap<u64, u64>,
-    /// The latest term in which this member split the vote with a worse candidate.
+    /// The latest term in which this member split the vote with a worse candidate: one whose log is
+    /// behind ours, or equal with a higher member ID. Reset to 0 by a better candidate.
     split_term: u64,
-    /// The latest term in which this member led, unless it has transferred leadership.
+    /// The latest term in which this member led, or 0 once it has transferred leadership.
     led_term: u64,
     /// The members that have responded to this leader in the last `silent_ticks`. Both are reset
     /// once they form a quorum.
@@ -54,9 +57,10 @@ impl Group {
     /// Advances the election timer, or the leader's heartbeat timer, by one tick.
     pub fn tick(&mut self) {
         let has_heard = self.leader().is_some() && self.node.raft.election_elapsed == 0;
-        let ticks = &mut self.election.leaderless_ticks;
-        *ticks =
-            if has_heard || self.node.raft.state == StateRole::Leader { 1 } else { *ticks + 1 };
+        if has_heard || self.is_leader() {
+            self.election.leaderless_ticks = 0;
+        }
+        self.election.leaderless_ticks += 1;
         if self.is_leader() {
             self.node.tick();
             self.check_quorum();
@@ -68,13 +72,17 @@ impl Group {
         }
     }
 
+    /// Makes lane 0's leader step down once no quorum has responded for [`QUORUM_TICKS`].
     fn check_quorum(&mut self) {
-        let (voters, id, term) = (self.voters(), self.node.raft.id, self.term());
+        let voters = self.voters();
+        let id = self.node.raft.id;
+        let term = self.term();
         let Election { led_term, responded, silent_ticks, .. } = &mut self.election;
         let heard = voters.iter().filter(|voter| **voter == id || responded.contains(voter));
         *silent_ticks += 1;
         if heard.count() > voters.len() / 2 || *led_term != term {
-            (*led_term, *silent_ticks) = (term, 0);
+            *led_term = term;
+            *silent_ticks = 0;
             responded.clear();
         }
         if self.lane.0 == 0 && *silent_ticks >= QUORUM_TICKS {
@@ -98,7 +106,8 @@ impl Group {
             StateRole::Candidate if self.election.split_term == raft.term => RETRY_TICKS,
             _ => CAMPAIGN_TICKS,
         };
-        first + place + if self.election.campaigns_late { order.len() } else { 0 }
+        let delay = if self.election.campaigns_late { order.len() } else { 0 };
+        first + place + delay
     }
 
     fn voters(&self) -> Vec<u64> {
@@ -115,9 +124,11 @@ impl Group {
             self.election.responded.push(from);
         }
         if self.is_candidate() && msg_type == MessageType::MsgRequestVote {
-            // If both retried early, a slow network or disk could split every vote.
-            let (own, theirs) = (self.last(), Cut { index, term: log_term });
-            let is_better = own.is_ahead_of(theirs) || own == theirs && self.node.raft.id < from;
+            // Two candidates share this term. Only the better one retries early: if both did, a
+            // slow network or disk could split every vote.
+            let own = self.last();
+            let theirs = Cut { index, term: log_term };
+            let is_better = own.is_ahead_of(theirs) || (own == theirs && self.node.raft.id < from);
             probe("a vote is split");
             self.election.split_term = if is_better { term } else { 0 };
         }

@@ -44,11 +44,12 @@ const GATHER_DELAY_MAX: usize = 256;
 const RECURRENCE_SECONDS: u64 = 120;
 
 /// At low load, the keys move to a core that receives this share of the requests, which saves
-/// cross-core messages. They stay there while it receives the second share.
+/// cross-core messages. They stay there while that core receives at least `HOME_SHARE_MIN`.
 const HOME_SHARE: f64 = 0.9;
 const HOME_SHARE_MIN: f64 = 0.5;
 
-/// The least seconds between two such moves, because requests wait while all keys move.
+/// The minimum seconds between two moves of all keys from one core to another, because requests
+/// wait during such a move.
 const HOME_SECONDS: u64 = 60;
 
 /// Core 0's extra work in a cluster, as a fraction of the work on all keys. It handles frontiers
@@ -99,12 +100,14 @@ pub struct Balancer {
     cores: usize,
     one_core_busy_us: u64,
     operations_min: f64,
-    /// The decisions left in this second.
+    /// How many more calls of `decide` may return a move in this second.
     decisions_left: usize,
-    /// The last seconds, latest first, back to the last idle one.
+    /// Up to `SAMPLED_SECONDS` consecutive seconds, latest first. An *idle* second, which has fewer
+    /// than `operations_min` operations, clears them.
     recent: VecDeque<Second>,
     /// The busy time in each of the last seconds that were not idle, latest first.
     history: VecDeque<u64>,
+    /// For how many seconds of `history` the load must be lower before ranges are gathered.
     gather_delay: usize,
     /// The seconds since ranges were gathered, unless they have spread since.
     since_gathering: Option<u64>,
@@ -138,7 +141,8 @@ impl Balancer {
         self.home_delay = self.home_delay.saturating_sub(1);
         self.decisions_left = MOVES_PER_CORE_MAX * self.cores;
         if second.keys.operations() < self.operations_min {
-            return self.recent.clear();
+            self.recent.clear();
+            return;
         }
         self.history.truncate(GATHER_DELAY_MAX - 1);
         self.history.push_front(second.busy_us);
@@ -149,41 +153,61 @@ impl Balancer {
     /// Returns the next worthwhile move, if any. Call after [`Balancer::record`] and after each
     /// move.
     pub fn decide(&mut self, map: &RangeMap, is_cluster: bool) -> Option<Move> {
-        self.decisions_left = self.decisions_left.checked_sub(1)?;
-        let load = |at: usize| self.recent.get(at).map(|second| second.busy_us);
+        if self.decisions_left == 0 {
+            return None;
+        }
+        self.decisions_left -= 1;
+        if self.recent.len() < 2 {
+            return None;
+        }
         // A single second may be a burst, or the backlog after a stall.
-        let sustained = load(0)?.min(load(1)?);
+        let sustained = self.recent[0].busy_us.min(self.recent[1].busy_us);
         let is_high = sustained > self.one_core_busy_us;
         let used = map.lanes();
         let cores_max = self.cores_max();
+        // At low load, one of two unrelated delays applies. Keys on several lanes are gathered only
+        // once `history` covers `gather_delay`. Keys on one lane move to another core only once
+        // `home_delay` has expired.
         let must_wait = if used.len() > 1 { cores_max.is_none() } else { self.home_delay > 0 };
         if !is_high && must_wait {
             return None;
         }
         let lanes =
             self.lanes(&used, self.cores_for(sustained as f64), cores_max.unwrap_or(self.cores));
+        // At high load, ignore the samples from before the load rose.
         let is_relevant = |second: &&Second| !is_high || second.busy_us > self.one_core_busy_us;
         let seconds = self.recent.iter().take_while(is_relevant).collect();
         let search = MoveSearch::new(map, lanes, seconds, is_cluster);
         if let Some(next) = search.gather() {
-            self.since_gathering = self.since_gathering.or((used.len() > 1).then_some(0));
             if used.len() == 1 {
+                // All keys move from one core to another. Delay the next such move.
                 self.home_delay = HOME_SECONDS;
+            } else if self.since_gathering.is_none() {
+                // Gathering begins. The time until the keys spread again sets `gather_delay` below.
+                self.since_gathering = Some(0);
             }
             return Some(next);
         }
-        let next = is_high.then(|| search.even_out().or_else(|| search.merge()))??;
-        if let Some(seconds) = self.since_gathering.take_if(|_| !used.contains(&next.to)) {
-            self.gather_delay = match seconds < RECURRENCE_SECONDS {
-                true => (2 * self.gather_delay).min(GATHER_DELAY_MAX),
-                false => GATHER_DELAY_MIN,
+        if !is_high {
+            return None;
+        }
+        let next = search.even_out().or_else(|| search.merge())?;
+        if !used.contains(&next.to)
+            && let Some(seconds) = self.since_gathering
+        {
+            // The keys spread again after they were gathered.
+            self.since_gathering = None;
+            self.gather_delay = if seconds < RECURRENCE_SECONDS {
+                (2 * self.gather_delay).min(GATHER_DELAY_MAX)
+            } else {
+                GATHER_DELAY_MIN
             };
         }
         Some(next)
     }
 
-    /// The cores to use for this busy time per second. With the server's limits, these are 2 from
-    /// half a core's time, 8 for a saturated core, and 64 for two.
+    /// The cores to use for this busy time per second. With the server's limits, that is 2 just
+    /// above 0.5 s, 8 at 1 s (one saturated core), and 64 at 2 s.
     ///
     /// The number grows much faster than the load, because a saturated core hides how much more
     /// work is waiting. Too many cores cost some CPU time, whereas too few cost throughput.
@@ -192,11 +216,14 @@ impl Balancer {
         ((ratio * ratio * ratio).ceil() as usize).clamp(1, self.cores)
     }
 
-    /// The most cores that the load has justified during the gathering delay, ignoring one past
-    /// second. `None` until the load has been observed for that long.
+    /// The most cores that the load has justified during the gathering delay, ignoring the busiest
+    /// second unless it is the latest. `None` until the load has been observed for that long.
     fn cores_max(&self) -> Option<usize> {
         let mut loads: Vec<u64> = self.history.iter().take(self.gather_delay).copied().collect();
-        let latest = *loads.first().filter(|_| loads.len() == self.gather_delay)?;
+        if loads.len() < self.gather_delay {
+            return None;
+        }
+        let latest = loads[0];
         loads.sort_by(|a, b| b.cmp(a));
         Some(self.cores_for(GATHER_MARGIN * latest.max(loads[1]) as f64))
     }

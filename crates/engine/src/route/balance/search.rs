@@ -15,26 +15,34 @@ const IMBALANCE: f64 = 1.2;
 /// The minimum load reduction for the busier of the two lanes, as a fraction of the even load.
 const GAIN_MIN: f64 = 0.1;
 
-/// Like `GAIN_MIN`, for a move that adds no range to the map. Ranges with less load are merged.
+/// Like `GAIN_MIN`, for a move that adds no range to the map. A range with less than this fraction
+/// of the even load counts as unused, and may be merged.
 const WHOLE_GAIN_MIN: f64 = 0.03;
 
-/// A move that adds no range is preferred even if it misses the ideal size by this much more.
+/// Favors moves that add no range: this fraction of the even load is subtracted from their distance
+/// to the ideal load to move.
 const WHOLE_BONUS: f64 = 0.05;
 
-/// With more ranges per lane than the first number, unused ranges are merged. From the second on,
-/// ranges are no longer split.
+/// With more ranges per lane than this, unused ranges are merged.
 const RANGES_PER_LANE: usize = 4;
+/// With this many ranges per lane, ranges are no longer split.
 pub(super) const RANGES_PER_LANE_MAX: usize = 32;
 
 /// A load in each sampled second, latest first.
 type Shares = [f64; SAMPLED_SECONDS];
 
+/// A lane with the load of its core.
+struct LaneLoad {
+    lane: LaneId,
+    load: Shares,
+}
+
 pub(super) struct MoveSearch<'a> {
     map: &'a RangeMap,
     seconds: Vec<&'a Second>,
     /// The lanes that should hold the keys, with their cores' loads, least loaded first.
-    lanes: Vec<(LaneId, Shares)>,
-    /// The load of each core with keys, if the keys were divided perfectly.
+    lanes: Vec<LaneLoad>,
+    /// The *even load*: the load of each core with keys, if the keys were divided perfectly.
     even: f64,
 }
 
@@ -47,43 +55,61 @@ impl<'a> MoveSearch<'a> {
         is_cluster: bool,
     ) -> MoveSearch<'a> {
         let mut search = MoveSearch { map, seconds, lanes: Vec::new(), even: f64::MAX };
-        let fixed = |lane: LaneId| search.each(|it| it.fixed_share(lane.0.into(), is_cluster));
-        let mut lanes: Vec<_> = lanes.into_iter().map(|lane| (lane, fixed(lane))).collect();
-        lanes.sort_by(|a, b| search.median(a.1).total_cmp(&search.median(b.1)));
-        // Cores whose fixed load is above the even load get no keys, and do not raise it.
+        let fixed = |lane: LaneId| {
+            search.per_second(|second| second.fixed_share(lane.0.into(), is_cluster))
+        };
+        let mut lanes: Vec<_> =
+            lanes.into_iter().map(|lane| LaneLoad { lane, load: fixed(lane) }).collect();
+        search.sort_by_load(&mut lanes);
+        // The even load is (the load of all keys, which is 1, + the fixed loads) / cores. The
+        // minimum leaves out cores whose fixed load alone is above it, because they get no keys.
         let mut total = 1.0;
-        for (before, (_, fixed)) in lanes.iter().enumerate() {
-            total += search.median(*fixed);
+        for (before, fixed) in lanes.iter().enumerate() {
+            total += search.median(fixed.load);
             search.even = search.even.min(total / (before + 1) as f64);
         }
-        for (at, (_, owner)) in map.starts().iter().enumerate() {
-            if let Some((_, load)) = lanes.iter_mut().find(|(lane, _)| lane == owner) {
-                let range = search.load_of(at);
+        for (index, (_, owner)) in map.starts().iter().enumerate() {
+            if let Some(LaneLoad { load, .. }) =
+                lanes.iter_mut().find(|target| target.lane == *owner)
+            {
+                let range = search.load_of(index);
                 *load = std::array::from_fn(|second| load[second] + range[second]);
             }
         }
-        lanes.sort_by(|a, b| search.median(a.1).total_cmp(&search.median(b.1)));
+        search.sort_by_load(&mut lanes);
         MoveSearch { lanes, ..search }
     }
 
-    /// Moves the busiest range of any other lane to one of the lanes.
+    fn sort_by_load(&self, lanes: &mut [LaneLoad]) {
+        lanes.sort_by(|a, b| self.median(a.load).total_cmp(&self.median(b.load)));
+    }
+
+    /// Moves the busiest range that is outside the lanes that should hold the keys into one of them.
     pub(super) fn gather(&self) -> Option<Move> {
         let starts = self.map.starts();
-        let is_stray = |at: &usize| self.lanes.iter().all(|(lane, _)| *lane != starts[*at].1);
+        let is_stray =
+            |index: &usize| self.lanes.iter().all(|target| target.lane != self.map.owner(*index));
         let strays = (0..starts.len()).filter(is_stray);
-        let loads = strays.map(|at| (at, self.median(self.load_of(at))));
-        let (at, load) = loads.max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let loads = strays.map(|index| (index, self.median(self.load_of(index))));
+        let (index, load) = loads.max_by(|(_, a), (_, b)| a.total_cmp(b))?;
         let has_room = |shares: Shares| self.median(shares) + load <= IMBALANCE * self.even;
-        let neighbor = self.neighbor(at).filter(|(_, shares)| has_room(*shares));
-        Some(Move { range: self.map.slot(at), to: neighbor.unwrap_or(&self.lanes[0]).0 })
+        let to = match self.neighbor(index) {
+            Some(neighbor) if has_room(neighbor.load) => neighbor.lane,
+            _ => self.lanes[0].lane,
+        };
+        Some(Move { range: self.map.slot(index), to })
     }
 
     /// Moves keys from an overloaded lane to the least loaded one.
     pub(super) fn even_out(&self) -> Option<Move> {
         let (to, others) = self.lanes.split_first()?;
-        let is_busy = |(_, load): &&(LaneId, Shares)| self.median(*load) > IMBALANCE * self.even;
-        let mut busy = others.iter().rev().take_while(is_busy);
-        busy.find_map(|from| self.best_range(from, to)).map(|range| Move { range, to: to.0 })
+        let is_busy = |from: &&LaneLoad| self.median(from.load) > IMBALANCE * self.even;
+        for from in others.iter().rev().take_while(is_busy) {
+            if let Some(range) = self.best_range(from, to) {
+                return Some(Move { range, to: to.lane });
+            }
+        }
+        None
     }
 
     /// Merges a nearly unused range into its neighbor, if the map is large.
@@ -92,29 +118,34 @@ impl<'a> MoveSearch<'a> {
         if count <= RANGES_PER_LANE * self.lanes.len() {
             return None;
         }
-        let is_unused =
-            |at: &usize| self.load_of(*at).iter().all(|it| *it < WHOLE_GAIN_MIN * self.even);
-        let at = (0..count).find(is_unused)?;
-        Some(Move { range: self.map.slot(at), to: self.neighbor(at)?.0 })
+        let is_unused = |index: &usize| {
+            self.load_of(*index).iter().all(|load| *load < WHOLE_GAIN_MIN * self.even)
+        };
+        let index = (0..count).find(is_unused)?;
+        Some(Move { range: self.map.slot(index), to: self.neighbor(index)?.lane })
     }
 
     /// Among the ranges that are worth moving, the one whose load is closest to the ideal.
-    fn best_range(&self, from: &(LaneId, Shares), to: &(LaneId, Shares)) -> Option<KeyRange> {
-        let (excess, room) = (self.median(from.1) - self.even, self.even - self.median(to.1));
-        // Fill or relieve a lane exactly, so that it needs no second move. If that would move very
-        // little, split the difference.
+    fn best_range(&self, from: &LaneLoad, to: &LaneLoad) -> Option<KeyRange> {
+        let excess = self.median(from.load) - self.even;
+        let room = self.even - self.median(to.load);
+        // Ideally, one of the two lanes reaches exactly the even load, and needs no second move.
+        // Aim for at least a quarter of the even load, but no more than makes the two lanes equal.
         let ideal = excess.min(room).max(self.even / 4.0).min(f64::midpoint(excess, room));
         let starts = self.map.starts();
         let may_split = starts.len() < RANGES_PER_LANE_MAX * self.lanes.len();
         let mut best: Option<(f64, KeyRange)> = None;
         let mut offer = |start: &[u8], end: Option<&[u8]>, adds_range: bool| {
             let moving = self.load_between(start, end);
+            // The gain is how far the higher of the two lanes' loads falls (lower median).
             let (gain, _) = self.middle(std::array::from_fn(|second| {
-                let (from, to, moving) = (from.1[second], to.1[second], moving[second]);
+                let from = from.load[second];
+                let to = to.load[second];
+                let moving = moving[second];
                 from.max(to) - (from - moving).max(to + moving)
             }));
-            let (gain_min, bonus) =
-                if adds_range { (GAIN_MIN, 0.0) } else { (WHOLE_GAIN_MIN, WHOLE_BONUS) };
+            let gain_min = if adds_range { GAIN_MIN } else { WHOLE_GAIN_MIN };
+            let bonus = if adds_range { 0.0 } else { WHOLE_BONUS };
             let error = (self.median(moving) - ideal).abs() - bonus * self.even;
             if gain >= gain_min * self.even
                 && (may_split || !adds_range)
@@ -124,41 +155,45 @@ impl<'a> MoveSearch<'a> {
                 best = Some((error, KeyRange { start: start.to_vec(), end }));
             }
         };
-        for at in (0..starts.len()).filter(|at| starts[*at].1 == from.0) {
-            let slot = self.map.slot(at);
-            let [before, after] = self.adjacent(at);
+        for index in (0..starts.len()).filter(|index| self.map.owner(*index) == from.lane) {
+            let slot = self.map.slot(index);
+            let [before, after] = self.adjacent(index);
             offer(&slot.start, slot.end.as_deref(), false);
             for key in self.seconds[0].keys.keys_in(&slot).filter(|key| **key != slot.start[..]) {
-                offer(&slot.start, Some(key), before != Some(to.0));
-                offer(key, slot.end.as_deref(), after != Some(to.0));
+                offer(&slot.start, Some(key), before != Some(to.lane));
+                offer(key, slot.end.as_deref(), after != Some(to.lane));
             }
         }
         best.map(|(_, range)| range)
     }
 
-    /// The owners of the ranges before and after range `at` of the map.
-    fn adjacent(&self, at: usize) -> [Option<LaneId>; 2] {
-        [at.checked_sub(1), Some(at + 1)].map(|at| Some(self.map.starts().get(at?)?.1))
+    /// The owners of the ranges before and after range `index` of the map.
+    fn adjacent(&self, index: usize) -> [Option<LaneId>; 2] {
+        let before = if index > 0 { Some(self.map.owner(index - 1)) } else { None };
+        let after = self.map.starts().get(index + 1).map(|(_, owner)| *owner);
+        [before, after]
     }
 
-    /// The least loaded of the lanes that own a range next to range `at`.
-    fn neighbor(&self, at: usize) -> Option<&(LaneId, Shares)> {
-        let adjacent = self.adjacent(at);
-        self.lanes.iter().find(|(lane, _)| adjacent.contains(&Some(*lane)))
+    /// The least loaded of the lanes that own a range next to range `index`.
+    fn neighbor(&self, index: usize) -> Option<&LaneLoad> {
+        let adjacent = self.adjacent(index);
+        self.lanes.iter().find(|target| adjacent.contains(&Some(target.lane)))
     }
 
-    /// The load of range `at` of the map.
-    fn load_of(&self, at: usize) -> Shares {
+    /// The load of range `index` of the map.
+    fn load_of(&self, index: usize) -> Shares {
         let starts = self.map.starts();
-        self.load_between(&starts[at].0, starts.get(at + 1).map(|(end, _)| &end[..]))
+        self.load_between(&starts[index].0, starts.get(index + 1).map(|(end, _)| &end[..]))
     }
 
     fn load_between(&self, start: &[u8], end: Option<&[u8]>) -> Shares {
-        self.each(|second| second.keys.share_below(end) - second.keys.share_below(Some(start)))
+        self.per_second(|second| {
+            second.keys.share_below(end) - second.keys.share_below(Some(start))
+        })
     }
 
-    fn each(&self, share: impl Fn(&Second) -> f64) -> Shares {
-        std::array::from_fn(|at| self.seconds.get(at).map_or(0.0, |second| share(second)))
+    fn per_second(&self, share: impl Fn(&Second) -> f64) -> Shares {
+        std::array::from_fn(|index| self.seconds.get(index).map_or(0.0, |second| share(second)))
     }
 
     fn median(&self, shares: Shares) -> f64 {

@@ -1,0 +1,180 @@
+//! The events that can start a checkpoint: ticks, requests, a full disk and shutdown. This file
+//! gathers the facts on which the [policy](crate::engine::checkpoint::policy) decides.
+
+use std::collections::BTreeMap;
+
+use cored_store::format_version::{Downgrade, Release};
+use cored_store::mvcc::checkpoint::Checkpoint;
+use cored_store::types::Revision;
+
+use super::{CheckpointDirector, STOP_MS};
+use crate::engine::checkpoint::policy::Observation;
+use crate::engine::checkpoint::reason::Reason;
+use crate::engine::checkpoint::stage::Stage;
+use crate::engine::core::Core;
+use crate::engine::message::Origin;
+use crate::engine::message::checkpoint::Growth;
+use crate::engine::turn::{BackgroundWork, Effects, Memory, Pressure};
+
+impl CheckpointDirector {
+    /// Starts a checkpoint if one is due, or else retries or speeds up the build in progress.
+    pub fn tick(&mut self, core: &mut Core, releases: &BTreeMap<u64, Release>, fx: &mut Effects) {
+        self.update_pins(core);
+        let collectable = core.order.pins().limit_collection(core.control.compacted);
+        if self.stage.is_idle() {
+            assert!(
+                self.waiting.is_empty() && self.waiting_for_next.is_empty(),
+                "clients wait for a checkpoint that was never started"
+            );
+            let observed = self.observe(core, releases, collectable);
+            if observed.copy_needs_room {
+                self.defragmentation.get_or_insert_default();
+            }
+            if let Some(reason) = self.policy.due(&observed) {
+                self.begin(reason, core, fx);
+            }
+        } else {
+            self.tick_build(core.now_ms(), collectable, fx);
+        }
+        self.update_throttle(core, fx);
+    }
+
+    /// Records whether a checkpoint keeps compacted versions for pinned reads, and revokes the pins
+    /// that keep garbage if the quota is reached or the memory pressure is high. A write at the
+    /// quota revokes them too, but this member's clients may not be writing.
+    fn update_pins(&mut self, core: &Core) {
+        let awaits_replacement = self.has_pinned_garbage && !self.stage.is_idle();
+        let has_pinned_garbage = self.properties.keeps_pinned || awaits_replacement;
+        if has_pinned_garbage != self.has_pinned_garbage {
+            self.has_pinned_garbage = has_pinned_garbage;
+            core.order.pins().set_behind(has_pinned_garbage);
+        }
+        // A request for 0 bytes revokes pins only if the store is already at its quota.
+        core.order.usage().make_space(0);
+        if self.policy.memory.pressure >= Pressure::High {
+            core.order.pins().give_way();
+        }
+    }
+
+    fn observe(
+        &self,
+        core: &Core,
+        releases: &BTreeMap<u64, Release>,
+        collectable: Revision,
+    ) -> Observation {
+        let usage = core.order.usage();
+        let latest = self.latest.as_deref();
+        // The files are searched for garbage only when a checkpoint may remove it.
+        let may_shrink = self.policy.may_shrink(core.now_ms());
+        Observation {
+            now_ms: core.now_ms(),
+            is_open: core.is_open(),
+            in_use_bytes: u64::try_from(usage.bytes_in_use()).unwrap_or(0),
+            is_quota_half_full: usage.is_half_full(),
+            collectable,
+            has_released_versions: self.properties.keeps_pinned
+                && collectable == core.control.compacted,
+            needs_repair: latest.is_some_and(Checkpoint::needs_repair),
+            needs_cleaning: may_shrink && latest.is_some_and(Checkpoint::needs_cleaning),
+            copy_needs_room: may_shrink
+                && latest.is_some_and(Checkpoint::is_defragmentation_requested)
+                && self.is_fragmented(),
+            needs_older_formats: core.control.version.downgrade == Downgrade::Written
+                && self.has_newer_formats(core, releases),
+        }
+    }
+
+    fn is_fragmented(&self) -> bool {
+        self.latest.as_ref().is_some_and(|latest| latest.is_fragmented(u64::MAX))
+    }
+
+    /// Frees the logs and the garbage on a full disk. `is_new` is set if the disk has just become
+    /// full.
+    pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
+        let collectable = core.order.pins().limit_collection(core.control.compacted);
+        let may_retry = self.policy.may_retry_defragmentation(core.now_ms());
+        let helps =
+            self.policy.frees_disk_space(collectable) || (may_retry && self.is_fragmented());
+        if is_new || (helps && self.stage.is_idle()) {
+            // If a checkpoint is in progress, the defragmentation starts after it.
+            self.defragmentation.get_or_insert_default();
+            if self.stage.is_idle() {
+                self.begin(Reason::FullDisk, core, fx);
+            }
+        }
+    }
+
+    pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
+        self.policy.memory = memory;
+        // 0 means "short of memory", and makes all cores free old state. Below high pressure, the
+        // value is therefore at least 1.
+        let spare_bytes =
+            if memory.pressure >= Pressure::High { 0 } else { memory.room_bytes.max(1) };
+        core.order.usage().set_spare_memory_bytes(spare_bytes);
+        self.update_throttle(core, fx);
+    }
+
+    /// Records a core's usage since its last report or since it froze its shards. `last` marks its
+    /// final report at shutdown.
+    pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
+        self.policy.add_growth(growth, core.now_ms());
+        self.update_throttle(core, fx);
+        if last {
+            self.shutdown.final_reports += 1;
+            if self.shutdown.final_reports == core.core_count && core.is_leading() {
+                self.stop(core, fx);
+            }
+        }
+    }
+
+    /// Responds to `origin` once a checkpoint contains everything written so far.
+    pub fn request(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
+        match self.stage {
+            Stage::Idle => {
+                self.waiting.push(origin);
+                self.begin(Reason::Client, core, fx);
+            }
+            // The position is not chosen yet, so this checkpoint will cover the client's writes.
+            Stage::Wanted => self.waiting.push(origin),
+            _ => {
+                self.waiting_for_next.push(origin);
+                fx.start(BackgroundWork::Hurry(100));
+            }
+        }
+    }
+
+    /// Responds to `origin` once the files have almost no garbage, or cannot be made smaller.
+    pub fn defragment(&mut self, core: &mut Core, origin: Origin, fx: &mut Effects) {
+        self.defragmentation.get_or_insert_default().add_client(origin);
+        match self.stage {
+            Stage::Idle => self.begin(Reason::Client, core, fx),
+            _ => fx.start(BackgroundWork::Hurry(100)),
+        }
+    }
+
+    pub fn begin_before_move(&mut self, core: &mut Core, fx: &mut Effects) {
+        if self.stage.is_idle() {
+            self.begin(Reason::RangeMove, core, fx);
+        }
+    }
+
+    /// Starts a checkpoint if another member needs one. Called every turn, because that member is
+    /// blocked.
+    pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
+        let can_begin = self.stage.is_idle() && !core.is_stopping();
+        if can_begin && core.order.take_checkpoint_request() {
+            self.begin(Reason::Peer, core, fx);
+        }
+    }
+
+    /// Starts a final checkpoint at shutdown, if the logs are large enough and it will be quick.
+    fn stop(&mut self, core: &mut Core, fx: &mut Effects) {
+        if !self.policy.is_quick() {
+            return;
+        }
+        self.shutdown.deadline_ms = Some(core.now_ms() + STOP_MS);
+        if self.stage.is_idle() && self.policy.is_due_at_shutdown() {
+            self.begin(Reason::Shutdown, core, fx);
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Every reason for which a checkpoint starts.
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reason {
+    // Conditions, which `Policy::due` checks on every tick, in this order.
+    VersionsReleased,
+    ManyVersions,
+    LargeLogs,
+    CorruptFile,
+    RoomForCopy,
+    HalfGarbage,
+    SegmentGarbage,
+    ShortMemory,
+    FullMemory,
+    Downgrade,
+    EarlyForLogs,
+    EarlyForMemory,
+
+    // Events, to which the director reacts when they happen.
+    Client,
+    Peer,
+    RangeMove,
+    FullDisk,
+    Defragmentation,
+    Shutdown,
+}
+
+impl Reason {
+    /// No limit requires an *early* checkpoint. It keeps the logs, the memory and the next startup
+    /// small while that is cheap. It does not lower the limits on writes, and does not make an
+    /// absent member copy a checkpoint.
+    pub fn is_early(self) -> bool {
+        matches!(self, Reason::EarlyForLogs | Reason::EarlyForMemory)
+    }
+
+    /// The text for the operator's log.
+    pub fn text(self) -> &'static str {
+        match self {
+            Reason::VersionsReleased => "a read has released versions",
+            Reason::ManyVersions => "new versions use a lot of memory",
+            Reason::LargeLogs => "the logs are large",
+            Reason::CorruptFile => "a file is corrupt",
+            Reason::RoomForCopy => "a copy of a checkpoint needs room",
+            Reason::HalfGarbage => "half of the last one is garbage",
+            Reason::SegmentGarbage => "the segments have much garbage",
+            Reason::ShortMemory => "memory is short after a compaction",
+            Reason::FullMemory => "the memory is full",
+            Reason::Downgrade => "the cluster is being downgraded",
+            Reason::EarlyForLogs => "the logs are much larger than the store",
+            Reason::EarlyForMemory => {
+                "new versions use much memory, and few blocks have to be rewritten"
+            }
+            Reason::Client => "a client requested it",
+            Reason::Peer => "another member needs it",
+            Reason::RangeMove => "a range is about to move",
+            Reason::FullDisk => "the disk is full",
+            Reason::Defragmentation => "the files are being defragmented",
+            Reason::Shutdown => "the member is stopping",
+        }
+    }
+}
