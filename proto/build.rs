@@ -41,7 +41,9 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Generates the `Method` enum and its descriptors, in file and service order. A variant has its
 /// method's name; those of the health service also have its prefix, because one is `Watch` too.
 fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
-    let (mut variants, mut all, mut rows) = (String::new(), String::new(), String::new());
+    let mut variants = String::new();
+    let mut all = String::new();
+    let mut rows = String::new();
     for file in &descriptors.file {
         for service in &file.service {
             for method in &service.method {
@@ -52,8 +54,8 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
                     (true, true) => "BidiStream",
                 };
                 let prefix = if service.name() == "Health" { "Health" } else { "" };
-                let (service, name) =
-                    (format!("{}.{}", file.package(), service.name()), method.name());
+                let service = format!("{}.{}", file.package(), service.name());
+                let name = method.name();
                 let [input, output] =
                     [method.input_type(), method.output_type()].map(|it| &it[1..]);
                 variants += &format!("{prefix}{name},");

@@ -16,7 +16,7 @@ use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
 use crate::loads::Load;
 use crate::run::Job;
 use crate::schedule::Arrivals;
-use crate::verify::TAG_BYTES;
+use crate::tag::TAG_BYTES;
 use crate::watch::WatchPlan;
 use crate::worker::{Pacing, Plan};
 use crate::workload::{Kind, Mix, Settings, Tag};

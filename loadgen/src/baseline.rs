@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::report::short;
+use crate::numbers::short;
 
 /// The metrics compared per operation kind: title, JSON pointer, and whether higher is better.
 const KIND_METRICS: [(&str, &str, bool); 5] = [
@@ -96,7 +96,8 @@ impl Baseline {
             format!("\ncompared with {}\n{:<32}{:>12}{:>12}\n", self.name, "", "before", "now");
         for Row { name, before, now, .. } in self.rows(now) {
             let percent = 100.0 * (now / before - 1.0);
-            let (before, now) = (short(before), short(now));
+            let before = short(before);
+            let now = short(now);
             let _ = writeln!(out, "{name:<32}{before:>12}{now:>12}{percent:>+9.1} %");
         }
         for difference in self.differences(now) {

@@ -46,7 +46,8 @@ pub struct Target {
 impl Target {
     /// The endpoint and the source address of the connection with this index.
     pub fn route(&self, index: u32) -> (&Endpoint, Option<IpAddr>) {
-        let (index, endpoints) = (index as usize, self.endpoints.len());
+        let index = index as usize;
+        let endpoints = self.endpoints.len();
         let source = (index / endpoints).checked_rem(self.sources.len());
         (&self.endpoints[index % endpoints], source.map(|at| self.sources[at]))
     }

@@ -152,11 +152,14 @@ impl Store {
             let event = Event { kv: Some(kv.clone()), ..Event::default() };
             let response =
                 WatchResponse { watch_id: watcher.id, events: vec![event], ..Default::default() };
-            let times = match std::mem::take(&mut is_first) {
-                true if drops => 0,
-                true if repeats => 2,
-                _ => 1,
+            let times = if is_first && drops {
+                0
+            } else if is_first && repeats {
+                2
+            } else {
+                1
             };
+            is_first = false;
             for _ in 0..times {
                 drop(watcher.events.send(response.clone()));
             }

@@ -134,14 +134,18 @@ impl Timeout {
         let mut count = self.count.saturating_sub(1 + self.calls % TIMEOUT_PERIOD).max(1);
         self.calls += 1;
         // From the last character to the first. Eight digits and the unit take at most 55 bits.
-        let ((mut code, mut bits), mut characters) = (self.unit, 1);
+        let (mut code, mut bits) = self.unit;
+        let mut characters = 1;
         while count > 0 {
             let digit = count % 10;
             let (digit_code, digit_bits) = if digit < 3 { (digit, 5) } else { (0x16 + digit, 6) };
             code |= digit_code << bits;
-            (bits, characters, count) = (bits + digit_bits, characters + 1, count / 10);
+            bits += digit_bits;
+            characters += 1;
+            count /= 10;
         }
-        let (padded, len_bytes) = (code << (64 - bits) | u64::MAX >> bits, bits.div_ceil(8));
+        let padded = code << (64 - bits) | u64::MAX >> bits;
+        let len_bytes = bits.div_ceil(8);
         put_integer(out, 0x80, 7, len_bytes as usize);
         out.extend_from_slice(&padded.to_be_bytes()[..len_bytes as usize]);
         self.entry = Some(table.insert(TIMEOUT_NAME.len() + characters));

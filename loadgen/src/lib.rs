@@ -30,6 +30,7 @@ pub mod pace;
 pub mod schedule;
 
 pub mod keyspace;
+pub mod tag;
 pub mod workload;
 
 pub mod readback;
@@ -46,6 +47,7 @@ pub mod usage;
 
 pub mod baseline;
 pub mod hlog;
+mod numbers;
 pub mod page;
 pub mod report;
 pub mod screen;

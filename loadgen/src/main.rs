@@ -62,9 +62,10 @@ struct Output<'a> {
 
 impl Output<'_> {
     fn create(path: &Path) -> Result<Output<'_>, Error> {
-        let file: Box<dyn Write> = match path.as_os_str() == "-" {
-            true => Box::new(io::stdout()),
-            false => Box::new(File::create(path).map_err(file_error(path))?),
+        let file: Box<dyn Write> = if path.as_os_str() == "-" {
+            Box::new(io::stdout())
+        } else {
+            Box::new(File::create(path).map_err(file_error(path))?)
         };
         Ok(Output { path, file })
     }
@@ -147,7 +148,9 @@ fn find_highest_rate(
             screen.show(progress);
             Ok(())
         })?;
-        let step = sweep.add(rate_per_s, &job, &measured);
+        let report =
+            Report { job: &job, measured: &measured, verdict: None, sweep: None, command: "" };
+        let step = sweep.add(rate_per_s, &job, &measured, report.has_failures());
         screen.note(&step.to_string());
         last = Some((job, measured));
     }
@@ -162,7 +165,7 @@ fn verify(args: &Args, job: &Job, measured: &Measurements) -> Result<Verdict, Er
         names: &settings.names,
         value_len_bytes: settings.value_len_bytes,
         tagged: settings.tag == Tag::Number
-            && settings.value_len_bytes >= cored_loadgen::verify::TAG_BYTES,
+            && settings.value_len_bytes >= cored_loadgen::tag::TAG_BYTES,
         timeout: args.patience.max(Duration::from_secs(1)),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -11,7 +11,8 @@ use prost::Message;
 
 use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::keyspace::KeyNames;
-use crate::verify::{Verdict, WriteLedger, read_tag};
+use crate::tag::read_tag;
+use crate::verify::{Verdict, WriteLedger};
 
 /// Maximum total value size per response.
 const CHUNK_BYTES_MAX: usize = 1 << 20;

@@ -145,7 +145,10 @@ impl Record {
         for kind in &mut self.kinds {
             kind.response.reset();
             kind.service.reset();
-            (kind.ok, kind.failed, kind.keys, kind.rejected) = (0, 0, 0, 0);
+            kind.ok = 0;
+            kind.failed = 0;
+            kind.keys = 0;
+            kind.rejected = 0;
         }
         self.errors.clear();
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
+use crate::numbers::{grouped, milliseconds, per_second};
 use crate::record::KindRecord;
 use crate::run::{Job, Measurements};
 use crate::schedule::Arrivals;
@@ -49,7 +50,7 @@ impl Report<'_> {
     }
 
     /// Whether a request failed or timed out, or a guarantee was violated.
-    pub(crate) fn has_failures(&self) -> bool {
+    pub fn has_failures(&self) -> bool {
         self.is_broken()
             || self.measured.record.kinds.iter().any(|kind| kind.failed > 0)
             || self.measured.outcome.pending > 0
@@ -59,7 +60,8 @@ impl Report<'_> {
     /// The tolerance covers requests that become due just before the end.
     fn is_behind(&self) -> bool {
         let requests = self.job.requests(&self.measured.record);
-        let (sent, unsent) = (requests.ok + requests.failed, self.measured.outcome.unsent);
+        let sent = requests.ok + requests.failed;
+        let unsent = self.measured.outcome.unsent;
         unsent > 0 && unsent * 100 > sent + unsent
     }
 
@@ -221,7 +223,8 @@ impl Report<'_> {
 
     /// The machine-readable result. Field names include their units.
     pub fn json(&self) -> Value {
-        let (plan, measured) = (&self.job.plan, self.measured);
+        let plan = &self.job.plan;
+        let measured = self.measured;
         let mut kinds = Map::new();
         for (name, kind) in self.rows() {
             kinds.insert(name.to_owned(), self.kind_json(&kind));
@@ -324,50 +327,4 @@ fn curve(latency: &Histogram<u64>) -> Vec<f64> {
     let ends = (latency.len().max(1) as f64).log2() * 2.0;
     let quantiles = (0..=ends.ceil() as i32).map(|i| 1.0 - 0.5_f64.powf(f64::from(i) / 2.0));
     quantiles.map(|quantile| latency.value_at_quantile(quantile) as f64 / 1e6).collect()
-}
-
-pub(crate) fn per_second(count: u64, time: Duration) -> f64 {
-    count as f64 / time.as_secs_f64().max(1e-9)
-}
-
-pub(crate) fn milliseconds(ns: u64) -> String {
-    short(ns as f64 / 1e6)
-}
-
-/// A number with three decimals, fewer if it is large.
-pub(crate) fn short(number: f64) -> String {
-    match number {
-        ..10.0 => format!("{number:.3}"),
-        ..100.0 => format!("{number:.2}"),
-        ..1000.0 => format!("{number:.1}"),
-        _ => format!("{number:.0}"),
-    }
-}
-
-/// Formats an integer with thousands separators.
-pub(crate) fn grouped(number: f64) -> String {
-    let digits = format!("{number:.0}");
-    let mut out = String::new();
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_are_readable() {
-        assert_eq!(grouped(0.4), "0");
-        assert_eq!(grouped(999.0), "999");
-        assert_eq!(grouped(1_234_567.2), "1,234,567");
-        assert_eq!(milliseconds(512_345), "0.512");
-        assert_eq!(milliseconds(51_234_567), "51.23");
-        assert_eq!(milliseconds(2_512_345_678), "2512");
-    }
 }

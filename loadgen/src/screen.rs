@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 
-use crate::report::{grouped, milliseconds, per_second};
+use crate::numbers::{grouped, milliseconds, per_second};
 use crate::run::Progress;
 
 const SECONDS_SHOWN: usize = 40;
@@ -29,10 +29,12 @@ impl Screen {
     /// Uses the live display if stderr is a terminal with cursor movement.
     pub fn new(quiet: bool) -> Screen {
         let can_move = std::env::var_os("TERM").is_some_and(|term| term != "dumb");
-        let style = match quiet {
-            true => Style::Quiet,
-            false if can_move && io::stderr().is_terminal() => Style::Live,
-            false => Style::Lines,
+        let style = if quiet {
+            Style::Quiet
+        } else if can_move && io::stderr().is_terminal() {
+            Style::Live
+        } else {
+            Style::Lines
         };
         Screen { style, lines: 0, rates: VecDeque::new(), failed: 0 }
     }

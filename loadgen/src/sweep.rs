@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::report::{Report, grouped, milliseconds};
+use crate::numbers::{grouped, milliseconds};
 use crate::run::{Job, Measurements};
 
 /// The first rate, unless --rate is given.
@@ -33,7 +33,8 @@ pub struct Step {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (rate, p99) = (grouped(self.rate_per_s as f64), milliseconds(self.p99_ns));
+        let rate = grouped(self.rate_per_s as f64);
+        let p99 = milliseconds(self.p99_ns);
         write!(
             f,
             "{rate} per second: p99 {p99} ms, {}",
@@ -57,11 +58,16 @@ impl Sweep {
     }
 
     /// Records the run at the rate that [`Sweep::next_rate`] returned.
-    pub fn add(&mut self, rate_per_s: u64, job: &Job, measured: &Measurements) -> Step {
-        let report = Report { job, measured, verdict: None, sweep: None, command: "" };
+    pub fn add(
+        &mut self,
+        rate_per_s: u64,
+        job: &Job,
+        measured: &Measurements,
+        has_failures: bool,
+    ) -> Step {
         let p99_ns = job.headline(&measured.record).response.value_at_quantile(0.99);
         // Requests that were not sent in time count in the response times.
-        let holds = !report.has_failures() && u128::from(p99_ns) < self.slo.as_nanos();
+        let holds = !has_failures && u128::from(p99_ns) < self.slo.as_nanos();
         let threads = f64::from(job.plan.threads);
         let own_use = measured.spent.map_or(0.0, |spent| {
             spent.own.as_secs_f64() / spent.wall.as_secs_f64().max(1e-9) / threads

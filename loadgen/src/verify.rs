@@ -12,21 +12,6 @@ use std::collections::HashMap;
 
 use crate::workload::Write;
 
-/// Length of the tag at the start of a value, which identifies its write: 16 hexadecimal digits.
-pub const TAG_BYTES: usize = 16;
-
-/// Writes `tag` over the first [`TAG_BYTES`] of `value`, which must be at least that long.
-pub fn write_tag(value: &mut [u8], tag: u64) {
-    for (i, byte) in value[..TAG_BYTES].iter_mut().enumerate() {
-        *byte = b"0123456789abcdef"[(tag >> (60 - 4 * i)) as usize & 15];
-    }
-}
-
-pub fn read_tag(value: &[u8]) -> Option<u64> {
-    let text = std::str::from_utf8(value.get(..TAG_BYTES)?).ok()?;
-    u64::from_str_radix(text, 16).ok()
-}
-
 #[derive(Clone, Debug, Default)]
 struct KeyState {
     /// The revision of the latest acknowledged write, or 0.
@@ -66,7 +51,8 @@ impl WriteLedger {
         for key in key..key + keys {
             let known = self.keys.entry(key).or_default();
             if revision >= known.revision {
-                (known.revision, known.tag) = (revision, tag);
+                known.revision = revision;
+                known.tag = tag;
             }
         }
     }
@@ -89,7 +75,8 @@ impl WriteLedger {
         for (key, theirs) in other.keys {
             let mine = self.keys.entry(key).or_default();
             if theirs.revision > mine.revision {
-                (mine.revision, mine.tag) = (theirs.revision, theirs.tag);
+                mine.revision = theirs.revision;
+                mine.tag = theirs.tag;
             }
             mine.indeterminate_tags.extend(theirs.indeterminate_tags);
             mine.indeterminate_deletion |= theirs.indeterminate_deletion;
@@ -185,15 +172,6 @@ mod tests {
         let mut verdict = ledger.verdict();
         ledger.check(1, found, true, &mut verdict);
         verdict
-    }
-
-    #[test]
-    fn tags_survive_the_round_trip() {
-        let mut bytes = [b'x'; 20];
-        write_tag(&mut bytes, 0x0123_4567_89ab_cdef);
-        assert_eq!(&bytes, b"0123456789abcdefxxxx");
-        assert_eq!(read_tag(&bytes), Some(0x0123_4567_89ab_cdef));
-        assert_eq!(read_tag(b"short"), None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use tokio::sync::watch::Receiver;
 
 use crate::client::{CallError, Caller, Connection, Rpc, Target};
 use crate::pace::Timeline;
-use crate::verify::read_tag;
+use crate::tag::read_tag;
 use crate::worker::ThreadStats;
 
 /// The watcher configuration, shared by all threads.
@@ -234,7 +234,8 @@ impl WatchStream {
         let mut record = stats.record();
         // Consecutive responses usually carry the same event for different watchers, so record
         // their latencies in one call.
-        let (mut due_ns, mut times) = (0, 0);
+        let mut due_ns = 0;
+        let mut times = 0;
         let mut message = Some(first);
         while let Some(response) = message {
             let response = WatchResponse::decode(response)?;

@@ -13,7 +13,8 @@ const RANGE_COUNT: u32 = 4;
 /// The number of keys in an encoded `RangeResponse`, or its `count` if it has none.
 pub fn range_response_keys(reply: &Bytes) -> Result<u64, DecodeError> {
     let mut rest: &[u8] = reply;
-    let (mut keys, mut count) = (0, 0);
+    let mut keys = 0;
+    let mut count = 0;
     while rest.has_remaining() {
         let (field, wire_type) = decode_key(&mut rest)?;
         if field == RANGE_COUNT && wire_type == WireType::Varint {

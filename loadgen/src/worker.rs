@@ -107,7 +107,8 @@ impl ThreadStats {
             }
         }
         let Some((response, service)) = latencies else { return };
-        let (response_ns, service_ns) = (response.as_nanos() as u64, service.as_nanos() as u64);
+        let response_ns = response.as_nanos() as u64;
+        let service_ns = service.as_nanos() as u64;
         match reply {
             Ok(reply) => self.record().succeeded(kind, response_ns, service_ns, &reply),
             Err(error) => self.record().failed(kind, &error.to_string()),

@@ -55,7 +55,8 @@ fn enum_table(name: &str, entry: &EnumDescriptorProto) -> String {
 }
 
 fn message_table(name: &str, message: &DescriptorProto) -> String {
-    let (ident, name) = (ident(name), &name[1..]);
+    let ident = ident(name);
+    let name = &name[1..];
     let oneofs: Vec<_> =
         message.oneof_decl.iter().map(|it| format!("{name}.{}", it.name())).collect();
     let fields: String = message.field.iter().map(field_row).collect();

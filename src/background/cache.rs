@@ -7,7 +7,7 @@ use std::time::Instant;
 use cored_disk::checkpoints::{Throttle, ThrottleOverride};
 use cored_store::mvcc::checkpoint::Checkpoint;
 
-use super::worker::yield_to_cores;
+use super::priority::yield_to_cores;
 
 /// Filling the cache pauses after this many bytes.
 const STEP_BYTES: usize = 512 << 10;
@@ -16,8 +16,9 @@ const STEP_BYTES: usize = 512 << 10;
 pub(super) fn warm(checkpoint: Arc<Checkpoint>) {
     let work = move || {
         yield_to_cores();
-        let (began, mut pace, mut bytes) =
-            (Instant::now(), Throttle::new(ThrottleOverride::default()), 0);
+        let began = Instant::now();
+        let mut pace = Throttle::new(ThrottleOverride::default());
+        let mut bytes = 0;
         let warmed = checkpoint.warm_cache(&mut |value_bytes| {
             if (bytes + value_bytes) / STEP_BYTES > bytes / STEP_BYTES {
                 pace.pause(0);

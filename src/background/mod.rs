@@ -4,6 +4,7 @@
 pub(crate) mod backups;
 pub(crate) mod cache;
 pub(crate) mod force_new_cluster;
+mod priority;
 pub(crate) mod readers;
 mod step_limiter;
 pub(crate) mod worker;

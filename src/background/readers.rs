@@ -15,16 +15,27 @@ use cored_metrics::CoreMetrics;
 use cored_store::mvcc::checkpoint::ReadError;
 use cored_store::mvcc::{HeldValues, ValueRead};
 
-use super::worker::yield_to_cores;
+use super::priority::yield_to_cores;
 use crate::allocator;
 
-/// A read with the time at which it was requested, and its result.
-type Job = (ValueReadId, Instant, ValueRead);
-type Completion = (ValueReadId, Instant, Option<HeldValues>);
+struct Job {
+    id: ValueReadId,
+    requested: Instant,
+    read: ValueRead,
+}
+
+struct Completion {
+    id: ValueReadId,
+    requested: Instant,
+    /// `None` if the read failed.
+    values: Option<HeldValues>,
+}
 
 pub(crate) struct Readers {
-    jobs: (Sender<Job>, Arc<Mutex<Receiver<Job>>>),
-    completions: (Sender<Completion>, Receiver<Completion>),
+    job_sender: Sender<Job>,
+    job_receiver: Arc<Mutex<Receiver<Job>>>,
+    completion_sender: Sender<Completion>,
+    completion_receiver: Receiver<Completion>,
     wake: Arc<dyn Fn() + Send + Sync>,
     threads: usize,
     in_flight: usize,
@@ -33,9 +44,17 @@ pub(crate) struct Readers {
 impl Readers {
     /// `wake` makes the core run a turn.
     pub(crate) fn new(wake: impl Fn() + Send + Sync + 'static) -> Readers {
-        let (sender, receiver) = mpsc::channel();
-        let (jobs, wake) = ((sender, Arc::new(Mutex::new(receiver))), Arc::new(wake));
-        Readers { jobs, completions: mpsc::channel(), wake, threads: 0, in_flight: 0 }
+        let (job_sender, job_receiver) = mpsc::channel();
+        let (completion_sender, completion_receiver) = mpsc::channel();
+        Readers {
+            job_sender,
+            job_receiver: Arc::new(Mutex::new(job_receiver)),
+            completion_sender,
+            completion_receiver,
+            wake: Arc::new(wake),
+            threads: 0,
+            in_flight: 0,
+        }
     }
 
     pub(crate) fn submit(&mut self, id: ValueReadId, read: ValueRead) {
@@ -46,41 +65,43 @@ impl Readers {
                 Err(error) => tracing::warn!(%error, "cannot start a thread that reads values"),
             }
         }
-        // This value has both receivers, so sending succeeds.
+        let requested = Instant::now();
+        // `self` has both receivers, so sending succeeds.
         if self.threads > 0 {
-            let _ = self.jobs.0.send((id, Instant::now(), read));
+            let _ = self.job_sender.send(Job { id, requested, read });
         } else {
-            let _ = self.completions.0.send((id, Instant::now(), None));
+            let _ = self.completion_sender.send(Completion { id, requested, values: None });
             (self.wake)();
         }
     }
 
     /// Returns the next completed read.
     pub(crate) fn take(&mut self, metrics: &CoreMetrics) -> Option<Input> {
-        let (id, began, values) =
-            (self.in_flight > 0).then(|| self.completions.1.try_recv().ok())??;
+        if self.in_flight == 0 {
+            return None;
+        }
+        let Completion { id, requested, values } = self.completion_receiver.try_recv().ok()?;
         self.in_flight -= 1;
-        metrics.durations.value_read.observe(began.elapsed());
+        metrics.durations.value_read.observe(requested.elapsed());
         Some(Input::Read(id, values))
     }
 
     fn start_thread(&self) -> std::io::Result<()> {
-        let (jobs, done) = (Arc::clone(&self.jobs.1), self.completions.0.clone());
+        let jobs = Arc::clone(&self.job_receiver);
+        let done = self.completion_sender.clone();
         let wake = Arc::clone(&self.wake);
         let next = move || jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
         let work = move || {
             yield_to_cores();
-            while let Ok((id, began, read)) = next() {
-                let values = read.run().inspect_err(|error| {
-                    // The engine reports corruption.
-                    if let ReadError::Io { .. } = error {
-                        let cause =
-                            format!("{} cannot read a value: {error}", of_member().member());
-                        of_member().note(Finding::new(Kind::DiskReadsFail, cause));
-                    }
-                });
+            while let Ok(Job { id, requested, read }) = next() {
+                let values = read.run();
+                // The engine reports corruption.
+                if let Err(error @ ReadError::Io { .. }) = &values {
+                    let cause = format!("{} cannot read a value: {error}", of_member().member());
+                    of_member().note(Finding::new(Kind::DiskReadsFail, cause));
+                }
                 // The core has exited if this fails.
-                let _ = done.send((id, began, values.ok()));
+                let _ = done.send(Completion { id, requested, values: values.ok() });
                 wake();
                 // Only the thread that owns a page of the allocator can release it. Idle readers
                 // kept 6 MiB per core.

@@ -28,6 +28,7 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
 
 use super::cache;
+use super::priority::yield_to_cores;
 use super::step_limiter::StepLimiter;
 use crate::allocator;
 use crate::node::governor::MemoryGauge;
@@ -85,8 +86,9 @@ impl Background {
         let queue = Arc::clone(&built);
         let latest = checkpoints.shared();
         let hurry = checkpoints.hurry();
-        let checkpoint = checkpoints.checkpoint().cloned();
-        checkpoint.into_iter().for_each(cache::warm);
+        if let Some(checkpoint) = checkpoints.checkpoint() {
+            cache::warm(Arc::clone(checkpoint));
+        }
         let copying = Arc::new(AtomicBool::new(false));
         let is_copying = Arc::clone(&copying);
         thread::Builder::new().name("background".to_owned()).spawn(move || {
@@ -128,7 +130,7 @@ impl Background {
                         ring();
                     }
                     Job::Copy(purpose, member, urls) => {
-                        if try_copy(&mut checkpoints, &peers, purpose, (member, &urls), &reserve) {
+                        if try_copy(&mut checkpoints, &peers, purpose, member, &urls, &reserve) {
                             replaced();
                         }
                         is_copying.store(false, Relaxed);
@@ -198,17 +200,6 @@ fn free(layers: Vec<mvcc::ReplacedLayers>, checkpoints: &mut Checkpoints, reserv
     }
 }
 
-/// Switches the calling thread to `SCHED_BATCH`, so that it does not preempt a core when it wakes
-/// up. It still gets its fair share of the CPU.
-pub(super) fn yield_to_cores() {
-    // SAFETY: all zeros is a valid value. The call reads it, and changes the calling thread only.
-    // If it fails, the cores are interrupted more often.
-    unsafe {
-        let parameters: libc::sched_param = std::mem::zeroed();
-        libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters);
-    }
-}
-
 struct Scrub {
     /// Index of the last verified block or segment in the latest checkpoint.
     part: usize,
@@ -219,21 +210,26 @@ impl Scrub {
     /// Verifies the parts that are due, so that jobs delay the scrub but do not slow it down. The
     /// next checkpoint replaces a corrupt file, if possible before anything needs it.
     fn catch_up(&mut self, checkpoints: &Checkpoints) {
+        let mut checked_bytes = 0;
         // A checkpoint that is small now may soon be large.
-        let (mut checked_bytes, pause_max) = (0, SCRUB_INTERVAL / 10);
+        let pause_max = SCRUB_INTERVAL / 10;
         while checked_bytes < SCRUB_BURST_BYTES && self.due <= Instant::now() {
             let Some(checkpoint) = checkpoints.checkpoint().filter(|it| it.keys() > 0) else {
-                return self.due = Instant::now() + pause_max;
+                self.due = Instant::now() + pause_max;
+                return;
             };
-            let (blocks, segments) = (checkpoint.blocks(), &checkpoint.contents().segments);
+            let blocks = checkpoint.blocks();
+            let segments = &checkpoint.contents().segments;
             self.part = (self.part + 1) % (blocks.len() + segments.len());
             if self.part == 0 {
                 checkpoints.report_missing_files();
             }
-            let segment = || Part::segment(&segments[self.part - blocks.len()]);
-            let part = blocks.get(self.part).map_or_else(segment, Part::block);
-            let (bytes, all_bytes) =
-                (part.len_bytes(), checkpoint.block_bytes() + checkpoint.segment_bytes().0);
+            let part = match blocks.get(self.part) {
+                Some(block) => Part::block(block),
+                None => Part::segment(&segments[self.part - blocks.len()]),
+            };
+            let bytes = part.len_bytes();
+            let all_bytes = checkpoint.block_bytes() + checkpoint.segment_bytes().0;
             let mut pace = Throttle::new(ThrottleOverride::default());
             if let Err(error) = part.check(checkpoint, &mut || pace.pause(0)) {
                 tracing::warn!(%error, "cannot read the checkpoint");
@@ -251,7 +247,8 @@ pub(crate) fn copy(
     checkpoints: &mut Checkpoints,
     peers: &CheckpointClient,
     purpose: Purpose,
-    (member, urls): (u64, &[String]),
+    member: u64,
+    urls: &[String],
 ) -> io::Result<Option<Revision>> {
     let attempt = |checkpoints: &mut Checkpoints| {
         let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
@@ -272,7 +269,10 @@ pub(crate) fn copy(
         if checkpoints.copied_segments() > before {
             attempts_left = RESUME_ATTEMPTS_MAX;
         }
-        let (Err(error), 1..) = (&copied, attempts_left) else { return copied };
+        let error = match copied {
+            Err(error) if attempts_left > 0 => error,
+            result => return result,
+        };
         tracing::warn!(%error, from = format!("{member:016x}"), "resuming the copy of a checkpoint");
         attempts_left -= 1;
         thread::sleep(FETCH_RETRY_DELAY);
@@ -285,14 +285,15 @@ fn try_copy(
     checkpoints: &mut Checkpoints,
     peers: &CheckpointClient,
     purpose: Purpose,
-    (member, urls): (u64, &[String]),
+    member: u64,
+    urls: &[String],
     reserve: &DiskReserve,
 ) -> bool {
     if matches!(purpose, Purpose::CatchUp { .. }) {
         let cause = format!("{} is far behind, and copies a checkpoint", of_member().member());
         of_member().update(Reporter::Copies, [Finding::about(Kind::CatchingUp, "copy", cause)]);
     }
-    let copied = copy(checkpoints, peers, purpose, (member, urls));
+    let copied = copy(checkpoints, peers, purpose, member, urls);
     of_member().update(Reporter::Copies, None);
     match copied {
         Ok(Some(revision)) => {

@@ -51,7 +51,8 @@ pub enum Error {
 pub(crate) fn begin(config: &Config) -> Result<(Members, Option<u16>), Error> {
     let config = &*discovery::find(config)?;
     let members = initial_cluster::members(config)?;
-    let (mut found, mut errors) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut errors = Vec::new();
     for member in members.others() {
         match crate::cluster_info(config, &member.peer_ur_ls) {
             Ok(response) => found.push(response),

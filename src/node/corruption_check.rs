@@ -25,8 +25,8 @@ use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::auth::Permit;
 
-use super::executor::Shared;
 use super::failure::Failure;
+use super::shared::Shared;
 
 /// Per-peer timeout of the checks after startup. Hashing a large store is slow.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -101,7 +101,8 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
 /// Starts the periodic checks that are enabled.
 pub(super) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
     if let Some(interval) = shared.config.corrupt_check_time {
-        let (queue, shared) = (Rc::clone(queue), Arc::clone(shared));
+        let queue = Rc::clone(queue);
+        let shared = Arc::clone(shared);
         let local = id(shared.identity.member);
         tracing::info!("local-member-id" = local, ?interval, "enabled corruption checking");
         runtime::spawn(async move {
@@ -115,10 +116,12 @@ pub(super) fn start(queue: &Rc<RequestQueue>, shared: &Arc<Shared>) {
         });
     }
     if let Some(interval) = shared.config.compact_hash_check_time {
-        let (queue, shared) = (Rc::clone(queue), Arc::clone(shared));
+        let queue = Rc::clone(queue);
+        let shared = Arc::clone(shared);
         runtime::spawn(async move {
             // `checked` is the last compaction revision at which all members matched.
-            let (mut checked, mut pause) = (0, interval);
+            let mut checked = 0;
+            let mut pause = interval;
             while wait(&shared, pause).await {
                 let began = Instant::now();
                 if leads(&shared)
@@ -215,7 +218,8 @@ async fn compare_compacted(
     if is_large || status.members.len() == 1 {
         return Ok(());
     }
-    let (leader, timeout) = (id(member), format!("{}s", CHECK_TIMEOUT.as_secs()));
+    let leader = id(member);
+    let timeout = format!("{}s", CHECK_TIMEOUT.as_secs());
     tracing::info!("local-member-id" = leader, timeout, "starting compact hash check");
     let hashes_content = can_hash_content(queue);
     let own = digest(queue, revision, hashes_content).await?;

@@ -73,22 +73,15 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
     let (events, received) = mpsc::channel();
     let signalled = events.clone();
     signals::watch(move |_| drop(signalled.send(Event::Signal)))?;
-    // A persistent data directory needs fixed ports, because the members' URLs are stored in it.
-    let port = if options.data_dir.is_some() { fixed } else { free };
-    let ports = (0..options.members).map(|at| {
-        let first = if at == 0 { 2379 } else { (at + 1) * 10_000 + 2379 };
-        Ok((port(first)?, port(first + 1)?))
-    });
-    let ports = ports.collect::<io::Result<Vec<(u16, u16)>>>()?;
-    let named = ports.iter().enumerate();
-    let named = named.map(|(at, (_, peer))| format!("m{}=http://localhost:{peer}", at + 1));
-    let cluster = named.collect::<Vec<_>>().join(",");
+    let ports = choose_ports(options)?;
+    let cluster = initial_cluster(&ports);
     let start = |at: usize| start(path, at, ports[at], &cluster, &events);
     let mut members = (0..ports.len()).map(start).collect::<io::Result<Vec<Member>>>()?;
 
-    let (mut running, mut waited_for) =
-        (members.len(), (0..members.len()).collect::<BTreeSet<_>>());
-    let (mut has_greeted, mut stops) = (false, false);
+    let mut running = members.len();
+    let mut waited_for = (0..members.len()).collect::<BTreeSet<_>>();
+    let mut has_greeted = false;
+    let mut stops = false;
     while running > 0 || !stops {
         match received.recv().expect("this function has a sender") {
             Event::Ready(at) => {
@@ -140,6 +133,32 @@ fn supervise(options: &Options, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+#[derive(Clone, Copy)]
+struct Ports {
+    client: u16,
+    peer: u16,
+}
+
+fn choose_ports(options: &Options) -> io::Result<Vec<Ports>> {
+    // A persistent data directory needs fixed ports, because the members' URLs are stored in it.
+    let choose = if options.data_dir.is_some() { fixed } else { free };
+    let mut ports = Vec::new();
+    for index in 0..options.members {
+        let first = if index == 0 { 2379 } else { (index + 1) * 10_000 + 2379 };
+        ports.push(Ports { client: choose(first)?, peer: choose(first + 1)? });
+    }
+    Ok(ports)
+}
+
+/// The value of `--initial-cluster`.
+fn initial_cluster(ports: &[Ports]) -> String {
+    let mut members = Vec::new();
+    for (index, Ports { peer, .. }) in ports.iter().enumerate() {
+        members.push(format!("m{}=http://localhost:{peer}", index + 1));
+    }
+    members.join(",")
+}
+
 /// Returns `port`, or another free port if it is in use.
 fn free(port: u16) -> io::Result<u16> {
     let listener = TcpListener::bind(("127.0.0.1", port));
@@ -161,13 +180,13 @@ fn log(path: &Path, name: &str) -> PathBuf {
 fn start(
     path: &Path,
     at: usize,
-    (client, peer): (u16, u16),
+    ports: Ports,
     cluster: &str,
     events: &Sender<Event>,
 ) -> io::Result<Member> {
     let name = format!("m{}", at + 1);
-    let (client_url, peer_url) =
-        (format!("http://localhost:{client}"), format!("http://localhost:{peer}"));
+    let client_url = format!("http://localhost:{}", ports.client);
+    let peer_url = format!("http://localhost:{}", ports.peer);
     let mut command = Command::new(std::env::current_exe()?);
     for (variable, _) in std::env::vars_os() {
         let text = variable.to_string_lossy();
@@ -207,7 +226,7 @@ fn start(
         let _ = events.send(Event::Ended(at));
     };
     thread::Builder::new().name(name.clone()).spawn(follow)?;
-    Ok(Member { name, client, process })
+    Ok(Member { name, client: ports.client, process })
 }
 
 fn signal_all(members: &mut [Member], signal: Signal) {

@@ -47,7 +47,8 @@ pub(super) fn find(config: &Config) -> Result<Cow<'_, Config>, Error> {
 }
 
 fn in_dns(config: &Config, domain: &str, service_name: &str) -> Result<Config, Error> {
-    let (mut cluster, mut errors) = (BTreeMap::<String, Vec<Url>>::new(), Vec::new());
+    let mut cluster = BTreeMap::<String, Vec<Url>>::new();
+    let mut errors = Vec::new();
     for scheme in ["https", "http"] {
         let service = dns::service("etcd-server", scheme == "https", service_name);
         let found = dns::lookup(&service, domain).map_err(|error| error.to_string());
@@ -89,7 +90,9 @@ fn named(
     let own = config.advertise_peer_urls.iter();
     let own = own.map(|url| Ok((address(&url.host, url.port)?, url)));
     let own = own.collect::<Result<Vec<_>, String>>()?;
-    let (mut numbers, mut found, mut last) = (0.., Vec::new(), None);
+    let mut numbers = 0..;
+    let mut found = Vec::new();
+    let mut last = None;
     for dns::Target { host, port } in targets {
         let address = match address(&host, port) {
             Ok(address) => address,
@@ -110,7 +113,10 @@ fn named(
             None => found.push((numbers.next().unwrap_or(0).to_string(), url)),
         }
     }
-    last.filter(|_| found.is_empty()).map_or(Ok(found), Err)
+    match last {
+        Some(error) if found.is_empty() => Err(error),
+        _ => Ok(found),
+    }
 }
 
 fn in_service(config: &Config, service: &Service) -> Result<Config, Error> {

@@ -6,26 +6,17 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
-use cored_api::admission::audit::AuditLog;
-use cored_api::auth::logins::Logins;
-use cored_api::auth::passwords::Passwords;
-use cored_api::auth::signatures::Signatures;
-use cored_api::auth::tokens::Issuer;
 use cored_api::request_queue::{self, RequestQueue};
 use cored_api::{Api, Settings};
-use cored_config::Config;
-use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::data_dir::Identity;
 use cored_disk::disk_reserve::{DiskReserve, LogReserve};
 use cored_disk::logs::{self, CoreLog};
 use cored_disk::pacing::DiskPacer;
-use cored_engine::order::Order;
 use cored_engine::request::{Error, Request};
 use cored_engine::{CoreMessage, Engine, EngineSettings, Setup};
-use cored_frontend::{FrontLimits, Incoming, Meters};
+use cored_frontend::{Incoming, Meters};
 use cored_metrics::{Facts, LimitUse, Process, StorageUse};
 use cored_net::runtime;
-use cored_os::Clock;
 use cored_peer::{Links, LinksSetup};
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
@@ -35,19 +26,15 @@ use cored_store::types::CoreId;
 use cored_store::watch::HubConfig;
 use cored_wal::disk::direct::DirectDisk;
 
-use super::barrier::Barrier;
 use super::conditions::{self, CoordinatorWatch};
 use super::core::{self, Parts};
 use super::corruption_check;
 use super::event_log;
 use super::failure::Failure;
-use super::governor::MemoryGauge;
-use super::io_methods::IoMethods;
 use super::limits::ClientPools;
 use super::mesh::Mesh;
 use super::profile;
-use super::shutdown::Shutdown;
-use crate::background::backups::Backups;
+use super::shared::{Event, Shared};
 use crate::background::worker::Background;
 use crate::standby;
 
@@ -62,53 +49,6 @@ const WATCH_WAITING_BYTES_MAX: usize = 4 << 20;
 const WATCH_HISTORY_BYTES: usize = 1 << 20;
 
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Events for the main thread.
-#[derive(Debug)]
-pub(super) enum Event {
-    Serves,
-    Removed,
-    /// The given peer rejected this member, because it knows it under a different directory ID.
-    Rejected(u64),
-    /// This member's data is unusable.
-    Failed(Failure),
-    /// The result of the initial corruption check.
-    Compared(Result<(), Failure>),
-    /// The checkpoint was replaced with a peer's, so this member must restart.
-    Replaced,
-    /// An operator has asked to seed this standby again, so this member must restart.
-    Reseeding,
-    Signal(&'static str),
-    /// A core has exited.
-    Ended(CoreId, Result<(), Failure>),
-}
-
-/// State and settings that all cores share.
-pub(super) struct Shared {
-    pub has_initial_corrupt_check: bool,
-    pub clock: Clock,
-    pub order: Arc<Order>,
-    /// The memory limit at startup.
-    pub memory_bytes: u64,
-    pub memory: MemoryGauge,
-    pub backups: Backups,
-    pub latest: LatestCheckpoint,
-    pub shutdown: Arc<Shutdown>,
-    pub barrier: Arc<Barrier>,
-    pub metrics: Arc<[Arc<cored_metrics::CoreMetrics>]>,
-    pub identity: Identity,
-    pub members: Arc<Members>,
-    pub limits: FrontLimits,
-    pub io: IoMethods,
-    pub issuer: Arc<Issuer>,
-    pub logins: Arc<Logins>,
-    pub passwords: Arc<Passwords>,
-    pub signatures: Arc<Signatures>,
-    pub audit: Option<Arc<AuditLog>>,
-    /// The source cluster, if this is a standby.
-    pub source: Option<Arc<standby::Source>>,
-    pub config: Config,
-}
 
 pub(super) struct CoreSetup {
     /// The CPU it is pinned to, if any.
@@ -131,7 +71,8 @@ pub(super) fn start(
     setup: CoreSetup,
     events: Sender<Event>,
 ) -> Result<(), Failure> {
-    let (core, cpu) = (setup.engine.core, setup.cpu);
+    let core = setup.engine.core;
+    let cpu = setup.cpu;
     let log = shared.identity.logs.start + core.0;
     let failed = move |what: &str| {
         let what = format!("{what} core {}", core.0);
@@ -158,13 +99,10 @@ async fn live(
     let core = setup.engine.core;
     let CoreSetup { log, mesh, links_setup, incoming, background, reserve, .. } = setup;
     let links = Links::new(links_setup);
-    let Identity { cluster, member, .. } = shared.identity;
-    let queue =
-        RequestQueue::new(request_queue::Identity { cluster_id: cluster, member_id: member });
+    let queue = new_queue(&shared.identity);
     let metrics = Arc::clone(&shared.metrics[usize::from(core.0)]);
     let engine = Engine::new(setup.engine);
-    let backups = Rc::new(shared.backups.clone());
-    let api = Api::new(settings(shared), Rc::clone(&queue), Some(backups), Arc::clone(&metrics));
+    let api = new_api(shared, &queue, &metrics);
     let front_config = front_config(shared, &queue, &metrics);
     let shutdown = Arc::clone(&shared.shutdown);
     let yield_descriptors = incoming.yield_descriptors();
@@ -180,17 +118,21 @@ async fn live(
     // accepts them right away: it may have to wait for its peers, and clients should get an error
     // in the meantime.
     let is_alone = links.is_alone();
-    let mut later = Some(open);
-    if !is_alone {
-        later.take().into_iter().for_each(|open| open());
-    }
+    let open_later = if is_alone {
+        Some(open)
+    } else {
+        open();
+        None
+    };
     if core == CoreId(0) {
-        let helpers = (background.is_some() && !is_alone, setup.engine_requests);
-        start_tasks(shared, &queue, helpers, &events);
+        let has_peers = background.is_some() && !is_alone;
+        start_tasks(shared, &queue, has_peers, setup.engine_requests, &events);
     }
-    let ends = events.clone();
+    let exit_events = events.clone();
     let serves = move || {
-        later.into_iter().for_each(|open| open());
+        if let Some(open) = open_later {
+            open();
+        }
         // The receiver is only dropped when the process exits.
         let _ = events.send(Event::Serves);
     };
@@ -215,9 +157,25 @@ async fn live(
         accepts_early: !is_alone,
         serves: Some(Box::new(serves)),
         // The receiver is only dropped when the process exits.
-        on_exit: Some(Box::new(move |event| drop(ends.send(event)))),
+        on_exit: Some(Box::new(move |event| drop(exit_events.send(event)))),
     })
     .await
+}
+
+fn new_queue(identity: &Identity) -> Rc<RequestQueue> {
+    RequestQueue::new(request_queue::Identity {
+        cluster_id: identity.cluster,
+        member_id: identity.member,
+    })
+}
+
+fn new_api(
+    shared: &Shared,
+    queue: &Rc<RequestQueue>,
+    metrics: &Arc<cored_metrics::CoreMetrics>,
+) -> Rc<Api> {
+    let backups = Rc::new(shared.backups.clone());
+    Api::new(settings(shared), Rc::clone(queue), Some(backups), Arc::clone(metrics))
 }
 
 pub(super) fn engine_settings(shared: &Shared) -> EngineSettings {
@@ -285,7 +243,8 @@ fn front_config(
 fn start_tasks(
     shared: &Arc<Shared>,
     queue: &Rc<RequestQueue>,
-    (has_peers, engine_requests): (bool, Option<standby::EngineRequests>),
+    has_peers: bool,
+    engine_requests: Option<standby::EngineRequests>,
     events: &Sender<Event>,
 ) {
     if let Some(engine_requests) = engine_requests {
@@ -298,7 +257,9 @@ fn start_tasks(
     }
     runtime::spawn(publish(Rc::clone(queue), Arc::clone(&shared.members)));
     if shared.has_initial_corrupt_check {
-        let (queue, shared, events) = (Rc::clone(queue), Arc::clone(shared), events.clone());
+        let queue = Rc::clone(queue);
+        let shared = Arc::clone(shared);
+        let events = events.clone();
         runtime::spawn(async move {
             let compared = corruption_check::at_start(&queue, &shared).await;
             // The receiver is only dropped when the process exits.
@@ -357,7 +318,8 @@ fn settings(shared: &Shared) -> Settings {
 
 /// Returns a closure that renders `/metrics` for all cores.
 fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> String> {
-    let (shared, queue) = (Arc::clone(shared), Rc::clone(queue));
+    let shared = Arc::clone(shared);
+    let queue = Rc::clone(queue);
     Box::new(move || {
         let leader = shared.order.leader();
         let facts = Facts {
@@ -404,8 +366,13 @@ fn storage_use(shared: &Shared) -> StorageUse {
 }
 
 fn limit_use(limit: &Limit) -> LimitUse {
-    let (name, subject) = (tenants::name(limit.kind()), limit.subject.escape_ascii().to_string());
-    LimitUse { name, subject, max: limit.max, used: limit.used, rejected: limit.rejected }
+    LimitUse {
+        name: tenants::name(limit.kind()),
+        subject: limit.subject.escape_ascii().to_string(),
+        max: limit.max,
+        used: limit.used,
+        rejected: limit.rejected,
+    }
 }
 
 /// Returns a closure that renders `/debug/vars` in Go's expvar format.
@@ -415,7 +382,8 @@ fn vars(shared: &Arc<Shared>) -> Box<dyn Fn() -> String> {
         let arguments = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
         let turns: u64 = shared.metrics.iter().map(|core| core.turns.get()).sum();
         let (sockets, logs) = shared.io.names();
-        let (id, leader) = (shared.identity.member, shared.order.leader().id());
+        let id = shared.identity.member;
+        let leader = shared.order.leader().id();
         let vars = serde_json::json!({
             "cmdline": cored_config::without_secrets(arguments),
             "cored": { "turns": turns, "io": { "sockets": sockets, "logs": logs } },

@@ -40,7 +40,8 @@ pub(super) fn copy_checkpoint(
     tls: &Arc<Tls>,
     config: &Config,
 ) -> Result<(), Failure> {
-    let (began, mut retry) = (Instant::now(), RETRY_MIN);
+    let began = Instant::now();
+    let mut retry = RETRY_MIN;
     let timeouts = crate::timeouts(config);
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(tls), timeouts);
     let mut last_errors = BTreeMap::new();
@@ -51,8 +52,8 @@ pub(super) fn copy_checkpoint(
                     began.elapsed() < Duration::from_millis(timeouts.leaders_checkpoint_ms);
             }
             let from = format!("{:016x}", member.id);
-            let peer = (member.id, &member.peer_ur_ls[..]);
-            let copied = worker::copy(checkpoints, &peers, purpose, peer);
+            let copied =
+                worker::copy(checkpoints, &peers, purpose, member.id, &member.peer_ur_ls[..]);
             match copied.map_err(|error| error.to_string()) {
                 Ok(None) => {}
                 Ok(Some(revision)) => {

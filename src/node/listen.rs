@@ -37,13 +37,12 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
             }
         }
         for (url, security) in places {
-            let listener = match url.is_local() {
-                true => Listener::unix(Path::new(&url.host), offer, security),
-                false => {
-                    let address = url.address().expect("checked with the flags");
-                    bind(address, config.reuse_port)
-                        .and_then(|socket| Listener::tcp(socket, offer, security))
-                }
+            let listener = if url.is_local() {
+                Listener::unix(Path::new(&url.host), offer, security)
+            } else {
+                let address = url.address().expect("checked with the flags");
+                bind(address, config.reuse_port)
+                    .and_then(|socket| Listener::tcp(socket, offer, security))
             };
             listeners.push(listener.map_err(|source| failed(url, source))?);
         }

@@ -96,7 +96,8 @@ impl LoadTracker {
         self.operations += counted * u64::from(self.every);
         // The request rate has jumped. Halve the sampling rate now, without waiting for `adapt`.
         if self.counted > 2 * SAMPLES {
-            (self.every, self.counted) = ((2 * self.every).min(SAMPLE_INTERVAL_MAX), 0);
+            self.every = (2 * self.every).min(SAMPLE_INTERVAL_MAX);
+            self.counted = 0;
         }
     }
 
@@ -109,7 +110,9 @@ impl LoadTracker {
         let wanted = u32::try_from(self.operations / SAMPLES).unwrap_or(u32::MAX);
         self.every = wanted.clamp(1, SAMPLE_INTERVAL_MAX);
         self.left = self.left.min(2 * self.every);
-        (self.counted, self.operations, self.adapted_ms) = (0, 0, now_ms);
+        self.counted = 0;
+        self.operations = 0;
+        self.adapted_ms = now_ms;
     }
 
     pub(super) fn logged(&mut self) {

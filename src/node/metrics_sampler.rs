@@ -30,7 +30,9 @@ impl MetricsSampler {
     pub(super) fn turn(
         &mut self,
         engine: &Engine,
-        (began, took, ended): (Instant, Duration, Instant),
+        began: Instant,
+        took: Duration,
+        ended: Instant,
         metrics: &cored_metrics::CoreMetrics,
     ) {
         if took > SLOW_APPLY {
@@ -40,8 +42,11 @@ impl MetricsSampler {
             self.write = None;
             return;
         }
-        if let Some((_, began)) = self.write.take_if(|(at, _)| *at <= engine.order().watermark()) {
-            metrics.durations.commit.observe(ended - began);
+        if let Some((revision, evaluated)) = self.write
+            && revision <= engine.order().watermark()
+        {
+            self.write = None;
+            metrics.durations.commit.observe(ended - evaluated);
         }
         if self.write.is_none() {
             self.write = engine.latest_write().map(|at| (at, began));
@@ -58,7 +63,8 @@ impl MetricsSampler {
     ) {
         note_stats(metrics, stats);
         *metrics.alarms.lock().unwrap_or_else(PoisonError::into_inner) = engine.alarms();
-        if self.compacted.replace(stats.compacted).is_some_and(|before| before != stats.compacted) {
+        let before = self.compacted.replace(stats.compacted);
+        if before.is_some_and(|before| before != stats.compacted) {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             metrics.compacted_s.set(now.as_secs());
         }

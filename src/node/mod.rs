@@ -6,6 +6,7 @@
 //! run               the main thread: starts everything, then waits for signals and core exits
 //! executor          a core's thread                   core       a core's drive loop
 //! mesh              messages between cores            shutdown   the stages of a graceful shutdown
+//! shared            the state that all cores share, and the events for the main thread
 //! barrier           where the cores wait for each other to change their role
 //! stored_state      loads the checkpoint and logs     join       copies the leader's checkpoint
 //! bootstrap         the initial membership            discovery  finds it via DNS or etcd
@@ -49,6 +50,7 @@ mod mesh;
 mod metrics_sampler;
 mod port;
 mod profile;
+mod shared;
 mod shutdown;
 mod signals;
 mod startup_pages;
@@ -86,10 +88,11 @@ use crate::background::backups::Backups;
 use crate::background::worker::{self, Background};
 use crate::standby;
 use barrier::Barrier;
-use executor::{CoreSetup, Event, Shared};
+use executor::CoreSetup;
 use governor::Governor;
 use io_methods::IoMethods;
 use mesh::{CoreWaker, Mesh};
+use shared::{Event, Shared};
 use shutdown::Shutdown;
 use stored_state::StoredState;
 
@@ -164,11 +167,12 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let meshes = Mesh::new(config.cores, CoreMessage::peer_bytes);
     let bell = || meshes[0].bell();
     reserve_thread.start(ring(bell())).map_err(system("start the disk reserve thread"))?;
-    let (lanes, timeouts) = (data_dir.identity().lanes, crate::timeouts(&config));
+    let lanes = data_dir.identity().lanes;
+    let timeouts = crate::timeouts(&config);
     let peers = cored_peer::CheckpointClient::new(&members, lanes, Arc::clone(&peer_tls), timeouts);
     let order = Arc::new(Order::new(lanes, config.cores, logs.recovery.start.at));
     order.usage().set_quota(config.quota_bytes);
-    let uploads = checkpoints.source(Arc::clone(&order));
+    let uploads = checkpoints.sender(Arc::clone(&order));
     let governor = Governor::new(&checkpoints.settings().cache, config.value_cache_bytes);
     let background = start_background(checkpoints, &reserve, &governor, peers, &events, bell())?;
     let restart = reseeder(&events);
@@ -204,7 +208,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     start_governor(governor, &shared, &incoming, bell())?;
     let connections = meshes.into_iter().zip(links).zip(incoming);
     has_started.store(true, SeqCst);
-    start_cores(&shared, logs, connections, (background, requests, reserve), events)?;
+    start_cores(&shared, logs, connections, background, requests, reserve, events)?;
     supervise(&shared, clients, &received)
 }
 
@@ -247,7 +251,8 @@ fn open_directory(mut config: Config) -> Result<(Config, DataDirectory), Failure
 /// immediately: startup can take arbitrarily long, and there is nothing to shut down yet.
 fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
     let has_started = Arc::new(AtomicBool::new(false));
-    let (events, started) = (events.clone(), Arc::clone(&has_started));
+    let events = events.clone();
+    let started = Arc::clone(&has_started);
     let receive = move |signal| {
         if started.load(SeqCst) {
             // The receiver is only dropped when the process exits.
@@ -307,18 +312,18 @@ fn start_background(
 
 fn start_links(
     shared: &Shared,
-    source: CheckpointSender,
+    uploads: CheckpointSender,
     listeners: Vec<cored_peer::Listener>,
     tls: &Arc<Tls>,
     bell: CoreWaker<CoreMessage>,
 ) -> Result<Vec<LinksSetup>, Failure> {
-    let (clock, ring) = (shared.clock, ring(bell));
+    let clock = shared.clock;
+    let ring = ring(bell);
     let outgoing =
-        Box::new(move |mut peer, release| source.serve(&mut peer, release, clock, &ring));
-    let numbers = (shared.config.cores, shared.identity.lanes);
+        Box::new(move |mut peer, release| uploads.serve(&mut peer, release, clock, &ring));
     cored_peer::start(
         &shared.members,
-        numbers,
+        cored_peer::Layout { cores: shared.config.cores, lanes: shared.identity.lanes },
         logs::salt(),
         listeners,
         tls,
@@ -372,7 +377,9 @@ fn start_cores(
     shared: &Arc<Shared>,
     logs: Logs<DirectDisk>,
     connections: impl Iterator<Item = ((Mesh<CoreMessage>, LinksSetup), Incoming)>,
-    (background, mut requests, reserve): (Background, Option<standby::EngineRequests>, DiskReserve),
+    background: Background,
+    mut requests: Option<standby::EngineRequests>,
+    reserve: DiskReserve,
     events: Sender<Event>,
 ) -> Result<(), Failure> {
     cored_disk::pacing::watch_limits(&shared.config.data_dir, &shared.config.wal_dir)
@@ -469,10 +476,12 @@ fn supervise(
     mut clients: Clients,
     received: &Receiver<Event>,
 ) -> Result<(), Failure> {
-    let (mut serving, mut running) = (0, shared.config.cores);
+    let mut serving = 0;
+    let mut running = shared.config.cores;
     // Readiness needs one event per core, plus one for the initial corruption check.
     let expected = running + u16::from(shared.has_initial_corrupt_check);
-    let (mut deadline, mut restarts) = (StopDeadline::Never, false);
+    let mut deadline = StopDeadline::Never;
+    let mut restarts = false;
     while running > 0 {
         let is_starting = serving < expected && !shared.shutdown.is_requested();
         match deadline.next(received) {
@@ -515,8 +524,7 @@ fn supervise(
             }
             Ok(Event::Ended(_, Err(failure))) => return Err(failure),
             Err(RecvTimeoutError::Timeout) if matches!(deadline, StopDeadline::Last(_)) => {
-                let source = std::io::ErrorKind::TimedOut.into();
-                return Err(Failure::System { what: "stop the cores".to_owned(), source });
+                return Err(system("stop the cores")(io::ErrorKind::TimedOut.into()));
             }
             Err(RecvTimeoutError::Timeout) => {
                 tracing::warn!("the cores did not drain in time; stopping immediately");

@@ -111,9 +111,8 @@ impl StoredState {
         // As in etcd, the flag has no effect on a member's first startup.
         let is_forced = config.force_new_cluster && data_dir.has_data();
         let directory = WalDirectory::open(&config.wal_dir, io.log())?;
-        let mut open = || {
-            open_logs(&mut data_dir, config, &directory, (&state, checkpoint.as_ref()), is_forced)
-        };
+        let mut open =
+            || open_logs(&mut data_dir, config, &directory, &state, checkpoint.as_ref(), is_forced);
         let logs = match open() {
             Err(Failure::Disk(cored_disk::Error::Rewrite { source }))
                 if source.is_full() && reserve.release() =>
@@ -181,7 +180,8 @@ fn open_logs(
     data_dir: &mut DataDirectory,
     config: &Config,
     directory: &WalDirectory,
-    (state, checkpoint): (&CheckpointState, Option<&Arc<Checkpoint>>),
+    state: &CheckpointState,
+    checkpoint: Option<&Arc<Checkpoint>>,
     is_forced: bool,
 ) -> Result<Logs<DirectDisk>, Failure> {
     let logs = data_dir.startup(config, directory, state, checkpoint).open()?;

@@ -102,7 +102,8 @@ impl Environment for Network {
     fn copy_users(&self) -> PendingUsers {
         let (sender, copying) = futures_channel::oneshot::channel();
         let settings: Settings = self.source.settings().clone();
-        let (avoided, directory) = (self.avoided.subscribe(), self.directory.clone());
+        let avoided = self.avoided.subscribe();
+        let directory = self.directory.clone();
         let run = move || {
             let users = seed::users(&Client::new(settings).avoiding(avoided), &directory);
             // The replicator may have stopped waiting.

@@ -71,7 +71,8 @@ impl Source {
     /// The source's revision, if its quorum has confirmed it recently, and the time since the last
     /// confirmation or else since startup.
     pub fn contact(&self) -> (Option<i64>, Duration) {
-        let (state, now) = (self.state.borrow(), self.began.elapsed());
+        let state = self.state.borrow();
+        let now = self.began.elapsed();
         (state.revision(now), now.saturating_sub(state.confirmed.unwrap_or_default().0))
     }
 
@@ -155,7 +156,8 @@ fn start(
 ) -> io::Result<(Arc<Source>, EngineRequests)> {
     let (calls, passed) = mpsc::unbounded_channel();
     let (commands, command_receiver) = futures_channel::mpsc::channel(COMMANDS_MAX);
-    let (began, (published, state)) = (Instant::now(), watch::channel(SourceState::default()));
+    let began = Instant::now();
+    let (published, state) = watch::channel(SourceState::default());
     let (requests, receiver) = mpsc::channel(1);
     let own_data = requests.clone();
     let run = move || {
@@ -200,10 +202,14 @@ pub async fn serve(
         executor::spawn(async move {
             let response = queue.call(Permit::MEMBER, request).await;
             let view = queue.view();
-            let (follows, epoch) = (view.follows, view.term);
-            let (users, source) = (view.auth.clone(), view.source_record.clone());
             // The thread may have stopped waiting.
-            let _ = reply.send(EngineReply { reply: response, follows, epoch, users, source });
+            let _ = reply.send(EngineReply {
+                reply: response,
+                follows: view.follows,
+                epoch: view.term,
+                users: view.auth.clone(),
+                source: view.source_record.clone(),
+            });
         });
     }
 }

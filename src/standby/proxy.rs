@@ -265,8 +265,8 @@ async fn call_unary(
 ) -> Result<Bytes, Error> {
     let source = session.unary();
     let permits = |bytes: usize| bytes.min(LARGE_RESPONSE_BUDGET_BYTES) as u32;
-    let (mut bytes_max, mut memory) =
-        (if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES }, Vec::new());
+    let mut bytes_max = if is_read { SMALL_RESPONSE_BYTES } else { WRITE_RESPONSE_BYTES };
+    let mut memory = Vec::new();
     let mut may_retry = is_read;
     loop {
         let mut stream = source.open_with(path, metadata).await?;

@@ -313,7 +313,7 @@ impl Reseeder {
         );
         let mut source = io::Error::other("no member has the new data yet");
         for peer in members.others() {
-            match worker::copy(&mut checkpoints, &peers, purpose, (peer.id, &peer.peer_ur_ls)) {
+            match worker::copy(&mut checkpoints, &peers, purpose, peer.id, &peer.peer_ur_ls) {
                 Ok(Some(revision)) => {
                     data_dir.note_checkpoint();
                     data_dir.write()?;

@@ -86,9 +86,10 @@ fn copy_with(
 /// Copies only users and roles. Blocks the thread.
 pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Error> {
     let file = snapshot(&runtime()?, client, directory)?;
-    let backup = match checkpoint_format::Snapshot::has_magic(&file) {
-        true => native::Snapshot::open(file.clone())?.backup,
-        false => etcd::Snapshot::open(&file)?.backup,
+    let backup = if checkpoint_format::Snapshot::has_magic(&file) {
+        native::Snapshot::open(file.clone())?.backup
+    } else {
+        etcd::Snapshot::open(&file)?.backup
     };
     Ok(backup.control.auth)
 }
@@ -118,7 +119,8 @@ fn create_data_dir(
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
 ) -> Result<(), Error> {
-    let (at, control) = (backup.revision, &mut backup.control);
+    let at = backup.revision;
+    let control = &mut backup.control;
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
     let leases: Vec<_> = control.leases.iter().collect();
     for (lease, LoggedLease { ttl_s, .. }) in leases {

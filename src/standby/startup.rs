@@ -30,7 +30,10 @@ pub(crate) fn is_seeding() -> bool {
 
 /// Seeds the data directory from the source, if this is the first member's first startup.
 pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
-    let Some(service) = config.follow.as_deref().filter(|_| !config.joins) else { return Ok(()) };
+    let Some(service) = config.follow.as_deref() else { return Ok(()) };
+    if config.joins {
+        return Ok(());
+    }
     let is_first = config.initial_cluster.first().is_some_and(|(name, _)| *name == config.name);
     if !is_first
         || config.data_dir.is_dir() && read_identity(&OsFileSystem, &config.member_dir())?.is_some()
@@ -70,16 +73,20 @@ pub(crate) fn start(
              prevent that"
         );
     }
-    let (endpoints, quota_bytes) = (service.endpoints.clone(), config.quota_bytes);
-    let options = Options { endpoints, cluster_id: cluster, quota_bytes, limits: Limits::SERVER };
-    let (source, restart) = (discovery::settings(service)?, Box::new(restart));
+    let options = Options {
+        endpoints: service.endpoints.clone(),
+        cluster_id: cluster,
+        quota_bytes: config.quota_bytes,
+        limits: Limits::SERVER,
+    };
+    let source = discovery::settings(service)?;
     let reseed = reseed::Reseeder {
         config: config.clone(),
         source: source.clone(),
         cluster,
         directory_id,
         peer_tls,
-        restart,
+        restart: Box::new(restart),
     };
     let started = super::start(source, options, config.data_dir.clone(), reseed)
         .map_err(|source| Failure::System { what: "start the standby thread".into(), source })?;

@@ -397,7 +397,7 @@ fn after_a_clean_stop_the_next_start_has_almost_nothing_to_replay() {
 }
 
 /// Every client is served again after a 300 ms pause, as happens in virtual machines. `CORED_STOPS`
-/// sets the number of pauses. `perf/pauses.py` measures how soon.
+/// sets the number of pauses.
 #[test]
 fn the_server_responds_after_a_pause() {
     let stops = common::count("CORED_STOPS", 10);

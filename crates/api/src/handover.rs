@@ -86,7 +86,9 @@ impl Handover {
     pub fn request(&self) {
         if self.stage.get() == Stage::Serving {
             self.stage.set(Stage::Requested);
-            self.task.get().into_iter().for_each(Waker::wake_by_ref);
+            if let Some(task) = self.task.get() {
+                task.wake_by_ref();
+            }
         }
     }
 

@@ -59,7 +59,7 @@ use cored_proto::etcdserverpb::ResponseHeader;
 use cored_store::auth::Permit;
 use prost::Message;
 
-use admission::timing::SlowFilter;
+use admission::unary::timing::SlowFilter;
 use auth::passwords::Passwords;
 use auth::tokens::{Issuer, SignedToken, TokenCache};
 use request_queue::RequestQueue;
@@ -166,7 +166,7 @@ pub struct Api {
     queue: Rc<RequestQueue>,
     tokens: TokenCache,
     /// Provides backups. If `None`, `Snapshot` returns `Unimplemented`.
-    source: Option<Rc<dyn BackupProvider>>,
+    backups: Option<Rc<dyn BackupProvider>>,
     metrics: Arc<cored_metrics::CoreMetrics>,
     slow_filter: Cell<SlowFilter>,
 }
@@ -175,11 +175,11 @@ impl Api {
     pub fn new(
         settings: Settings,
         queue: Rc<RequestQueue>,
-        source: Option<Rc<dyn BackupProvider>>,
+        backups: Option<Rc<dyn BackupProvider>>,
         metrics: Arc<cored_metrics::CoreMetrics>,
     ) -> Rc<Api> {
         let tokens = TokenCache::new(Arc::clone(&settings.issuer), settings.cached_tokens_max);
-        Rc::new(Api { settings, queue, tokens, source, metrics, slow_filter: Cell::default() })
+        Rc::new(Api { settings, queue, tokens, backups, metrics, slow_filter: Cell::default() })
     }
 
     /// Runs a request whose response consists of just a header.

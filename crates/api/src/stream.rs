@@ -51,8 +51,10 @@ impl Shared {
         if self.queue.is_empty() {
             self.queue.shrink_to(KEPT_RUNS);
         }
-        if self.bytes <= WAITING_BYTES_MAX {
-            self.producer.take().into_iter().for_each(Waker::wake);
+        if self.bytes <= WAITING_BYTES_MAX
+            && let Some(waker) = self.producer.take()
+        {
+            waker.wake();
         }
     }
 }
@@ -87,7 +89,9 @@ impl Requests {
         let mut shared = self.0.borrow_mut();
         let (message, others) = shared.queue.pop_front()?.split_first();
         let slot_bytes = if others.is_none() { 2 * size_of::<MessageRun>() } else { 0 };
-        others.into_iter().for_each(|others| shared.queue.push_front(others));
+        if let Some(others) = others {
+            shared.queue.push_front(others);
+        }
         shared.on_dequeue(slot_bytes + message.len());
         Some(message)
     }
@@ -134,8 +138,12 @@ impl Drop for Requests {
         let mut shared = self.0.borrow_mut();
         shared.closed = true;
         shared.queue.clear();
-        shared.producer.take().into_iter().for_each(Waker::wake);
-        shared.on_close.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = shared.producer.take() {
+            waker.wake();
+        }
+        if let Some(waker) = shared.on_close.take() {
+            waker.wake();
+        }
     }
 }
 

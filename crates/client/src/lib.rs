@@ -90,8 +90,14 @@ pub struct Client {
 impl Client {
     /// Creates a client, which connects lazily on the first call.
     pub fn new(settings: Settings) -> Client {
-        let (open, next, connecting) = (RefCell::default(), RefCell::new(0), Mutex::default());
-        Client { settings, open, next, connecting, avoided: None, window_bytes: WINDOW_BYTES }
+        Client {
+            settings,
+            open: RefCell::default(),
+            next: RefCell::new(0),
+            connecting: Mutex::default(),
+            avoided: None,
+            window_bytes: WINDOW_BYTES,
+        }
     }
 
     /// Skips avoided endpoints, and closes a connection as soon as its endpoint is avoided. Its
@@ -107,7 +113,8 @@ impl Client {
 
     /// The index of the endpoint to connect to.
     fn choose_endpoint(&self) -> usize {
-        let (count, mut next) = (self.settings.endpoints.len(), self.next.borrow_mut());
+        let count = self.settings.endpoints.len();
+        let mut next = self.next.borrow_mut();
         let is_avoided =
             |index| self.avoided.as_ref().is_some_and(|it| it.borrow().get(index) == Some(&true));
         *next = (*next..*next + count).find(|it| !is_avoided(it % count)).unwrap_or(*next);
@@ -229,7 +236,8 @@ impl Client {
         metadata: Option<&[(&str, &str)]>,
         deadline: Instant,
     ) -> Result<Stream, Error> {
-        let (mut failed, mut last) = (0, None);
+        let mut failed = 0;
+        let mut last = None;
         loop {
             let open = self.open.borrow().clone();
             if let Some((connection, token)) = open {
@@ -238,7 +246,9 @@ impl Client {
                     None => connection.start(path, token.as_deref()).await,
                 };
                 match started {
-                    Err(Error::Broken(_) | Error::Silent) => drop(self.open.replace(None)),
+                    Err(Error::Broken(_) | Error::Silent) => {
+                        self.open.replace(None);
+                    }
                     started => return started,
                 }
             }
@@ -257,7 +267,9 @@ impl Client {
             };
             match timeout_at(deadline, or(self.connect(index), avoided)).await {
                 Err(_) => return Err(Error::Deadline { last }),
-                Ok(Ok(connected)) => drop(self.open.replace(Some(connected))),
+                Ok(Ok(connected)) => {
+                    self.open.replace(Some(connected));
+                }
                 Ok(Err(error @ (Error::Connect(_) | Error::Broken(_) | Error::Silent))) => {
                     last = Some((endpoint.clone(), Box::new(error)));
                     *self.next.borrow_mut() += 1;
@@ -346,7 +358,8 @@ impl Client {
     }
 
     async fn connect(&self, index: usize) -> Result<(Connection, Option<String>), Error> {
-        let (settings, connection) = (&self.settings, self.dial(index).await?);
+        let settings = &self.settings;
+        let connection = self.dial(index).await?;
         let Some(Credentials { name, password }) = settings.credentials.clone() else {
             return Ok((connection, settings.token.clone()));
         };

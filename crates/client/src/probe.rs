@@ -26,7 +26,8 @@ impl Client {
     /// that the member is serving. Takes at most `command_timeout`, and twice `dial_timeout` more to
     /// explain a failure.
     pub async fn probe<C: Call>(&self, read: &C) -> Result<C::Response, Down> {
-        let (within, responds) = (self.settings.command_timeout, Cell::new(false));
+        let within = self.settings.command_timeout;
+        let responds = Cell::new(false);
         let greet = async {
             sleep(GREETING_DELAY).await;
             responds.set(matches!(self.greet().await, Ok(()) | Err(Error::Status { .. })));
@@ -88,7 +89,8 @@ impl Client {
             Error::Connect(cause) if cause.kind() == io::ErrorKind::TimedOut => silent(false),
             // A closed connection can come from a server that rejects us, or from a proxy without one.
             _ => {
-                let (url, within) = (&self.settings.endpoints[0], self.settings.dial_timeout);
+                let url = &self.settings.endpoints[0];
+                let within = self.settings.dial_timeout;
                 let Ok(endpoint) = Endpoint::new(url, None) else { return silent(false) };
                 let is_plain = self.endpoint(url).is_ok_and(|it| it.tls.is_none());
                 match first_byte(&endpoint, &tls_hello(&endpoint), within).await {
@@ -130,14 +132,13 @@ pub async fn probe_peer(url: &str, greeting: &[u8], within: Duration) -> bool {
         let first = first_byte(&endpoint, &tls_hello(&endpoint), within).await;
         return matches!(first, Some(TLS_ALERT | TLS_HANDSHAKE));
     }
-    let is_cored = async {
-        greeting.starts_with(&exchange(&endpoint, greeting, 4, within).await?).then_some(())
-    };
-    let is_etcd = async {
-        let page = exchange(&endpoint, b"GET /version HTTP/1.0\r\n\r\n", 4096, within).await?;
-        String::from_utf8_lossy(&page).contains("etcdserver").then_some(())
-    };
-    is_cored.await.is_some() || is_etcd.await.is_some()
+    if let Some(magic) = exchange(&endpoint, greeting, 4, within).await
+        && greeting.starts_with(&magic)
+    {
+        return true;
+    }
+    let page = exchange(&endpoint, b"GET /version HTTP/1.0\r\n\r\n", 4096, within).await;
+    page.is_some_and(|page| String::from_utf8_lossy(&page).contains("etcdserver"))
 }
 
 /// A `ClientHello`, or nothing if the endpoint has no valid host name.
@@ -167,7 +168,8 @@ async fn exchange(
     within: Duration,
 ) -> Option<Vec<u8>> {
     let exchange = async {
-        let (mut socket, mut response) = (endpoint.dial().await.ok()?, vec![0; len]);
+        let mut socket = endpoint.dial().await.ok()?;
+        let mut response = vec![0; len];
         socket.write_all(request).await.ok()?;
         let count = socket.read(&mut response).await.ok()?;
         (count > 0).then(|| response[..count].to_vec())

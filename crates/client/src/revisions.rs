@@ -125,14 +125,19 @@ impl Revisions {
                     return Err(Error::Differs { revision: changes.revision });
                 }
             }
-            let is_past = |after: &mut i64| self.arrived.is_empty() && self.last.revision > *after;
-            if self.fragments_after.take_if(is_past).is_some() {
+            if let Some(after) = self.fragments_after
+                && self.arrived.is_empty()
+                && self.last.revision > after
+            {
+                // The oversized revision has arrived, so watch without fragments again.
+                self.fragments_after = None;
                 self.stream = None;
             }
             let Some(stream) = &mut self.stream else { return self.open().await };
             let error = match stream.next::<WatchResponse>().await {
                 next if self.fragments_after.is_none() && is_too_large(&next) => {
-                    (self.stream, self.fragments_after) = (None, Some(self.last.revision));
+                    self.stream = None;
+                    self.fragments_after = Some(self.last.revision);
                     continue;
                 }
                 Ok(Some(response)) if response.canceled => {
@@ -160,8 +165,11 @@ impl Revisions {
             };
             self.stream = None;
             self.arrived.clear();
-            if let Some(error) = error.filter(|error| !self.client.prepare_retry(error, true)) {
-                return Err(error.into());
+            if let Some(error) = error {
+                let may_retry = self.client.prepare_retry(&error, true);
+                if !may_retry {
+                    return Err(error.into());
+                }
             }
             sleep(RETRY_DELAY).await;
         }
@@ -171,7 +179,8 @@ impl Revisions {
     /// `every`. The outer `Result` carries an error from `tick`.
     pub async fn next_ticking<E>(
         &mut self,
-        (due, every): (&mut Instant, Duration),
+        due: &mut Instant,
+        every: Duration,
         mut tick: impl AsyncFnMut() -> Result<(), E>,
     ) -> Result<Result<Step, Error>, E> {
         let mut next = pin!(self.next());
@@ -209,8 +218,11 @@ impl Revisions {
         if latest < last {
             return Err(Error::WentBack { last, latest });
         }
-        let (range_end, fragment) = (ALL.into(), self.fragments_after.is_some());
-        let create = WatchCreateRequest { range_end, fragment, ..watch_from(last) };
+        let create = WatchCreateRequest {
+            range_end: ALL.into(),
+            fragment: self.fragments_after.is_some(),
+            ..watch_from(last)
+        };
         let mut stream = self.client.watch(create).await?;
         if self.fragments_after.is_none() {
             stream.accept(UNFRAGMENTED_BYTES_MAX);

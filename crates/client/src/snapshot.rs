@@ -45,8 +45,11 @@ pub async fn download(
 ) -> Result<String, Error> {
     let mut stream = client.open(SnapshotRequest::PATH).await.map_err(Error::Server)?;
     stream.send(&SnapshotRequest { cored_native: format == Format::Native }, true);
-    let (mut sum, mut tail, mut storage_version) = (Sha256::new(), Vec::new(), String::new());
-    let (mut bytes, mut synced_bytes) = (0, 0);
+    let mut sum = Sha256::new();
+    let mut tail = Vec::new();
+    let mut storage_version = String::new();
+    let mut bytes = 0;
+    let mut synced_bytes = 0;
     while let Some(SnapshotResponse { blob, version, remaining_bytes, .. }) =
         stream.next().await.map_err(Error::Server)?
     {

@@ -5,10 +5,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::file::ITEM_END;
-use super::read::Values;
+use super::flag_values::{ITEM_END, Values};
 use super::tls::Pair;
-use super::validate::{duration, flag, initial_cluster};
 use super::{Error, Level, Notice};
 
 /// How the members of a new cluster find each other.
@@ -68,7 +66,7 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
     if !text("discovery-srv").is_empty() || !text("discovery-endpoints").is_empty() {
         return Err(Error::SeveralDiscoveries);
     }
-    let pair = values.pair("follow-cert", "follow-key", Error::FollowPair)?;
+    let pair = Pair::read(values, "follow-cert", "follow-key", Error::FollowPair)?;
     let trusted_ca_file = values.path("follow-cacert");
     Ok(Some(Box::new(Service {
         endpoints: endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect(),
@@ -86,9 +84,10 @@ pub(super) fn source(values: &Values) -> Result<Option<Box<Service>>, Error> {
 
 pub(super) fn read(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<Discovery>, Error> {
     let text = |flag: &str| values.text(flag).to_owned();
-    let (domain, endpoints, token) =
-        (text("discovery-srv"), text("discovery-endpoints"), text("discovery-token"));
-    let sources = [initial_cluster(values), &domain, &endpoints];
+    let domain = text("discovery-srv");
+    let endpoints = text("discovery-endpoints");
+    let token = text("discovery-token");
+    let sources = [values.initial_cluster(), &domain, &endpoints];
     if sources.iter().filter(|source| !source.is_empty()).count() > 1 {
         return Err(Error::SeveralDiscoveries);
     }
@@ -108,22 +107,25 @@ pub(super) fn read(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<
         return Err(Error::DiscoveryEndpoint);
     }
     let trusted_ca_file = values.path("discovery-cacert");
-    let pair = values.pair("discovery-cert", "discovery-key", Error::DiscoveryPair)?;
-    let skips_verification = flag(values, "discovery-insecure-skip-tls-verify");
+    let pair = Pair::read(values, "discovery-cert", "discovery-key", Error::DiscoveryPair)?;
+    let skips_verification = values.boolean("discovery-insecure-skip-tls-verify");
     if skips_verification {
-        let (text, key) = ("the certificate of the discovery service is not verified", "flag");
-        let value = "--discovery-insecure-skip-tls-verify".to_owned();
-        notices.push(Notice { level: Level::Warn, text, key, value });
+        notices.push(Notice {
+            level: Level::Warn,
+            text: "the certificate of the discovery service is not verified",
+            key: "flag",
+            value: "--discovery-insecure-skip-tls-verify".to_owned(),
+        });
     }
-    let insecure = flag(values, "discovery-insecure-transport");
+    let insecure = values.boolean("discovery-insecure-transport");
     Ok(Some(Discovery::Service(Box::new(Service {
         endpoints,
         token,
-        dial_timeout: duration(values, "discovery-dial-timeout"),
-        request_timeout: duration(values, "discovery-request-timeout"),
+        dial_timeout: values.duration("discovery-dial-timeout"),
+        request_timeout: values.duration("discovery-request-timeout"),
         keepalive: (
-            duration(values, "discovery-keepalive-time"),
-            duration(values, "discovery-keepalive-timeout"),
+            values.duration("discovery-keepalive-time"),
+            values.duration("discovery-keepalive-timeout"),
         ),
         is_secure: !insecure || skips_verification || trusted_ca_file.is_some() || pair.is_some(),
         skips_verification,

@@ -7,13 +7,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::flag::CLIENT_ALLOWED_CN;
+use super::flag_values::ITEM_END;
 use super::ignored::{Cause, IgnoredSetting};
 use super::table::{self, Flag, Form};
 use super::value;
 use super::yaml::{self, Map, Node, Stream, Value};
-
-/// Terminates each item of a list stored as one string, since items may contain commas.
-pub(super) const ITEM_END: char = '\0';
 
 /// The file's nested sections. Any other map is a type error.
 const SECTIONS: &[&str] = &[
@@ -49,7 +47,7 @@ const MAY_BE_EMPTY: &[&str] = &["auth-token", "initial-cluster-token"];
 
 /// Why the file was rejected. The texts match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
+pub enum FileError {
     #[error("open {path}: {reason}")]
     Open { path: String, reason: String },
     #[error("error converting YAML to JSON: yaml: {0}")]
@@ -98,23 +96,23 @@ enum Priority {
     Section,
 }
 
-pub(super) fn read(path: &str) -> Result<Content, Error> {
+pub(super) fn read(path: &str) -> Result<Content, FileError> {
     let text = std::fs::read_to_string(Path::new(path))
-        .map_err(|error| Error::Open { path: path.to_owned(), reason: error.to_string() })?;
-    let stream = yaml::parse(&text).map_err(Error::Syntax)?;
+        .map_err(|error| FileError::Open { path: path.to_owned(), reason: error.to_string() })?;
+    let stream = yaml::parse(&text).map_err(FileError::Syntax)?;
     let mut content = Content::default();
     let Some((first, later)) = stream.documents.split_first() else { return Ok(content) };
     match &first.value {
         Value::Null => {}
         Value::Map(map) => content.read_section("", map, &stream)?,
-        other => return Err(Error::NoMap(describe_type(other))),
+        other => return Err(FileError::NoMap(describe_type(other))),
     }
     later.iter().for_each(|document| content.ignore("", document, Cause::LaterDocument, None));
     Ok(content)
 }
 
 impl Content {
-    fn read_section(&mut self, section: &str, map: &Map, stream: &Stream) -> Result<(), Error> {
+    fn read_section(&mut self, section: &str, map: &Map, stream: &Stream) -> Result<(), FileError> {
         for (key, node) in &map.replaced {
             self.ignore(&joined(section, key), node, Cause::ReplacedKey, None);
         }
@@ -125,7 +123,7 @@ impl Content {
                 (Value::Null, _) => {}
                 (Value::Map(map), _) if is_section => self.read_section(&name, map, stream)?,
                 (other, _) if is_section => {
-                    return Err(Error::Type {
+                    return Err(FileError::Type {
                         key: name,
                         found: describe_type(other),
                         wanted: "object",
@@ -232,9 +230,9 @@ fn find(section: &str, key: &str) -> Option<(&'static Flag, Priority)> {
 }
 
 /// Converts a value to command-line syntax and validates it.
-fn text(flag: &Flag, value: &Value) -> Result<String, Error> {
+fn text(flag: &Flag, value: &Value) -> Result<String, FileError> {
     let key = || flag.name.to_owned();
-    let type_error = |wanted| Error::Type {
+    let type_error = |wanted| FileError::Type {
         key: key(),
         found: flag.shown(&describe_type(value)).to_owned(),
         wanted,
@@ -261,7 +259,7 @@ fn text(flag: &Flag, value: &Value) -> Result<String, Error> {
         (_, Value::Text(text)) => text.clone(),
         _ => return Err(type_error("string")),
     };
-    value::check(flag.form, &text).map_err(|reason| Error::Value { key: key(), reason })?;
+    value::check(flag.form, &text).map_err(|reason| FileError::Value { key: key(), reason })?;
     Ok(text)
 }
 

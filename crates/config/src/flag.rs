@@ -1,6 +1,4 @@
-//! The row type of the flag [table](super::table), its constructors, and lookup by name.
-
-use super::table::FLAGS;
+//! The row type of the flag [table](super::table), its constructors, and the former names of flags.
 
 /// Flags whose values must never appear in HTTP responses, logs or errors.
 pub const SECRETS: &[&str] =
@@ -143,9 +141,10 @@ const ONCE_EXPERIMENTAL: &[&str] = &[
     "watch-progress-notify-interval",
 ];
 
-/// Looks up a flag by its current name or its name in older etcd releases.
-pub fn find(name: &str) -> Option<&'static Flag> {
-    let renamed = name.strip_prefix("experimental-");
-    let name = renamed.filter(|renamed| ONCE_EXPERIMENTAL.contains(renamed)).unwrap_or(name);
-    FLAGS.iter().find(|flag| flag.name == name)
+/// Translates a flag's name in older etcd releases. Any other name is returned unchanged.
+pub(super) fn current_name(name: &str) -> &str {
+    match name.strip_prefix("experimental-") {
+        Some(renamed) if ONCE_EXPERIMENTAL.contains(&renamed) => renamed,
+        _ => name,
+    }
 }

@@ -186,7 +186,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             return Err(format!("time: missing unit in duration {}", quoted(text)));
         }
         let unknown = || {
-            let (unit, text) = (quoted(unit), quoted(text));
+            let unit = quoted(unit);
+            let text = quoted(text);
             format!("time: unknown unit {unit} in duration {text}")
         };
         let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(unknown)?;

@@ -86,7 +86,8 @@ impl IgnoredSetting {
     /// Whether this setting requests a protection that `config` lacks or that cored does not know.
     fn is_needed_by(&self, config: &Config) -> bool {
         let key = self.name.rsplit('.').next().unwrap_or_default();
-        let (path, name) = (letters(&self.name), letters(key));
+        let path = letters(&self.name);
+        let name = letters(key);
         let is = |names: &[&str]| names.iter().any(|known| resembles(&name, known));
         let value = self.value.trim().to_lowercase();
         if ["false", "f", "0", "no", "off"].contains(&value.as_str()) {

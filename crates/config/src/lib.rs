@@ -13,6 +13,7 @@ pub mod discovery;
 mod features;
 mod file;
 mod flag;
+mod flag_values;
 pub mod go;
 mod help;
 mod ignored;
@@ -30,9 +31,9 @@ use std::time::Duration;
 
 pub use cored_proto::compaction::Retention;
 pub use features::{Features, INITIAL_CORRUPT_CHECK};
-pub use file::Error as FileError;
-pub use log::{Level, LogConfig, LogFormat, Rotation};
-pub use read::{EarlyExit, Notice, read, without_secrets};
+pub use file::FileError;
+pub use log::{Level, LogConfig, LogFormat, Notice, Rotation};
+pub use read::{EarlyExit, read, without_secrets};
 pub use url::{Scheme, Url};
 
 /// The etcd release that this server and `coredctl` are compatible with. Clients use it for feature
@@ -270,7 +271,7 @@ pub enum Error {
     #[error("--discovery-cert and --discovery-key must be set together")]
     DiscoveryPair,
     #[error(transparent)]
-    File(#[from] file::Error),
+    File(#[from] FileError),
     /// A setting has no effect, and ignoring it could weaken security.
     #[error(
         "{name} would be ignored ({reason}), which could leave this member with less protection than intended: \

@@ -5,8 +5,17 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::Error;
-use super::read::Values;
-use super::validate::flag;
+use super::flag_values::Values;
+
+/// A log message deferred until logging is set up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    pub level: Level,
+    pub text: &'static str,
+    /// The name of the structured field that holds `value`.
+    pub key: &'static str,
+    pub value: String,
+}
 
 /// The size used when `maxsize` is 0 or absent.
 const ROTATION_SIZE_MIB: u64 = 100;
@@ -99,7 +108,7 @@ pub(super) fn read(values: &Values) -> Result<LogConfig, Error> {
     if outputs.is_empty() {
         outputs.push("stderr".to_owned());
     }
-    let rotation = flag(values, "enable-log-rotation").then(|| rotation(values, &outputs));
+    let rotation = values.boolean("enable-log-rotation").then(|| rotation(values, &outputs));
     Ok(LogConfig { level, outputs, format, rotation: rotation.transpose()? })
 }
 

@@ -2,18 +2,16 @@
 //! syntax. `validate` validates their meaning.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use clap::builder::ValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
-use super::flag::CLIENT_ALLOWED_CN;
+use super::flag_values::{Provenance, Values};
 use super::help::{USAGE, help};
 use super::ignored::{self, Cause, IgnoredSetting};
 use super::table::{self, FLAGS, Flag, Form, Support};
-use super::tls::Pair;
-use super::{Config, Error, Level, file, validate, value, version_text};
+use super::{Config, Error, Level, Notice, file, validate, value, version_text};
 
 /// Variables that are not flags. etcd's images set the first; the DNS resolver reads the second.
 const NOT_FLAGS: &[&str] = &["ETCD_VERSION", "CORED_NAMESERVER", super::UNUSABLE_DATA_VARIABLE];
@@ -35,16 +33,6 @@ const OBSOLETE: &[&str] = &[
     "vv",
 ];
 
-/// A log message deferred until logging is set up.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
-    pub level: Level,
-    pub text: &'static str,
-    /// The name of the structured field that holds `value`.
-    pub key: &'static str,
-    pub value: String,
-}
-
 /// Why the process exits without starting a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EarlyExit {
@@ -62,60 +50,6 @@ impl From<Error> for EarlyExit {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Provenance {
-    Default,
-    File,
-    Environment,
-    CommandLine,
-}
-
-/// The values of all flags, with validated syntax.
-#[derive(Debug)]
-pub(super) struct Values(BTreeMap<&'static str, (String, Provenance)>);
-
-impl Values {
-    pub(super) fn text(&self, flag: &str) -> &str {
-        &self.0[flag].0
-    }
-
-    /// `None` if the flag is empty.
-    pub(super) fn path(&self, flag: &str) -> Option<PathBuf> {
-        Some(self.text(flag)).filter(|path| !path.is_empty()).map(PathBuf::from)
-    }
-
-    /// A certificate and its key. Fails with `error` if only one of the two flags is set.
-    pub(super) fn pair<E>(&self, cert: &str, key: &str, error: E) -> Result<Option<Pair>, E> {
-        match (self.path(cert), self.path(key)) {
-            (Some(cert_file), Some(key_file)) => Ok(Some(Pair { cert_file, key_file })),
-            (None, None) => Ok(None),
-            _ => Err(error),
-        }
-    }
-
-    /// Returns a list's items. Empty items are kept only if they came from a file, where they are
-    /// explicit.
-    pub(super) fn list(&self, flag: &str) -> Vec<String> {
-        match &self.0[flag] {
-            (text, Provenance::File) => {
-                text.split_terminator(file::ITEM_END).map(str::to_owned).collect()
-            }
-            (text, _) => {
-                text.split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
-            }
-        }
-    }
-
-    pub(super) fn is_set(&self, flag: &str) -> bool {
-        self.0[flag].1 != Provenance::Default
-    }
-
-    /// Whether the flag was set on the command line or in the environment.
-    pub(super) fn is_given(&self, flag: &str) -> bool {
-        matches!(self.0[flag].1, Provenance::Environment | Provenance::CommandLine)
-    }
-}
-
 /// Reads the configuration from the arguments (excluding the binary name) and environment, or from
 /// the configuration file they name. `cpus` is the number of CPUs available to this process.
 pub fn read(
@@ -123,7 +57,7 @@ pub fn read(
     environment: impl IntoIterator<Item = (String, String)>,
     cpus: usize,
 ) -> Result<(Config, Vec<Notice>), EarlyExit> {
-    let mut values = defaults();
+    let mut values = Values::defaults();
     let mut notices = Vec::new();
     command_line(arguments, &mut values, &mut notices)?;
     let environment: BTreeMap<String, String> = environment.into_iter().collect();
@@ -138,7 +72,7 @@ pub fn read(
     let ignored = match path {
         Some(path) => {
             let mut ignored = overridden_by_file(&values, environment);
-            values = defaults();
+            values = Values::defaults();
             ignored.extend(configuration_file(path, &mut values, &mut notices)?);
             ignored
         }
@@ -148,11 +82,6 @@ pub fn read(
     let config = validate::config(&values, cpus, &mut notices)?;
     ignored::check(ignored, &config, &mut notices)?;
     Ok((config, notices))
-}
-
-fn defaults() -> Values {
-    let default = |flag: &Flag| (flag.name, (flag.default.to_owned(), Provenance::Default));
-    Values(FLAGS.iter().chain([&CLIENT_ALLOWED_CN]).map(default).collect())
 }
 
 /// Adds a note for each no-effect flag that differs from its default.
@@ -196,7 +125,9 @@ fn configuration_file(
     notices: &mut Vec<Notice>,
 ) -> Result<Vec<IgnoredSetting>, Error> {
     let file::Content { settings, ignored } = file::read(&path)?;
-    values.0.extend(settings.into_iter().map(|(flag, it)| (flag, (it.text, Provenance::File))));
+    for (flag, setting) in settings {
+        values.set(flag, setting.text, Provenance::File);
+    }
     notices.push(Notice {
         level: Level::Info,
         text: "loaded server configuration, other configuration command line flags and environment \
@@ -227,7 +158,7 @@ fn command_line(
             let line = format!("invalid {kind} {text:?} for {article}-{name}: {reason}");
             return Err(usage(&line));
         }
-        values.0.insert(flag.name, (text, Provenance::CommandLine));
+        values.set(flag.name, text, Provenance::CommandLine);
     }
     if let Some(rest) = matches.get_many::<String>("rest").and_then(|mut rest| rest.next()) {
         return Err(Error::NotAFlag(rest.clone()).into());
@@ -277,13 +208,19 @@ fn to_clap_arguments(
         let Some(name) = name.filter(|name| !name.is_empty()) else {
             // `--` ends flag parsing in both Go and clap.
             read.push("--".to_owned());
-            read.extend(Some(argument).filter(|argument| argument != "--"));
+            if argument != "--" {
+                read.push(argument);
+            }
             break;
         };
         let (name, value) = split_value(name);
         if OBSOLETE.contains(&name) {
-            let (text, value) = ("flag is no longer supported and is ignored", format!("--{name}"));
-            notices.push(Notice { level: Level::Warn, text, key: "flag", value });
+            notices.push(Notice {
+                level: Level::Warn,
+                text: "flag is no longer supported and is ignored",
+                key: "flag",
+                value: format!("--{name}"),
+            });
             continue;
         }
         let flag = table::find(name);
@@ -300,22 +237,26 @@ fn to_clap_arguments(
 
 /// Returns the arguments with secret values redacted.
 pub fn without_secrets(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut flag: Option<&Flag> = None;
-    let shown = arguments.into_iter().map(|argument| {
-        if let Some(flag) = flag.take() {
-            return flag.shown(&argument).to_owned();
+    let mut shown = Vec::new();
+    // The flag whose value is the next argument.
+    let mut awaits_value: Option<&Flag> = None;
+    for argument in arguments {
+        if let Some(flag) = awaits_value.take() {
+            shown.push(flag.shown(&argument).to_owned());
+            continue;
         }
         let (name, value) = split_value(&argument);
-        let named = name.strip_prefix('-').map(|name| name.strip_prefix('-').unwrap_or(name));
-        match (named.and_then(table::find), value) {
-            (Some(flag), Some(value)) => format!("{name}={}", flag.shown(value)),
-            (found, _) => {
-                flag = found.filter(|flag| flag.form != Form::Bool);
-                argument
+        let bare_name = name.strip_prefix("--").or(name.strip_prefix('-'));
+        match (bare_name.and_then(table::find), value) {
+            (Some(flag), Some(value)) => shown.push(format!("{name}={}", flag.shown(value))),
+            (Some(flag), None) if flag.form != Form::Bool => {
+                awaits_value = Some(flag);
+                shown.push(argument);
             }
+            _ => shown.push(argument),
         }
-    });
-    shown.collect()
+    }
+    shown
 }
 
 /// Splits `name=value`.
@@ -373,7 +314,7 @@ fn variables(
                         key: "variable",
                         value: format!("{variable}={}", flag.shown(&value)),
                     });
-                    values.0.insert(flag.name, (value, Provenance::Environment));
+                    values.set(flag.name, value, Provenance::Environment);
                     continue;
                 }
             },

@@ -1,8 +1,8 @@
 //! The table of all etcd and cored flags. It drives the command line, environment, configuration
 //! file and `--help`; `validate` interprets the values.
 
-use super::flag::{AUDIT_LOG, AUDIT_PREFIXES, FOLLOW_READS, etcd, follow, no_effect, own};
-pub use super::flag::{Flag, Form, Support, find};
+use super::flag::{self, AUDIT_LOG, AUDIT_PREFIXES, FOLLOW_READS, etcd, follow, no_effect, own};
+pub use super::flag::{Flag, Form, Support};
 
 const MEMBER: &str = "Member";
 const CLUSTERING: &str = "Clustering";
@@ -615,3 +615,9 @@ pub const FLAGS: &[Flag] = &[
     no_effect("distributed-tracing-instance-id", "", Form::Text, NO_TRACES),
     no_effect("distributed-tracing-sampling-rate", "0", Form::Number, NO_TRACES),
 ];
+
+/// Looks up a flag by its current name or its name in older etcd releases.
+pub fn find(name: &str) -> Option<&'static Flag> {
+    let name = flag::current_name(name);
+    FLAGS.iter().find(|flag| flag.name == name)
+}

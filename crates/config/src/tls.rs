@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::read::Values;
-use super::validate::{count, flag};
+use super::flag_values::Values;
 
 /// TLS settings for client or peer connections. The flags named below are the client ones; the peer
 /// flags are prefixed with `peer-`.
@@ -71,6 +70,22 @@ pub struct Pair {
     pub key_file: PathBuf,
 }
 
+impl Pair {
+    /// Reads the flags `cert` and `key`. Fails with `error` if only one of them is set.
+    pub(super) fn read<E>(
+        values: &Values,
+        cert: &str,
+        key: &str,
+        error: E,
+    ) -> Result<Option<Pair>, E> {
+        match (values.path(cert), values.path(key)) {
+            (Some(cert_file), Some(key_file)) => Ok(Some(Pair { cert_file, key_file })),
+            (None, None) => Ok(None),
+            _ => Err(error),
+        }
+    }
+}
+
 /// Which of the otherwise valid certificates are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateFilter {
@@ -118,14 +133,15 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     let path = |name: &str| values.path(&format!("{prefix}{name}"));
     let pair = |kind: &str, error: fn(String, String) -> Error| {
         let [cert, key] = ["cert", "key"].map(|name| format!("{prefix}{kind}{name}-file"));
-        values.pair(&cert, &key, error(values.text(&key).into(), values.text(&cert).into()))
+        Pair::read(values, &cert, &key, error(values.text(&key).into(), values.text(&cert).into()))
     };
     let min = version(values.text("tls-min-version"), Version::Tls12)?;
     let max = version(values.text("tls-max-version"), Version::Tls13)?;
     if min > max {
-        let [min, max] = ["tls-min-version", "tls-max-version"];
-        let (min, max) = (values.text(min).to_owned(), values.text(max).to_owned());
-        return Err(Error::Versions { min, max });
+        return Err(Error::Versions {
+            min: values.text("tls-min-version").to_owned(),
+            max: values.text("tls-max-version").to_owned(),
+        });
     }
     let cipher_suites = values.list("cipher-suites");
     if min == Version::Tls13 && !cipher_suites.is_empty() {
@@ -134,8 +150,8 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
     if let Some(unknown) = cipher_suites.iter().find(|suite| !SUITES.contains(&suite.as_str())) {
         return Err(Error::Suite(unknown.clone()));
     }
-    let auto = flag(values, &format!("{prefix}auto-tls"));
-    let auto_years = count(values, "self-signed-cert-validity");
+    let auto = values.boolean(&format!("{prefix}auto-tls"));
+    let auto_years = values.count("self-signed-cert-validity");
     // In a file, 0 means the default.
     if auto && auto_years == 0 && values.is_given("self-signed-cert-validity") {
         return Err(Error::Validity);
@@ -147,11 +163,11 @@ pub(super) fn read(values: &Values, prefix: &str) -> Result<Tls, Error> {
         client_pair: pair("client-", |key, cert| Error::ClientPair { key, cert })?,
         trusted_ca_file: path("trusted-ca-file"),
         crl_file: path(if is_peer { "crl-file" } else { "client-crl-file" }),
-        client_cert_auth: flag(values, &format!("{prefix}client-cert-auth")),
+        client_cert_auth: values.boolean(&format!("{prefix}client-cert-auth")),
         allowed: allowed(values, is_peer)?,
         auto,
         auto_years,
-        check_address: is_peer && !flag(values, "peer-skip-client-san-verification"),
+        check_address: is_peer && !values.boolean("peer-skip-client-san-verification"),
         min,
         max,
         cipher_suites,

@@ -64,9 +64,10 @@ impl fmt::Display for Url {
         match scheme {
             Scheme::Http | Scheme::Https => {
                 let scheme = if *scheme == Scheme::Http { "http" } else { "https" };
-                match host.contains(':') {
-                    true => write!(out, "{scheme}://[{host}]:{port}"),
-                    false => write!(out, "{scheme}://{host}:{port}"),
+                if host.contains(':') {
+                    write!(out, "{scheme}://[{host}]:{port}")
+                } else {
+                    write!(out, "{scheme}://{host}:{port}")
                 }
             }
             Scheme::Unix => write!(out, "unix://{host}"),

@@ -10,10 +10,12 @@ use cored_proto::sizes;
 
 use super::discovery;
 use super::features::{COMPACT_HASH_CHECK, Features, INITIAL_CORRUPT_CHECK};
-use super::read::{Notice, Values};
+use super::flag_values::Values;
 use super::tls::{self, Tls};
 use super::url::{self, Url};
-use super::{AuthToken, Config, Error, Io, JwtOptions, Level, Retention, go, log, table, value};
+use super::{
+    AuthToken, Config, Error, Io, JwtOptions, Level, Notice, Retention, go, log, table, value,
+};
 
 /// The quota used when `--quota-backend-bytes` is 0.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
@@ -78,7 +80,7 @@ pub(super) fn config(
         return Err(Error::AdvertiseUnset);
     }
     // Whether this member is listed is checked only on first startup.
-    let initial_cluster = match initial_cluster(values) {
+    let initial_cluster = match values.initial_cluster() {
         "" => vec![(name.clone(), advertise_peer_urls.clone())],
         text => members(text)?,
     };
@@ -109,12 +111,12 @@ pub(super) fn config(
     warn(values, initial_cluster.len(), notices);
     let quota_bytes = quota(values, notices);
     let max_request_bytes = max_request_bytes(values, notices);
-    let max_txn_ops = count(values, "max-txn-ops");
-    let streams = match count(values, "max-concurrent-streams") {
+    let max_txn_ops = values.count("max-txn-ops");
+    let streams = match values.count("max-concurrent-streams") {
         0 => u32::MAX.into(),
         streams => streams.min(u32::MAX.into()),
     };
-    let keepalive_timeout = duration(values, "grpc-keepalive-timeout");
+    let keepalive_timeout = values.duration("grpc-keepalive-timeout");
     within(values, "self-signed-cert-validity", 0, YEARS_MAX)?;
     let cores = match within(values, "cores", 0, CORES_MAX)? {
         0 => (cpus as u64).clamp(1, CORES_MAX),
@@ -135,10 +137,10 @@ pub(super) fn config(
         listen_peer_urls,
         has_explicit_peer_urls: values.is_set("listen-peer-urls"),
         advertise_peer_urls,
-        reuse_port: flag(values, "socket-reuse-port"),
+        reuse_port: values.boolean("socket-reuse-port"),
         client_tls,
         peer_tls,
-        has_gateway: flag(values, "enable-grpc-gateway"),
+        has_gateway: values.boolean("enable-grpc-gateway"),
         cors: parse_allowlist(values.text("cors")),
         host_whitelist: parse_allowlist(values.text("host-whitelist")),
         initial_cluster,
@@ -149,8 +151,8 @@ pub(super) fn config(
         audit_prefixes: values.list("audit-prefixes"),
         joins: values.text("initial-cluster-state") == "existing",
         has_auto_membership: has_auto_membership(values)?,
-        leader_priority: count(values, "leader-priority"),
-        force_new_cluster: flag(values, "force-new-cluster"),
+        leader_priority: values.count("leader-priority"),
+        force_new_cluster: values.boolean("force-new-cluster"),
         cluster_token: values.text("initial-cluster-token").to_owned(),
         max_request_bytes,
         max_txn_ops: usize::try_from(max_txn_ops).unwrap_or(usize::MAX),
@@ -163,19 +165,19 @@ pub(super) fn config(
         // As in etcd, pings are disabled if either the interval or the timeout is 0.
         keepalive_interval: match keepalive_timeout {
             Duration::ZERO => Duration::ZERO,
-            _ => duration(values, "grpc-keepalive-interval"),
+            _ => values.duration("grpc-keepalive-interval"),
         },
         keepalive_timeout,
         watch_progress_interval: duration_or(values, "watch-progress-notify-interval", PROGRESS)
             .max(PROGRESS_MIN),
         slow_request: duration_or(values, "warning-unary-request-duration", SLOW_REQUEST),
-        profiles: flag(values, "enable-pprof"),
-        corrupt_check_time: Some(duration(values, "corrupt-check-time"))
+        profiles: values.boolean("enable-pprof"),
+        corrupt_check_time: Some(values.duration("corrupt-check-time"))
             .filter(|time| !time.is_zero()),
         compact_hash_check_time: compact_hash_check_time(values, &features)?,
         features,
         auth_token: auth_token(values.text("auth-token"))?,
-        auth_token_ttl: match count(values, "auth-token-ttl") {
+        auth_token_ttl: match values.count("auth-token-ttl") {
             0 => AUTH_TOKEN_TTL,
             seconds => Duration::from_secs(seconds),
         },
@@ -225,7 +227,7 @@ fn features(values: &Values) -> Features {
         (COMPACT_HASH_CHECK, "experimental-compact-hash-check-enabled"),
     ] {
         if values.is_set(older) {
-            features.set_unless_given(name, flag(values, older));
+            features.set_unless_given(name, values.boolean(older));
         }
     }
     features
@@ -236,7 +238,7 @@ fn compact_hash_check_time(
     values: &Values,
     features: &Features,
 ) -> Result<Option<Duration>, Error> {
-    match duration(values, "compact-hash-check-time") {
+    match values.duration("compact-hash-check-time") {
         Duration::ZERO => Err(Error::CompactHashCheckTime),
         time => Ok(features.has(COMPACT_HASH_CHECK).then_some(time)),
     }
@@ -273,13 +275,12 @@ fn auth_token(text: &str) -> Result<AuthToken, Error> {
 
 /// As in etcd, an invalid cost is replaced by the default, with a warning.
 fn bcrypt_cost(values: &Values, notices: &mut Vec<Notice>) -> u32 {
-    let cost = count(values, "bcrypt-cost");
+    let cost = values.count("bcrypt-cost");
     if let Some(cost) = u32::try_from(cost).ok().filter(|cost| BCRYPT_COSTS.contains(cost)) {
         return cost;
     }
     let text = "use default bcrypt cost instead of the invalid given cost";
-    let (key, value) = ("given-cost", cost.to_string());
-    notices.push(Notice { level: Level::Warn, text, key, value });
+    notices.push(Notice { level: Level::Warn, text, key: "given-cost", value: cost.to_string() });
     BCRYPT_COST
 }
 
@@ -305,8 +306,12 @@ fn auto_compaction(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<
             let revisions = number.or_else(nanoseconds).ok_or_else(invalid)?;
             if number.is_none() && revisions > 0 {
                 let text = "the retention is a duration, but the mode is revision: its nanoseconds count as revisions";
-                let (key, value) = ("revisions", revisions.to_string());
-                notices.push(Notice { level: Level::Warn, text, key, value });
+                notices.push(Notice {
+                    level: Level::Warn,
+                    text,
+                    key: "revisions",
+                    value: revisions.to_string(),
+                });
             }
             Ok((revisions > 0).then_some(Retention::Revisions(revisions)))
         }
@@ -317,11 +322,13 @@ fn auto_compaction(values: &Values, notices: &mut Vec<Notice>) -> Result<Option<
 
 fn election(values: &Values) -> Result<(Duration, Duration), Error> {
     let [heartbeat, election] = ["heartbeat-interval", "election-timeout"].map(|flag| {
-        let ms = count(values, flag);
+        let ms = values.count(flag);
         if ms == 0 { Err(Error::NotPositive(flag)) } else { Ok(Duration::from_millis(ms)) }
     });
-    let (heartbeat, election) = (heartbeat?, election?);
-    let (heartbeat_ms, election_ms) = (heartbeat.as_millis(), election.as_millis());
+    let heartbeat = heartbeat?;
+    let election = election?;
+    let heartbeat_ms = heartbeat.as_millis();
+    let election_ms = election.as_millis();
     if 5 * heartbeat_ms > election_ms {
         return Err(Error::ElectionTooShort { election_ms, heartbeat_ms });
     }
@@ -366,15 +373,6 @@ fn warn_of_unused(tls: &Tls, url: &Url, unused: &UnusedTlsWarnings, notices: &mu
     }
 }
 
-/// Returns `--initial-cluster`. etcd treats the default value as unset, even when it is given
-/// explicitly with a different `--name`.
-pub(super) fn initial_cluster(values: &Values) -> &str {
-    match values.text("initial-cluster") {
-        "default=http://localhost:2380" => "",
-        text => text,
-    }
-}
-
 /// Parses `--initial-cluster`, which repeats a name for each of its URLs.
 pub(super) fn members(text: &str) -> Result<Vec<(String, Vec<Url>)>, Error> {
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
@@ -404,22 +402,12 @@ fn warn(values: &Values, members: usize, notices: &mut Vec<Notice>) {
     }
 }
 
-/// Parses a count. Every value's syntax was validated when it was read.
-pub(super) fn count(values: &Values, flag: &str) -> u64 {
-    value::count(values.text(flag)).expect("checked when it was read")
-}
-
-pub(super) fn flag(values: &Values, flag: &str) -> bool {
-    value::boolean(values.text(flag)).expect("checked when it was read")
-}
-
-pub(super) fn duration(values: &Values, flag: &str) -> Duration {
-    value::duration(values.text(flag)).expect("checked when it was read")
-}
-
 /// Returns `default` if the flag is 0.
 fn duration_or(values: &Values, flag: &str, default: Duration) -> Duration {
-    Some(duration(values, flag)).filter(|time| !time.is_zero()).unwrap_or(default)
+    match values.duration(flag) {
+        Duration::ZERO => default,
+        duration => duration,
+    }
 }
 
 /// Parses an allowlist. Returns an empty list if it contains the wildcard `*`.
@@ -430,8 +418,10 @@ fn parse_allowlist(list: &str) -> Vec<String> {
 
 /// Returns the flag's value, or its default if the value is empty, as etcd does for some flags.
 fn text_or_default<'a>(values: &'a Values, flag: &str) -> &'a str {
-    let default = || table::find(flag).expect("it is in the table").default;
-    Some(values.text(flag)).filter(|text| !text.is_empty()).unwrap_or_else(default)
+    match values.text(flag) {
+        "" => table::find(flag).expect("it is in the table").default,
+        text => text,
+    }
 }
 
 fn urls(values: &Values, flag: &str) -> Vec<Url> {
@@ -456,7 +446,7 @@ fn default_host() -> Option<IpAddr> {
 }
 
 fn within(values: &Values, flag: &'static str, min: u64, max: u64) -> Result<u64, Error> {
-    let value = count(values, flag);
+    let value = values.count(flag);
     if (min..=max).contains(&value) {
         Ok(value)
     } else {
@@ -470,7 +460,7 @@ fn max_request_bytes(values: &Values, notices: &mut Vec<Notice>) -> usize {
     let mut warn = |text| {
         notices.push(Notice { level: Level::Warn, text, key, value: values.text(key).to_owned() });
     };
-    let bytes = count(values, key);
+    let bytes = values.count(key);
     if bytes > REQUEST_BYTES_RECOMMENDED_MAX {
         warn("exceeded recommended request limit");
     }

@@ -153,9 +153,10 @@ impl Loader<'_> {
             let key = self.node(event, depth)?.value;
             let event = self.next()?;
             let node = self.node(event, depth)?;
-            let entries = match is_merge {
-                true => merged(node, &mut map.replaced)?,
-                false => BTreeMap::from([(key_text(key)?, node)]),
+            let entries = if is_merge {
+                merged(node, &mut map.replaced)?
+            } else {
+                BTreeMap::from([(key_text(key)?, node)])
             };
             for (key, node) in entries {
                 let was_own = if is_merge { own.remove(&key) } else { !own.insert(key.clone()) };

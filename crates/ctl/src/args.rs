@@ -21,7 +21,8 @@ pub fn failure(error: &clap::Error) -> Failure {
         Some(ContextValue::Strings(texts)) => texts.join(" "),
         _ => String::new(),
     };
-    let (argument, value) = (text(ContextKind::InvalidArg), text(ContextKind::InvalidValue));
+    let argument = text(ContextKind::InvalidArg);
+    let value = text(ContextKind::InvalidValue);
     // clap's text includes the flag's value. Keep only the name.
     let flag = argument.split([' ', '=', '[']).next().unwrap_or_default();
     let shown = match error.kind() {

@@ -213,13 +213,14 @@ struct WorkloadStats {
 impl Work {
     /// Runs until all puts are done or the process is interrupted.
     async fn run(self, client: &Client, prefix: &str) -> Result<WorkloadStats, Failure> {
-        let (stats, next) =
-            (Rc::new(RefCell::new(WorkloadStats::default())), Rc::new(Cell::new(0)));
+        let stats = Rc::new(RefCell::new(WorkloadStats::default()));
+        let next = Rc::new(Cell::new(0));
         let started = Instant::now();
         let tasks: Vec<_> = (0..self.clients)
             .map(|_| {
                 let client = Client::new(client.settings().clone());
-                let (stats, next) = (Rc::clone(&stats), Rc::clone(&next));
+                let stats = Rc::clone(&stats);
+                let next = Rc::clone(&next);
                 let prefix = prefix.to_owned();
                 tokio::task::spawn_local(async move {
                     while next.get() < self.puts {

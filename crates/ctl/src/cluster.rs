@@ -29,7 +29,8 @@ impl Alarm {
             Alarm::Disarm(arguments) => ("disarm", AlarmAction::Deactivate, arguments),
         };
         let [] = exactly(words, &format!("alarm {name} command accepts no arguments"))?;
-        let (client, out) = (context.client()?, &context.out);
+        let client = context.client()?;
+        let out = &context.out;
         let request =
             |action: AlarmAction| AlarmRequest { action: action.into(), ..<_>::default() };
         let mut response = client.call(&request(AlarmAction::Get)).await?;
@@ -37,14 +38,18 @@ impl Alarm {
             // Like etcd's client, clear each alarm separately. The combined response has no header.
             response.header = None;
             for armed in std::mem::take(&mut response.alarms) {
-                let (member_id, alarm) = (armed.member_id, armed.alarm);
-                let request = AlarmRequest { action: action.into(), member_id, alarm };
+                let request = AlarmRequest {
+                    action: action.into(),
+                    member_id: armed.member_id,
+                    alarm: armed.alarm,
+                };
                 response.alarms.extend(client.call(&request).await?.alarms);
             }
         }
         match out.format() {
             Format::Simple => response.alarms.iter().try_for_each(|member| {
-                let (id, alarm) = (member.member_id, member.alarm().as_str_name());
+                let id = member.member_id;
+                let alarm = member.alarm().as_str_name();
                 out.line(format_args!("memberID:{id} alarm:{alarm}"))
             }),
             Format::Fields => {

@@ -71,7 +71,8 @@ impl Endpoint {
                 if found.len() < endpoints.len() { Err(Failure::AlreadyPrinted) } else { Ok(()) }
             }
             EndpointCommand::Hashkv { rev } => {
-                let (mut found, mut last) = (Vec::new(), Ok(()));
+                let mut found = Vec::new();
+                let mut last = Ok(());
                 for endpoint in &endpoints {
                     let request = HashKvRequest { revision: rev };
                     match client.only(endpoint).call(&request).await {
@@ -199,7 +200,9 @@ async fn check(client: &Client) -> Result<(), String> {
     match client.call(&RangeRequest { key: "health".into(), ..<_>::default() }).await {
         // Being denied permission also required a quorum, so the member counts as healthy.
         Err(Error::Status { message, .. }) if message == "etcdserver: permission denied" => {}
-        response => drop(response.map_err(|error| error.to_string())?),
+        response => {
+            response.map_err(|error| error.to_string())?;
+        }
     }
     let request = AlarmRequest { action: AlarmAction::Get.into(), ..<_>::default() };
     let response = client.call(&request).await;
@@ -219,7 +222,8 @@ async fn check(client: &Client) -> Result<(), String> {
 
 fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
     match out.format() {
-        Format::Simple => out.lines(found.iter().map(|status| status_row(status).join(", "))),
+        Format::Simple => out
+            .lines(found.iter().map(|(endpoint, status)| status_row(endpoint, status).join(", "))),
         Format::Table => {
             const NAMES: [&str; 16] = [
                 "ENDPOINT",
@@ -239,9 +243,9 @@ fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
                 "DOWNGRADE TARGET VERSION",
                 "DOWNGRADE ENABLED",
             ];
-            let row = |status: &(&String, StatusResponse)| {
-                let mut row = status_row(status);
-                let StatusResponse { cored_version, cored_storage_version, .. } = &status.1;
+            let row = |(endpoint, status): &(&String, StatusResponse)| {
+                let mut row = status_row(endpoint, status);
+                let StatusResponse { cored_version, cored_storage_version, .. } = status;
                 for (at, own) in [(2, cored_version), (3, cored_storage_version)] {
                     if !own.is_empty() {
                         row[at] = format!("{} (cored {own})", row[at]);
@@ -278,13 +282,13 @@ fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
     }
 }
 
-fn status_row((endpoint, status): &(&String, StatusResponse)) -> Vec<String> {
+fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     let bytes = |bytes: i64| size(bytes.unsigned_abs());
     let member = status.header.unwrap_or_default().member_id;
     let used = (status.db_size_in_use * 100).checked_div(status.db_size).unwrap_or(100);
     let downgrade = status.downgrade_info.clone().unwrap_or_default();
     vec![
-        (*endpoint).clone(),
+        endpoint.to_owned(),
         format!("{member:x}"),
         status.version.clone(),
         status.storage_version.clone(),
@@ -340,6 +344,6 @@ mod tests {
     #[test]
     fn a_negative_quota_is_shown_as_none() {
         let status = StatusResponse { db_size_quota: -1, ..StatusResponse::default() };
-        assert!(status_row(&(&String::new(), status)).contains(&"none".to_owned()));
+        assert!(status_row("", &status).contains(&"none".to_owned()));
     }
 }

@@ -108,7 +108,8 @@ impl Failure {
     /// Returns a converter for errors in the etcd backup at `path`.
     pub fn etcd(path: &Path) -> impl Fn(etcd::Error) -> Failure + use<'_> {
         move |error| {
-            let (path, why) = (path.to_owned(), error.to_string());
+            let path = path.to_owned();
+            let why = error.to_string();
             match error {
                 etcd::Error::NoBucket(_) | etcd::Error::File(bbolt::Error::NoMetaPage) => {
                     Failure::NotABackup { path, why }
@@ -121,7 +122,8 @@ impl Failure {
     /// Returns a converter for errors in the cored backup at `path`.
     pub fn own<E: Into<native::Error>>(path: &Path) -> impl Fn(E) -> Failure + use<'_, E> {
         move |error| {
-            let (path, error) = (path.to_owned(), error.into());
+            let path = path.to_owned();
+            let error = error.into();
             let why = error.to_string();
             match error {
                 native::Error::Manifest(ManifestError::Newer { .. }) => {

@@ -64,9 +64,10 @@ impl BackupFile {
 
     /// The file's contents without the trailing checksum.
     pub fn bytes(&self) -> &[u8] {
-        match has_checksum(self.mapped.len() as u64) {
-            true => &self.mapped[..self.mapped.len() - SHA256_BYTES],
-            false => &self.mapped,
+        if has_checksum(self.mapped.len() as u64) {
+            &self.mapped[..self.mapped.len() - SHA256_BYTES]
+        } else {
+            &self.mapped
         }
     }
 

@@ -166,9 +166,10 @@ impl Context {
                 || given(None, "insecure-skip-tls-verify", go::parse_bool)?.unwrap_or(false),
             transport: !given(flags.insecure_transport, "insecure-transport", go::parse_bool)?
                 .unwrap_or(true),
-            server_name: domain.filter(|_| !insecure),
+            server_name: if insecure { None } else { domain },
         };
-        let (user, password) = (flags.user.clone(), flags.password.clone());
+        let user = flags.user.clone();
+        let password = flags.password.clone();
         let token = flags.auth_jwt_token.clone().or_else(|| variable("auth-jwt-token"));
         Ok(Settings {
             tls: secure.files(&endpoints)?,
@@ -269,7 +270,8 @@ impl TlsFlags {
         // Report bad files now, not on the first connection.
         files.read().map_err(|error| match error {
             tls::Error::Open { path, source } => {
-                let (path, why) = (path.display(), go::system(&source));
+                let path = path.display();
+                let why = go::system(&source);
                 Failure::bad_args(format!("open {path}: {why}"))
             }
             error => Failure::bad_args(error.to_string()),
@@ -309,7 +311,10 @@ fn given<T>(
     flag: &str,
     parse: impl Fn(&str) -> Result<T, String>,
 ) -> Result<Option<T>, Failure> {
-    let Some(text) = variable(flag).filter(|_| value.is_none()) else { return Ok(value) };
+    if value.is_some() {
+        return Ok(value);
+    }
+    let Some(text) = variable(flag) else { return Ok(None) };
     parse(&text).map(Some).map_err(|error| {
         let name = flag.to_uppercase().replace('-', "_");
         Failure::bad_args(format!("invalid value {text:?} for ETCDCTL_{name}: {error}"))

@@ -76,14 +76,19 @@ impl Follow {
         } else {
             show(&context, &report, is_change)?;
         }
-        if let Some(fence) = report["fence"].as_str().filter(|_| is_change) {
+        if let Some(fence) = report["fence"].as_str()
+            && is_change
+        {
             lift_fence(&context, &report, fence).await?;
         }
         let rejections = report["refusals"].as_array().map_or(0, Vec::len);
         if rejections > 0 && takeover.is_some() {
             return Err(Failure::new(Code::Error, "the cluster is not ready to take over"));
         }
-        if let Some(state) = state(&report).filter(|it| !it.is_healthy() && takeover.is_none()) {
+        if let Some(state) = state(&report)
+            && !state.is_healthy()
+            && takeover.is_none()
+        {
             return Err(Failure::new(
                 Code::Error,
                 format!("the standby's state is {}", state.name()),
@@ -109,7 +114,8 @@ fn state(report: &Value) -> Option<State> {
 /// Looks at the source from this machine, which may reach more of it than the standby does, and asks
 /// the operator. The standby then does the same.
 async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
-    let (client, report) = (context.client()?, request(context, None).await?);
+    let client = context.client()?;
+    let report = request(context, None).await?;
     if report["follows"] == false {
         return Ok(());
     }
@@ -144,15 +150,17 @@ async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
     let is_clear = !has_diverged && !seen.is_empty() && seen.iter().all(has_exited);
     let question =
         "If any client can still write to the source, both clusters will accept writes. Take over?";
-    match has_yes || terminal::ask(question)?.unwrap_or(is_clear) {
-        true => Ok(()),
-        false => Err(terminal::unconfirmed()),
+    if has_yes {
+        return Ok(());
     }
+    let is_confirmed = terminal::ask(question)?.unwrap_or(is_clear);
+    if is_confirmed { Ok(()) } else { Err(terminal::unconfirmed()) }
 }
 
 /// Tells the member whose name sorts first to copy the source. The others follow by themselves.
 async fn reseed(context: &Context, has_yes: bool) -> Outcome {
-    let (client, report) = (context.client()?, request(context, None).await?);
+    let client = context.client()?;
+    let report = request(context, None).await?;
     if report["follows"] == false {
         return Err(Failure::new(Code::Error, "the cluster is not a standby"));
     }
@@ -220,8 +228,10 @@ async fn request(context: &Context, takeover: Option<TakeOverRequest>) -> Result
     if !context.has_command_timeout() {
         patient.command_timeout = TAKEOVER_TIMEOUT;
     }
-    let (mut urls, patient) = (patient.endpoints.clone(), Client::new(patient));
-    let (mut failures, mut next) = (Vec::new(), 0);
+    let mut urls = patient.endpoints.clone();
+    let patient = Client::new(patient);
+    let mut failures = Vec::new();
+    let mut next = 0;
     while let Some(url) = urls.get(next).cloned() {
         next += 1;
         // A silent member must not use up the time for the takeover.
@@ -310,7 +320,8 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     let compared = &report["compared"];
     if compared.is_object() {
         let is_equal = if compared["equal"] == true { "equal" } else { "different" };
-        let (at, ms) = (&compared["revision"], &compared["took_ms"]);
+        let at = &compared["revision"];
+        let ms = &compared["took_ms"];
         out.line(format_args!("hashes    {is_equal} at revision {at}, compared in {ms} ms"))?;
     }
     for warning in texts(&report["warnings"]) {
@@ -324,7 +335,9 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
         out.line(format_args!("reseeding {progress}"))?;
     } else if state(report) == Some(State::Diverged) {
         out.line("next      coredctl follow reseed")?;
-    } else if let Some(reason) = report["reason"].as_str().filter(|it| !rejections.contains(it)) {
+    } else if let Some(reason) = report["reason"].as_str()
+        && !rejections.contains(&reason)
+    {
         out.line(format_args!("blocked   {reason}"))?;
     } else if rejections.is_empty() && !is_change && state(report).is_none_or(State::is_healthy) {
         out.line("ready     coredctl follow take-over")?;

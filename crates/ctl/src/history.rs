@@ -12,11 +12,12 @@ use cored_proto::mvccpb::{Event, KeyValue};
 use tokio::time::timeout;
 
 use crate::client::{Client, Error, Response as _};
+use crate::event::is_delete;
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
 use crate::paging::Pages;
 use crate::print::{Format, Outcome, Printer, event};
-use crate::watch::{Feed, is_delete};
+use crate::watch::Feed;
 use crate::{kv, readable};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,7 +56,8 @@ fn print(out: &Printer, event: &Event) -> Outcome {
         if is_delete(event) {
             return format!("revision {revision}: deleted\n");
         }
-        let (version, value) = (pair.version, readable::readable(&pair.value));
+        let version = pair.version;
+        let value = readable::readable(&pair.value);
         format!("revision {revision}: version {version}\n{value}\n")
     })
 }
@@ -84,19 +86,22 @@ impl Diff {
         let span = kv::prefix(kv::bytes(&self.prefix));
         let mut olds = Pages::new(&client, span.clone(), self.old, true);
         let mut news = Pages::new(&client, span, self.new, true);
-        let (mut old, mut new) = (olds.next().await?, news.next().await?);
+        let mut old = olds.next().await?;
+        let mut new = news.next().await?;
         loop {
             let (has_old, has_new) = match (&old, &new) {
                 (None, None) => return Ok(()),
                 (Some(old), Some(new)) => (old.key <= new.key, new.key <= old.key),
                 (old, new) => (old.is_some(), new.is_some()),
             };
-            let before = old.take_if(|_| has_old);
-            let after = new.take_if(|_| has_new);
+            let mut before = None;
+            let mut after = None;
             if has_old {
+                before = old;
                 old = olds.next().await?;
             }
             if has_new {
+                after = new;
                 new = news.next().await?;
             }
             let revision = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.mod_revision);
@@ -113,7 +118,8 @@ impl Diff {
             show(&context.out, &event, || {
                 let key = readable::key(&event.kv.clone().unwrap_or_default().key);
                 let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone());
-                let (before, after) = (value(&before), value(&after));
+                let before = value(&before);
+                let after = value(&after);
                 format!("{key}\n{}", readable::compared(before.as_deref(), after.as_deref()))
             })?;
         }
@@ -171,7 +177,8 @@ impl HistoryReader {
             let response = first(&mut feed).await?;
             if response.compact_revision <= 0 {
                 let mut reader = HistoryReader { feed, end, compacted, changes: <_>::default() };
-                return reader.accept(response).map(|()| reader);
+                reader.accept(response)?;
+                return Ok(reader);
             }
             compacted = response.compact_revision;
             request.start_revision = compacted + 1;
@@ -182,7 +189,7 @@ impl HistoryReader {
         loop {
             if let Some(event) = self.changes.next() {
                 let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                return Ok(Some(event).filter(|_| revision <= self.end));
+                return Ok(if revision <= self.end { Some(event) } else { None });
             }
             if self.end == 0 {
                 return Ok(None);

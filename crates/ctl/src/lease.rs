@@ -67,7 +67,9 @@ impl Lease {
                 let granted = context.client()?.call(&LeaseGrantRequest { ttl, id: 0 }).await;
                 let granted = granted
                     .map_err(|error| Failure::from(error).within("failed to grant lease (", ")"))?;
-                let (id, ttl, header) = (granted.id, granted.ttl, granted.header);
+                let id = granted.id;
+                let ttl = granted.ttl;
+                let header = granted.header;
                 match out.format() {
                     Format::Simple => {
                         out.line(format_args!("lease {id:016x} granted with TTL({ttl}s)"))

@@ -8,11 +8,12 @@
 //! args, flags        the command line
 //! print, readable    output in etcdctl's formats, and human-readable output
 //! kv, txn, watch     key commands; paging and history read large ranges and old versions
+//! event              helpers for watch events
 //! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, limit, mirror, check
 //! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
-//! replace, recover   after the loss of a member, or of a majority
-//! probe              what those know about a member that seems down
+//! recover            after the loss of a majority
+//! probe              what commands know about a member that seems down
 //! space              storage use by key prefix
 //! follow             standby status and takeover
 //! archive            continuous backup
@@ -28,6 +29,7 @@ mod failure;
 mod file;
 
 mod args;
+mod event;
 mod flags;
 mod metrics;
 mod paging;
@@ -54,7 +56,6 @@ mod lock;
 mod member;
 mod mirror;
 mod recover;
-mod replace;
 mod report;
 mod space;
 mod txn;
@@ -203,7 +204,9 @@ pub fn main() -> ExitCode {
     if !text.is_empty() {
         eprintln!("Error: {}", readable::plain(&text));
     }
-    if let Some(advice) = failure.advice().filter(|_| name == Name::Coredctl) {
+    if let Some(advice) = failure.advice()
+        && name == Name::Coredctl
+    {
         eprintln!("{advice}");
     }
     ExitCode::from(match name {
@@ -284,7 +287,8 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
                 return Err(Failure::new(Code::Error, text));
             };
             let shell: Shell = word.parse().map_err(|_| {
-                let (word, name) = (go::quoted(word), name.text());
+                let word = go::quoted(word);
+                let name = name.text();
                 let text = format!("invalid argument {word} for \"{name} completion\"");
                 Failure::new(Code::Error, text)
             })?;

@@ -63,7 +63,8 @@ pub struct Set {
 
 impl LimitCommand {
     pub async fn run(self, context: Context) -> Outcome {
-        let (client, out) = (context.client()?, &context.out);
+        let client = context.client()?;
+        let out = &context.out;
         let (subject, changes, done): (_, Vec<_>, _) = match self {
             LimitCommand::List => {
                 let response = client.call(&LimitListRequest {}).await?;
@@ -109,7 +110,8 @@ fn row(limit: &Limit) -> Vec<String> {
     let kind = limit.kind();
     let is_default = limit.subject == tenants::DEFAULT_USER && !PREFIX_KINDS.contains(&kind);
     let is_rate = matches!(kind, Kind::Requests | Kind::WriteBytes);
-    let (max, used) = (show(kind, limit.max as f64), show(kind, limit.used as f64));
+    let max = show(kind, limit.max as f64);
+    let used = show(kind, limit.used as f64);
     vec![
         if PREFIX_KINDS.contains(&kind) { "prefix" } else { "user" }.to_owned(),
         if is_default { "(default)".to_owned() } else { readable::key(&limit.subject) },

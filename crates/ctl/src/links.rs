@@ -36,16 +36,16 @@ struct Link<'a> {
 }
 
 impl Link<'_> {
-    fn of(&self, sample: &Sample, name: &str) -> Option<f64> {
+    fn metric(&self, sample: &Sample, name: &str) -> Option<f64> {
         sample.peers.get(self.to)?.get(name).copied()
     }
 
     fn get(&self, name: &str) -> f64 {
-        self.of(self.now, name).unwrap_or_default()
+        self.metric(self.now, name).unwrap_or_default()
     }
 
     fn growth(&self, name: &str) -> f64 {
-        self.of(self.before, name).map_or(0.0, |before| self.get(name) - before)
+        self.metric(self.before, name).map_or(0.0, |before| self.get(name) - before)
     }
 
     fn rate(&self, name: &str) -> f64 {
@@ -68,8 +68,8 @@ impl Link<'_> {
 
     fn loss(&self) -> Option<f64> {
         let lost = self.growth("retransmitted_segments_total");
-        Some(lost / self.growth("sent_segments_total").max(lost))
-            .filter(|part| lost >= LOST_SEGMENTS_MIN && *part >= LOSS_PART)
+        let part = lost / self.growth("sent_segments_total").max(lost);
+        if lost >= LOST_SEGMENTS_MIN && part >= LOSS_PART { Some(part) } else { None }
     }
 }
 
@@ -94,18 +94,21 @@ impl<'a> Links<'a> {
 
     /// All links, ordered by the names of their members.
     fn all(&self) -> Vec<Link<'a>> {
-        let of = |(from, (before, now)): (&&'a str, &(&'a Sample, &'a Sample))| {
-            let (from, before, now) = (*from, *before, *now);
-            now.peers.keys().map(move |to| Link { from, to, before, now })
-        };
-        let mut all: Vec<_> = self.samples.iter().flat_map(of).collect();
+        let mut all = Vec::new();
+        for (&from, &(before, now)) in &self.samples {
+            for to in now.peers.keys() {
+                all.push(Link { from, to, before, now });
+            }
+        }
         all.sort_by_cached_key(|link| (self.name(link.from), self.name(link.to)));
         all
     }
 
     /// Whether `listener` hears `speaker`, or `None` if it did not say.
     fn hears(&self, listener: &str, speaker: &str) -> Option<bool> {
-        Some(*self.samples.get(listener)?.1.peers.get(speaker)?.get("silent_seconds")? < SILENT_S)
+        let (_, now) = self.samples.get(listener)?;
+        let silent_s = now.peers.get(speaker)?.get("silent_seconds")?;
+        Some(*silent_s < SILENT_S)
     }
 
     /// A table with a row for each sender and a column for each receiver. Empty without peers.
@@ -116,7 +119,8 @@ impl<'a> Links<'a> {
         ids.dedup();
         let cell = |from: &str, to: &str| {
             let link = all.iter().find(|it| (it.from, it.to) == (from, to));
-            let (arrives, returns) = (self.hears(to, from), self.hears(from, to));
+            let arrives = self.hears(to, from);
+            let returns = self.hears(from, to);
             match (link, arrives.or(returns)) {
                 (_, None) => "–".to_owned(),
                 (_, Some(false)) => "NO".to_owned(),
@@ -145,28 +149,32 @@ impl<'a> Links<'a> {
         let rejects = |(before, now): &(&Sample, &Sample)| {
             now.rate(before, "cored_foreign_handshakes_total").is_some_and(|rate| rate > 0.0)
         };
-        self.samples.values().any(rejects).then(|| {
-            let mut sides = BTreeMap::<BTreeSet<&str>, Vec<&str>>::new();
-            for (id, (_, now)) in &self.samples {
-                sides.entry(now.peers.keys().map(String::as_str).chain([*id]).collect()).or_default().push(id);
-            }
-            let mut sides: Vec<String> = sides.into_values().map(|ids| self.names(ids)).collect();
-            sides.sort();
-            if sides.len() == 1 {
-                sides.push("members at other endpoints".to_owned());
-            }
-            format!(
-                "There are two clusters with the same name, after --force-new-cluster or the loss of a majority's \
-                 disks: {}. Decide which data to keep, stop the members of the other, and add them again with \
-                 empty data directories.",
-                sides.join(" against ")
-            )
-        })
+        if !self.samples.values().any(rejects) {
+            return None;
+        }
+        // The members of one cluster have the same membership.
+        let mut sides = BTreeMap::<BTreeSet<&str>, Vec<&str>>::new();
+        for (id, (_, now)) in &self.samples {
+            let membership = now.peers.keys().map(String::as_str).chain([*id]).collect();
+            sides.entry(membership).or_default().push(id);
+        }
+        let mut sides: Vec<String> = sides.into_values().map(|ids| self.names(ids)).collect();
+        sides.sort();
+        if sides.len() == 1 {
+            sides.push("members at other endpoints".to_owned());
+        }
+        Some(format!(
+            "There are two clusters with the same name, after --force-new-cluster or the loss of a \
+             majority's disks: {}. Decide which data to keep, stop the members of the other, and \
+             add them again with empty data directories.",
+            sides.join(" against ")
+        ))
     }
 
     pub fn copies(&self) -> Vec<String> {
         let line = |link: Link| {
-            let (to, from) = (self.name(link.to), self.name(link.from));
+            let to = self.name(link.to);
+            let from = self.name(link.from);
             format!(
                 "{to} is copying the checkpoint of {from}. Wait: it serves again when the copy is complete."
             )
@@ -217,22 +225,19 @@ impl<'a> Links<'a> {
     fn cuts(&self, all: &[Link<'a>]) -> Vec<String> {
         const ADVICE: &str = "Check the network and the firewalls between their peer URLs.";
         let state = |link: &Link| (self.hears(link.to, link.from), self.hears(link.from, link.to));
-        let mut cut: Vec<_> = all
-            .iter()
-            .filter(|it| state(it) == (Some(false), Some(false)))
-            .map(|it| (it.from, it.to))
-            .collect();
+        let mut cut: Vec<_> =
+            all.iter().filter(|it| state(it) == (Some(false), Some(false))).copied().collect();
         let mut found = Vec::new();
         // Name the member with the most cut links, together with those that have the same ones.
-        let others = |cut: &[(&'a str, &'a str)], of: &str| -> BTreeSet<&'a str> {
-            cut.iter().filter(|it| it.0 == of).map(|it| it.1).collect()
+        let others = |cut: &[Link<'a>], from: &str| -> BTreeSet<&'a str> {
+            cut.iter().filter(|link| link.from == from).map(|link| link.to).collect()
         };
         while let Some(far) =
-            cut.iter().rev().map(|it| others(&cut, it.0)).max_by_key(BTreeSet::len)
+            cut.iter().rev().map(|link| others(&cut, link.from)).max_by_key(BTreeSet::len)
         {
             let near: BTreeSet<&str> =
-                cut.iter().map(|it| it.0).filter(|it| others(&cut, it) == far).collect();
-            cut.retain(|(from, to)| !near.contains(from) && !near.contains(to));
+                cut.iter().map(|link| link.from).filter(|from| others(&cut, from) == far).collect();
+            cut.retain(|link| !near.contains(link.from) && !near.contains(link.to));
             found.push(format!(
                 "The network is cut between {} and {}. {ADVICE}",
                 self.names(near),

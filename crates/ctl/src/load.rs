@@ -65,7 +65,9 @@ fn rates(pages: &[(String, Value)], kind: &str, limit: usize) -> Vec<Value> {
     for rate in pages.iter().flat_map(|(_, page)| page[kind].as_array().into_iter().flatten()) {
         let name = format!("{} {}", rate["key"], rate["range_end"]);
         match sums.get_mut(&name) {
-            None => drop(sums.insert(name, rate.clone())),
+            None => {
+                sums.insert(name, rate.clone());
+            }
             Some(sum) => {
                 for field in ["reads", "writes"] {
                     sum[field] = (number(&sum[field]) + number(&rate[field])).into();
@@ -162,7 +164,8 @@ async fn pages(
     path: &str,
 ) -> Result<Vec<(String, Value)>, Failure> {
     let client = context.client()?;
-    let (mut pages, mut failures) = (Vec::new(), Vec::new());
+    let mut pages = Vec::new();
+    let mut failures = Vec::new();
     for endpoint in endpoints(&client, is_cluster).await? {
         match client.only(&endpoint).json(path).await {
             Ok(page) => pages.push((endpoint, page)),
@@ -182,7 +185,8 @@ async fn pages(
 
 /// Formats a row's keys: a single key, a prefix, all keys, or a range.
 fn span(fields: &Value) -> String {
-    let (key, end) = (bytes(&fields["key"]), bytes(&fields["range_end"]));
+    let key = bytes(&fields["key"]);
+    let end = bytes(&fields["range_end"]);
     match &end[..] {
         [] => go::quoted(&key),
         [0] if key == [0] => "all keys".to_owned(),

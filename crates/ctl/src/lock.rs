@@ -117,8 +117,8 @@ async fn campaign(name: &OsString, proposal: &OsString, context: &Context) -> Ou
     let client = Rc::new(context.client()?);
     let mut session = Session::new(&client, ELECTION_TTL).await?;
     let led = async {
-        let (name, value) = (bytes(name), bytes(proposal));
-        let request = CampaignRequest { name, lease: session.lease, value };
+        let request =
+            CampaignRequest { name: bytes(name), lease: session.lease, value: bytes(proposal) };
         let leader = wait(&client, &request, &mut session).await?.leader.unwrap_or_default();
         print_key(&client, context, leader.key, "elect: lost on init").await?;
         hold(&mut session, "elect: session expired").await

@@ -42,10 +42,12 @@ impl survey::Prober for Prober<'_> {
 
 /// Returns the members that any endpoint knows, and what is seen at all their URLs and the endpoints.
 pub async fn survey_cluster(client: &Client) -> (Vec<Member>, Vec<ProbeResult>) {
-    let (settings, request) = (client.settings(), MemberListRequest::default());
+    let settings = client.settings();
+    let request = MemberListRequest::default();
     let list =
         async |url: &String| timeout(settings.dial_timeout, client.only(url).call(&request)).await;
-    let (mut members, mut cluster_id) = (Vec::<Member>::new(), 0);
+    let mut members = Vec::<Member>::new();
+    let mut cluster_id = 0;
     for listed in all(settings.endpoints.iter().map(&list)).await.into_iter().flatten().flatten() {
         cluster_id = listed.header.unwrap_or_default().cluster_id;
         members.extend(listed.members);

@@ -9,8 +9,8 @@ use cored_proto::mvccpb::{Event, KeyValue};
 use serde_json::Value;
 use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 
+use crate::event::is_delete;
 use crate::go;
-use crate::watch::is_delete;
 
 /// Unchanged lines of context around a change.
 const CONTEXT_LINES: usize = 2;
@@ -36,9 +36,10 @@ pub fn paint(colour: Colour, text: &str) -> String {
         let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         std::io::stdout().is_terminal() && !is_disabled
     };
-    match IS_ON.get_or_init(is_on) {
-        true => format!("\x1b[{}m{text}\x1b[0m", colour as u8),
-        false => text.to_owned(),
+    if *IS_ON.get_or_init(is_on) {
+        format!("\x1b[{}m{text}\x1b[0m", colour as u8)
+    } else {
+        text.to_owned()
     }
 }
 
@@ -63,11 +64,12 @@ pub fn readable(value: &[u8]) -> String {
         return format!("{hex} ({} bytes)", value.len());
     };
     // Leave JSON scalars unchanged.
-    let json = text.trim_start().starts_with(['{', '[']).then(|| serde_json::from_str(text));
-    match json {
-        Some(Ok(json @ (Value::Object(_) | Value::Array(_)))) => format!("{json:#}"),
-        _ => text.to_owned(),
+    if text.trim_start().starts_with(['{', '['])
+        && let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_str(text)
+    {
+        return format!("{json:#}");
     }
+    text.to_owned()
 }
 
 /// Returns the bytes as text if they are UTF-8 without terminal control characters.
@@ -91,21 +93,23 @@ pub fn plain(text: &str) -> String {
 
 /// Formats an event as a headline and a diff.
 pub fn change(event: &Event) -> String {
-    let (new, old) = (event.kv.clone().unwrap_or_default(), event.prev_kv.as_ref());
+    let new = event.kv.clone().unwrap_or_default();
+    let old = event.prev_kv.as_ref();
     let revision = new.mod_revision;
     let what = match old {
         _ if is_delete(event) => "deleted",
         None => "created",
         Some(_) => "changed",
     };
-    let now = (!is_delete(event)).then_some(&new.value[..]);
+    let now = if is_delete(event) { None } else { Some(&new.value[..]) };
     let lines = compared(old.map(|old| &old.value[..]), now);
     format!("{} {what} in revision {revision}\n{lines}", key(&new.key))
 }
 
 /// Formats a line diff with `-` and `+` markers and context.
 pub fn compared(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
-    let (old, new) = (old.map(readable), new.map(readable));
+    let old = old.map(readable);
+    let new = new.map(readable);
     let [old, new] =
         [&old, &new].map(|text| text.iter().flat_map(|text| text.split('\n')).collect::<Vec<_>>());
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);

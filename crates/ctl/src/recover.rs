@@ -60,10 +60,12 @@ impl Recover {
     }
 
     async fn continue_alone(&self, context: &Context) -> Outcome {
-        let (out, mut survivors) = (&context.out, Vec::new());
+        let out = &context.out;
+        let mut survivors = Vec::new();
         for path in &self.directories {
             let survivor = self.open(path)?;
-            let (name, revision) = (&survivor.identity().name, survivor.history_end().1.revision);
+            let name = &survivor.identity().name;
+            let revision = survivor.history_end().1.revision;
             out.line(format_args!("{name} has revision {revision} in {}", path.display()))?;
             survivors.push((path, survivor));
         }
@@ -78,7 +80,8 @@ impl Recover {
         let latest = survivors.iter().map(|(_, it)| it.history_end().1.revision).max();
         let (path, mut best) =
             survivors.into_iter().max_by_key(rank).expect("there is a directory");
-        let (id, name) = (best.identity().member, best.identity().name.clone());
+        let id = best.identity().member;
+        let name = best.identity().name.clone();
         let others: Vec<_> =
             best.known_members().members.into_iter().filter(|it| it.id != id).collect();
         if others.is_empty() && latest > Some(best.history_end().1.revision) {
@@ -179,7 +182,8 @@ async fn ensure_unheard(client: &Client, members: &[Member], running: &BTreeSet<
 }
 
 async fn compare_running(context: &Context) -> Outcome {
-    let (client, out) = (context.client()?, &context.out);
+    let client = context.client()?;
+    let out = &context.out;
     let (members, seen) = probe::survey_cluster(&client).await;
     if let Some(serving) = seen.iter().find(|it| matches!(it.seen, Seen::Serving(_))) {
         return out
@@ -189,7 +193,8 @@ async fn compare_running(context: &Context) -> Outcome {
         let text = format!("cannot tell whether the cluster has a majority: {}", describe(&seen));
         return Err(Failure::new(Code::BadConnection, text));
     }
-    let (mut survivors, mut running) = (Vec::new(), BTreeSet::new());
+    let mut survivors = Vec::new();
+    let mut running = BTreeSet::new();
     for result in &seen {
         let status = async { client.only(&result.url).call(&StatusRequest {}).await.ok() };
         let Some(status) = (if has_no_quorum(result) { status.await } else { None }) else {

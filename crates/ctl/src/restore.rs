@@ -72,7 +72,10 @@ pub fn restore(
         let text = "snapshot missing hash but --skip-hash-check=false";
         return Err(Failure::Rejected(text.into()));
     }
-    let later = point.map_or(Ok(LaterChanges::default()), RestorePoint::later)?;
+    let later = match point {
+        Some(point) => point.later()?,
+        None => LaterChanges::default(),
+    };
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
     let initial = |backup: &Backup| InitialState {
@@ -90,12 +93,15 @@ pub fn restore(
         Kind::Own => {
             let snapshot = file.own()?;
             let backup = changed(snapshot.backup.clone(), point, &later, options)?;
-            make(config, initial(&backup), |blocks| match later.is_empty() {
-                true => snapshot.copy_to(blocks).map_err(|error| match error {
-                    native::Error::Io(error) => Failure::file(&config.data_dir)(error),
-                    error => Failure::own(&file.path)(error),
-                }),
-                false => build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks),
+            make(config, initial(&backup), |blocks| {
+                if later.is_empty() {
+                    snapshot.copy_to(blocks).map_err(|error| match error {
+                        native::Error::Io(error) => Failure::file(&config.data_dir)(error),
+                        error => Failure::own(&file.path)(error),
+                    })
+                } else {
+                    build(MergedKeys::of_own(file, &snapshot, later), &backup, config, blocks)
+                }
             })
         }
     }

@@ -73,9 +73,10 @@ impl Snapshot {
                         None => save::save(&client, format, file).await,
                     }
                 };
-                let saved = match context.has_command_timeout() {
-                    true => tokio::time::timeout(client.settings().command_timeout, save).await,
-                    false => Ok(save.await),
+                let saved = if context.has_command_timeout() {
+                    tokio::time::timeout(client.settings().command_timeout, save).await
+                } else {
+                    Ok(save.await)
                 };
                 let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
                 let version = saved.map_err(timed_out)??;
@@ -213,7 +214,8 @@ impl Restore {
         };
         let file = BackupFile::open(&path)?;
         let options = &mut self.options;
-        if let Some(moment) = moment.as_ref().filter(|_| !self.keep_revision)
+        if let Some(moment) = moment.as_ref()
+            && !self.keep_revision
             && options.bump_revision == 0
         {
             options.bump_revision = default_bump(moment)?;
@@ -240,8 +242,9 @@ impl Restore {
                  command has {limit}."
             );
         }
-        let (data_dir, cluster, member) =
-            (config.data_dir.display(), restored.cluster, restored.member);
+        let data_dir = config.data_dir.display();
+        let cluster = restored.cluster;
+        let member = restored.member;
         let at = match (moment, self.options.bump_revision) {
             (None, _) => String::new(),
             (Some(moment), 0) => format!("revision {}, ", moment.revision),

@@ -7,11 +7,11 @@ use std::rc::Rc;
 use clap::Args;
 use cored_proto::mvccpb::KeyValue;
 
+use crate::event::is_delete;
 use crate::flags::Context;
 use crate::history::HistoryReader;
 use crate::paging::Pages;
 use crate::print::{Outcome, size};
-use crate::watch::is_delete;
 use crate::{go, kv};
 
 /// Shows storage use by key prefix.
@@ -27,7 +27,8 @@ pub struct Space {
 
 impl Space {
     pub async fn run(self, context: Context) -> Outcome {
-        let (client, prefix) = (Rc::new(context.client()?), kv::bytes(&self.prefix));
+        let client = Rc::new(context.client()?);
+        let prefix = kv::bytes(&self.prefix);
         let group = |key: &[u8]| {
             let end = key[prefix.len()..].iter().position(|byte| *byte == b'/');
             key[..end.map_or(prefix.len(), |end| prefix.len() + end + 1)].to_vec()
@@ -46,8 +47,10 @@ impl Space {
             let Some(kv) = &event.kv else { continue };
             // Each change turns the key's previous version into history. A deletion also stores a
             // tombstone: the key without a value.
-            let deleted = is_delete(&event).then_some(kv);
-            let old: u64 = event.prev_kv.iter().chain(deleted).map(bytes).sum();
+            let mut old = event.prev_kv.as_ref().map_or(0, bytes);
+            if is_delete(&event) {
+                old += bytes(kv);
+            }
             sums.entry(group(&kv.key)).or_default().history += old;
         }
         let row = |(name, sum): (&Vec<u8>, &Sum)| {

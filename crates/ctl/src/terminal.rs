@@ -37,10 +37,7 @@ pub fn ask(question: &str) -> Result<Option<bool>, Failure> {
 
 /// Fails unless `--yes` was given, or the user confirms.
 pub fn confirm(has_yes: bool, question: &str) -> Result<(), Failure> {
-    match has_yes || ask(question)? == Some(true) {
-        true => Ok(()),
-        false => Err(unconfirmed()),
-    }
+    if has_yes || ask(question)? == Some(true) { Ok(()) } else { Err(unconfirmed()) }
 }
 
 pub fn unconfirmed() -> Failure {

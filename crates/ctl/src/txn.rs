@@ -44,9 +44,8 @@ impl Txn {
         if !self.words.is_empty() {
             return Err(Failure::bad_args("txn command does not accept argument"));
         }
-        let prompt = |what: &str| match self.interactive {
-            true => context.out.line_now(format_args!("{what}:")),
-            false => Ok(()),
+        let prompt = |what: &str| {
+            if self.interactive { context.out.line_now(format_args!("{what}:")) } else { Ok(()) }
         };
         let client = context.client()?;
         prompt("compares")?;
@@ -118,7 +117,9 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
 fn comparison(line: &str) -> Result<Compare, Failure> {
     let malformed = |why: String| invalid(format!("malformed comparison: {line}{why}"));
     let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
-    let (mut key, mut sign, mut operand) = (Vec::new(), "", Vec::new());
+    let mut key = Vec::new();
+    let mut sign = "";
+    let mut operand = Vec::new();
     let mut parts = || {
         let (text, rest) = go::unquoted(rest)?;
         key = text;
@@ -130,7 +131,8 @@ fn comparison(line: &str) -> Result<Compare, Failure> {
         Some(())
     };
     if parts().is_none() {
-        let (key, operand) = (go::quoted(&key), go::quoted(&operand));
+        let key = go::quoted(&key);
+        let operand = go::quoted(&operand);
         return Err(malformed(format!("; got {target}({key}) {sign} {operand}")));
     }
     let result = match sign {

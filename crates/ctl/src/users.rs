@@ -36,7 +36,8 @@ impl Auth {
             Auth::Status(arguments) => ("status", arguments),
         };
         let [] = exactly(words, &format!("auth {name} command does not accept any arguments"))?;
-        let (client, out) = (context.client()?, &context.out);
+        let client = context.client()?;
+        let out = &context.out;
         match self {
             Auth::Enable(_) => {
                 enable(&client).await?;
@@ -66,7 +67,9 @@ async fn enable(client: &Client) -> Result<(), Error> {
             match client.call(&AuthRoleAddRequest { name: root() }).await {
                 Err(Error::Status { message, .. })
                     if message == "etcdserver: role name already exists" => {}
-                added => drop(added?),
+                added => {
+                    added?;
+                }
             }
             let request = AuthUserGrantRoleRequest { user: root(), role: root() };
             client.call(&request).await?;
@@ -192,8 +195,11 @@ impl User {
             User::Passwd { words, interactive } => {
                 let [name] = exactly(&words, &format!("user passwd command {MISSING_ARGUMENT}"))?;
                 let password = new_password(name, interactive)?;
-                let (name, hashed_password) = (name.clone(), String::new());
-                let request = AuthUserChangePasswordRequest { name, password, hashed_password };
+                let request = AuthUserChangePasswordRequest {
+                    name: name.clone(),
+                    password,
+                    hashed_password: String::new(),
+                };
                 change(&context, &request, "Password updated").await
             }
             User::GrantRole { words } => {

@@ -13,7 +13,6 @@ use cored_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use cored_proto::mvccpb::Event;
-use cored_proto::mvccpb::event::EventType;
 use futures_channel::mpsc;
 use futures_lite::StreamExt as _;
 use serde_json::{Value, json};
@@ -69,7 +68,8 @@ impl Watch {
         }
         let has_separator = std::env::args_os().next_back().is_some_and(|word| word == "--");
         let request = self.request(&from_env, has_separator)?;
-        let (client, out) = (Rc::new(context.client()?), context.out);
+        let client = Rc::new(context.client()?);
+        let out = context.out;
         let feed = Feed::open(client, request).await?;
         follow(&out, feed, &self, None).await?;
         Err(Failure::new(Code::Interrupted, "watch is canceled by the server"))
@@ -136,7 +136,8 @@ struct Line {
 
 /// Runs a concurrent watch for each line of standard input.
 async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
-    let (client, out) = (Rc::new(context.client()?), context.out);
+    let client = Rc::new(context.client()?);
+    let out = context.out;
     let (sender, mut lines) = mpsc::unbounded();
     std::thread::spawn(move || {
         let mut lines = std::io::stdin().lock().lines();
@@ -169,7 +170,9 @@ async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
                 let request = watch.request(from_env, has_separator)?;
                 let (progress, progress_requests) = mpsc::unbounded();
                 watches.push(progress);
-                let (client, out, failed) = (Rc::clone(&client), out.clone(), failed.clone());
+                let client = Rc::clone(&client);
+                let out = out.clone();
+                let failed = failed.clone();
                 tokio::task::spawn_local(async move {
                     let followed = async {
                         let feed = Feed::open(client, request).await?;
@@ -350,8 +353,4 @@ impl Feed {
         let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
         self.stream.send(&WatchRequest { request_union: Some(request) }, false);
     }
-}
-
-pub fn is_delete(event: &Event) -> bool {
-    event.r#type() == EventType::Delete
 }

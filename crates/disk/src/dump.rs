@@ -92,7 +92,9 @@ impl<W: Write> Dump<W> {
         self.line(format_args!("member {member:x} of cluster {cluster:x}: name {name:?}"));
         self.line(format_args!("identity: {lanes} lanes, {} logs", logs.len()));
         for member in &configuration.members {
-            let (id, name, urls) = (member.id, &member.name, member.peer_ur_ls.join(" "));
+            let id = member.id;
+            let name = &member.name;
+            let urls = member.peer_ur_ls.join(" ");
             self.line(format_args!("identity: initial member {id:x} {name:?} at {urls}"));
         }
     }
@@ -126,7 +128,8 @@ impl<W: Write> Dump<W> {
             blocks.len()
         ));
         for (lane, cut) in cuts.iter().enumerate() {
-            let (index, term) = (cut.index, cut.term);
+            let index = cut.index;
+            let term = cut.term;
             self.line(format_args!(
                 "checkpoint {number}: lane {lane} up to entry {index} term {term}"
             ));
@@ -134,7 +137,8 @@ impl<W: Write> Dump<W> {
         let mut files: BTreeMap<_, (usize, u64)> = BTreeMap::new();
         for block in blocks {
             let (count, bytes) = files.entry(block.file_id()).or_default();
-            (*count, *bytes) = (*count + 1, *bytes + u64::from(block.len));
+            *count += 1;
+            *bytes += u64::from(block.len);
         }
         let blocks = files
             .into_iter()
@@ -157,7 +161,8 @@ impl<W: Write> Dump<W> {
                 Ok(Some(record)) => self.line(format_args!("checkpoint {number}: {record}")),
                 Ok(None) => return,
                 Err(malformed) => {
-                    let (path, why) = (manifest_file(directory, *number), malformed.to_string());
+                    let path = manifest_file(directory, *number);
+                    let why = malformed.to_string();
                     let what = format!("checkpoint {number}");
                     return self.fail(&what, Error::Checkpoint { path, why });
                 }
@@ -229,10 +234,12 @@ impl<W: Write> Dump<W> {
                 }
             });
         })?;
-        let (records, bytes) = (read.records, read.bytes);
+        let records = read.records;
+        let bytes = read.bytes;
         self.line(format_args!("log {log}: the end, after {records} records, {bytes} bytes"));
         if let Some(torn) = read.torn {
-            let (file, at) = (torn.file, torn.offset_bytes);
+            let file = torn.file;
+            let at = torn.offset_bytes;
             self.line(format_args!("log {log}: {file} has an unfinished write at byte {at}"));
         }
         Ok(())

@@ -199,7 +199,8 @@ impl File for fs::File {
                 let _ = fadvise(self, 0, None, rustix::fs::Advice::Random);
             }
             Advice::WriteBack { offset, len_bytes } => {
-                let (fd, flags) = (self.as_raw_fd(), libc::SYNC_FILE_RANGE_WRITE);
+                let fd = self.as_raw_fd();
+                let flags = libc::SYNC_FILE_RANGE_WRITE;
                 // SAFETY: the call takes no pointers. If it fails, the sync takes longer.
                 unsafe { libc::sync_file_range(fd, offset as _, len_bytes as _, flags) };
             }

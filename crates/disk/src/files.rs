@@ -25,7 +25,10 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
 
 /// Creates a directory and its missing parents, durably.
 pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    let Some(parent) = path.parent() else { return Ok(()) };
+    if path.is_dir() {
+        return Ok(());
+    }
     make_directory(parent)?;
     DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
     sync_directory(parent)

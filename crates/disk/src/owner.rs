@@ -12,15 +12,27 @@ use rustix::fs::{CWD, Dir, Mode, OFlags, openat};
 
 use crate::logs::is_log_file;
 
-/// The user and group ID.
-type Owner = (u32, u32);
+#[derive(Clone, Copy, Debug)]
+struct Owner {
+    uid: u32,
+    gid: u32,
+}
+
+/// Where the logs are.
+#[derive(Debug)]
+enum WalLocation {
+    InMemberDir,
+    /// A separate directory that the tool will create.
+    New(PathBuf),
+    /// A separate directory that exists already, and may have other files.
+    Existing(PathBuf),
+}
 
 /// Hands root's files over when it is dropped, so that a failed tool does so too.
 #[derive(Debug)]
 pub(crate) struct OwnerGuard {
     member_dir: PathBuf,
-    /// If it is outside, and whether it is new.
-    wal_dir: Option<(PathBuf, bool)>,
+    wal_dir: WalLocation,
     /// Set if this process is root and the directory is another user's.
     owner: Option<Owner>,
 }
@@ -32,19 +44,28 @@ impl OwnerGuard {
         // The data directory may be a mount point that belongs to root.
         let found = fs::metadata(&member_dir).or_else(|_| fs::metadata(data_dir)).ok();
         let is_root = rustix::process::geteuid().is_root();
-        let owner = found.filter(|it| is_root && it.uid() != 0).map(|it| (it.uid(), it.gid()));
-        let is_outside = !wal_dir.starts_with(&member_dir);
-        let wal_dir = is_outside.then(|| (wal_dir.to_owned(), !wal_dir.exists()));
+        let owner = match found {
+            Some(found) if is_root && found.uid() != 0 => {
+                Some(Owner { uid: found.uid(), gid: found.gid() })
+            }
+            _ => None,
+        };
+        let wal_dir = if wal_dir.starts_with(&member_dir) {
+            WalLocation::InMemberDir
+        } else if wal_dir.exists() {
+            WalLocation::Existing(wal_dir.to_owned())
+        } else {
+            WalLocation::New(wal_dir.to_owned())
+        };
         OwnerGuard { member_dir, wal_dir, owner }
     }
 
     fn hand_over_all(&self, owner: Owner) -> io::Result<()> {
         hand_over(CWD, &self.member_dir, owner, 2)?;
         match &self.wal_dir {
-            None => Ok(()),
-            Some((path, true)) => hand_over(CWD, path, owner, 1),
-            // It may have other files.
-            Some((path, false)) => {
+            WalLocation::InMemberDir => Ok(()),
+            WalLocation::New(path) => hand_over(CWD, path, owner, 1),
+            WalLocation::Existing(path) => {
                 let directory = fs::File::open(path)?;
                 for name in names(directory.as_fd())?.iter().filter(|name| is_log_file(name)) {
                     hand_over(directory.as_fd(), Path::new(name), owner, 0)?;
@@ -57,7 +78,8 @@ impl OwnerGuard {
 
 impl Drop for OwnerGuard {
     fn drop(&mut self) {
-        if let Some(Err(error)) = self.owner.map(|owner| self.hand_over_all(owner))
+        if let Some(owner) = self.owner
+            && let Err(error) = self.hand_over_all(owner)
             && error.kind() != io::ErrorKind::NotFound
         {
             let path = self.member_dir.display();
@@ -79,7 +101,7 @@ fn hand_over(parent: BorrowedFd<'_>, name: &Path, owner: Owner, depth: usize) ->
         }
     }
     if found.uid() == 0 && (is_listed || found.is_file() && found.nlink() == 1) {
-        fchown(&file, Some(owner.0), Some(owner.1))?;
+        fchown(&file, Some(owner.uid), Some(owner.gid))?;
     }
     Ok(())
 }

@@ -54,8 +54,13 @@ pub struct InitialState {
 
 impl InitialState {
     pub fn of(backup: &Backup, fingerprint: Option<u64>) -> InitialState {
-        let (at, compacted) = (backup.revision, backup.control.compacted);
-        InitialState { at, compacted, control: backup.records(), fingerprint, roster: Vec::new() }
+        InitialState {
+            at: backup.revision,
+            compacted: backup.control.compacted,
+            control: backup.records(),
+            fingerprint,
+            roster: Vec::new(),
+        }
     }
 
     /// A hash of the whole state, or `None` without a fingerprint.
@@ -104,8 +109,11 @@ pub(super) fn restore_as<E: From<Error>>(
     let mut data_dir = DataDirectory::create(config, members)?;
     let directory = data_dir.path().join(DIRECTORY);
     if directory.exists() || data_dir.path().join(IDENTITY).exists() {
-        let (path, source) = (data_dir.path().to_owned(), io::ErrorKind::AlreadyExists.into());
-        return Err(Error::Directory { path, source }.into());
+        return Err(Error::Directory {
+            path: data_dir.path().to_owned(),
+            source: io::ErrorKind::AlreadyExists.into(),
+        }
+        .into());
     }
     let done = write(&mut data_dir, &directory, initial, fill).and_then(|restored| {
         // Create the WAL directory as etcdutl does, because scripts move it or test for it.
@@ -133,8 +141,9 @@ fn write<E: From<Error>>(
     OsFileSystem.create_directory(directory).map_err(&failed)?;
     let hurry = ThrottleOverride::default();
     hurry.disable_permanently();
-    let place = (directory, CHECKPOINT_NUMBER);
-    let mut blocks = Blocks(CheckpointWriter::new(&OsFileSystem, place, Throttle::new(hurry), 0));
+    let writer =
+        CheckpointWriter::new(&OsFileSystem, directory, CHECKPOINT_NUMBER, Throttle::new(hurry), 0);
+    let mut blocks = Blocks(writer);
     let contents = fill(&mut blocks)?;
     let index_bytes = crate::sizing::index_bytes(&contents);
     blocks.0.finish().map_err(io_error).map_err(&failed)?;

@@ -31,6 +31,7 @@ pub async fn find(cluster: &impl Remote, successor: Option<u64>) -> Result<Vec<u
 }
 
 async fn change(cluster: &impl Remote, action: AlarmAction, member_id: u64) -> Result<(), Error> {
-    let (action, alarm) = (action.into(), pb::AlarmType::Corrupt.into());
-    cluster.call(&pb::AlarmRequest { action, member_id, alarm }).await.map(drop)
+    let request =
+        pb::AlarmRequest { action: action.into(), member_id, alarm: pb::AlarmType::Corrupt.into() };
+    cluster.call(&request).await.map(drop)
 }

@@ -18,9 +18,7 @@ use super::replicator::Replicator;
 use super::verify::Replica as _;
 use super::{Environment, Error, Remote, all};
 
-/// A lease without keys can be revoked and granted again under its ID without a trace. Each poll
-/// therefore checks this many of the known leases in turn, and a takeover more.
-pub(super) const RECHECKED_PER_POLL: usize = 64;
+/// How many known leases a takeover checks for having been revoked and granted again.
 pub const RECHECKED_AT_TAKEOVER: usize = 4096;
 
 /// How many TTLs are requested concurrently.
@@ -37,7 +35,8 @@ impl<E: Environment> Replicator<'_, E> {
     /// leases whose TTL is checked too.
     pub(super) async fn poll_source(&mut self, rechecked: usize) -> Result<(), Error> {
         let there = listed(self.source).await?;
-        let (earlier, later) = (..=self.rechecked, (Excluded(self.rechecked), Unbounded));
+        let earlier = ..=self.rechecked;
+        let later = (Excluded(self.rechecked), Unbounded);
         let in_turn = self.leases.range(later).chain(self.leases.range(earlier));
         let mut ids: Vec<LeaseId> = in_turn.take(rechecked).copied().collect();
         self.rechecked = ids.last().copied().unwrap_or(self.rechecked);
@@ -77,9 +76,8 @@ impl<E: Environment> Replicator<'_, E> {
     async fn granted_ttls(&self, ids: &[LeaseId]) -> Result<Vec<(LeaseId, i64)>, Error> {
         let mut found = Vec::new();
         for ids in ids.chunks(LOOKUPS_MAX) {
-            for (id, times) in
-                ids.iter().zip(all(ids.iter().map(|id| times(self.source, *id))).await)
-            {
+            let responses = all(ids.iter().map(|id| times(self.source, *id))).await;
+            for (id, times) in ids.iter().zip(responses) {
                 found.push((*id, times?.granted_ttl));
             }
         }
@@ -118,7 +116,8 @@ impl<E: Environment> Replicator<'_, E> {
     /// for clients that have not moved, and they would otherwise lose their locks without knowing.
     ///
     /// Returns how many of this cluster's leases the source may still renew. `alive_at` has the time at
-    /// which each was last seen with a second or more left there.
+    /// which each was last seen with a second or more left there, or `Duration::MAX` once it has
+    /// expired there.
     pub(super) async fn renew_as_source(
         &mut self,
         alive_at: &mut BTreeMap<LeaseId, Duration>,
@@ -133,9 +132,14 @@ impl<E: Environment> Replicator<'_, E> {
         ids.retain(|id| there.contains(id) && alive_at.get(id) != Some(&Duration::MAX));
         // The most urgent come first, and the next pass must return to them in time.
         let end = source.now() + GUARD_INTERVAL;
-        for ids in ids.chunks(LOOKUPS_MAX).take_while(|_| source.now() < end) {
-            for (&id, times) in ids.iter().zip(all(ids.iter().map(|id| times(source, *id))).await) {
-                let (left_s, now) = (times?.ttl, source.now());
+        for ids in ids.chunks(LOOKUPS_MAX) {
+            if source.now() >= end {
+                break;
+            }
+            let responses = all(ids.iter().map(|id| times(source, *id))).await;
+            for (&id, times) in ids.iter().zip(responses) {
+                let left_s = times?.ttl;
+                let now = source.now();
                 let alive_at = alive_at.entry(id).or_insert(now);
                 if left_s <= 0 {
                     if now >= *alive_at + EXPIRED_AFTER {
@@ -145,7 +149,7 @@ impl<E: Environment> Replicator<'_, E> {
                 }
                 *alive_at = now;
                 let own = self.request_engine(Request::LeaseTimeToLive { id, keys: false }).await?;
-                // Both times are rounded down, so equal ones do not show that it ends later here.
+                // Both TTLs are rounded down, so with equal ones the lease may expire here first.
                 if matches!(own.body, ReplyBody::TimeToLive(TimeToLiveReply { ttl_s, .. }) if ttl_s <= left_s)
                 {
                     self.request_engine(Request::LeaseKeepAlive { ids: vec![id] }).await?;

@@ -124,9 +124,8 @@ impl<'a, E: Environment> Source<'a, E> {
         &self,
         work: impl Future<Output = Result<T, impl Into<Error>>>,
     ) -> Result<T, Error> {
-        let lost = poll_fn(|_| match self.state.borrow().is_lost {
-            true => Poll::Ready(Err(self.loss())),
-            false => Poll::Pending,
+        let lost = poll_fn(|_| {
+            if self.state.borrow().is_lost { Poll::Ready(Err(self.loss())) } else { Poll::Pending }
         });
         or(lost, async { work.await.map_err(Into::into) }).await
     }
@@ -134,12 +133,13 @@ impl<'a, E: Environment> Source<'a, E> {
     fn loss(&self) -> Error {
         let health = self.health.borrow();
         // While any endpoint is silent, the source may come back there.
-        match health[0].foreign.filter(|_| health.iter().all(|it| it.foreign.is_some())) {
-            Some(found) => Error::Diverged(format!(
+        let are_all_foreign = health.iter().all(|endpoint| endpoint.foreign.is_some());
+        match health[0].foreign {
+            Some(found) if are_all_foreign => Error::Diverged(format!(
                 "{}; was it restored or replaced?",
                 self.other_cluster(found)
             )),
-            None => Error::SourceLost(self.problems().join("; ")),
+            _ => Error::SourceLost(self.problems().join("; ")),
         }
     }
 
@@ -201,14 +201,17 @@ impl<'a, E: Environment> Source<'a, E> {
             };
             {
                 let health = &mut self.health.borrow_mut()[index];
-                if let Some(problem) = problem.as_ref().filter(|_| problem != health.problem) {
+                if problem != health.problem
+                    && let Some(problem) = &problem
+                {
                     tracing::warn!(
                         endpoint = self.endpoints[index],
                         problem,
                         "an endpoint of the source fails"
                     );
                 }
-                (health.foreign, health.problem) = (foreign, problem);
+                health.foreign = foreign;
+                health.problem = problem;
             }
             self.note(index, works);
             environment.sleep_until(began + PROBE_INTERVAL).await;
@@ -222,8 +225,10 @@ impl<'a, E: Environment> Source<'a, E> {
     }
 
     fn note(&self, index: usize, works: bool) {
-        let (now, mut health) = (self.environment.now(), self.health.borrow_mut());
-        if std::mem::replace(&mut health[index].works, works) != works {
+        let now = self.environment.now();
+        let mut health = self.health.borrow_mut();
+        if health[index].works != works {
+            health[index].works = works;
             health[index].since = now;
         }
         let has_better = health.iter().any(|it| it.works && now >= it.since + RECOVERY_TIME);

@@ -22,7 +22,6 @@ use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
 use serde_json::json;
 
-use super::leases::RECHECKED_PER_POLL;
 use super::monitor::Source;
 use super::verify::{Replica, verify};
 use super::{
@@ -36,6 +35,10 @@ const IMPORT_REVISIONS: usize = 1000;
 
 /// Interval for polling the source's leases and compaction, and for retrying after an error.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A lease without keys can be revoked and granted again under its ID without a trace. Each poll
+/// therefore checks this many of the known leases in turn.
+pub(super) const RECHECKED_PER_POLL: usize = 64;
 
 /// Interval at which a non-leader checks whether it has become the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -138,7 +141,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
     /// Finds out whether a source that has compacted past this standby is only further ahead.
     async fn classify(&mut self, error: Error) -> Error {
         let Error::Compacted(text) = error else { return error };
-        let (source, at) = (self.source, self.revision);
+        let source = self.source;
+        let at = self.revision;
         let record = Arc::clone(&self.record);
         // This runs every second. The member that copies the source compares the keys again.
         let checked = if record.is_outrun() {
@@ -185,12 +189,14 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.unfence().await?;
         let mut caught_up_ms = self.record.caught_up_ms;
         for (revision, at_ms) in self.awaited.take().into_iter().chain([(latest, now_ms)]) {
-            match self.revision >= revision {
-                true => caught_up_ms = at_ms,
-                false => _ = self.awaited.get_or_insert((revision, at_ms)),
+            if self.revision >= revision {
+                caught_up_ms = at_ms;
+            } else if self.awaited.is_none() {
+                self.awaited = Some((revision, at_ms));
             }
         }
-        let (cluster_id, members) = (self.source_id, self.source_members.clone());
+        let cluster_id = self.source_id;
+        let members = self.source_members.clone();
         let progress = Progress::Replicating;
         self.failures = 0;
         self.write_record(SourceRecord { cluster_id, caught_up_ms, progress, members }).await
@@ -198,7 +204,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     /// Reads the source's latest revision, which cannot be below an imported one.
     pub(super) async fn source_revision(&self) -> Result<Revision, Error> {
-        let (last, latest) = (self.revision.0, self.source.latest().await?.revision);
+        let last = self.revision.0;
+        let latest = self.source.latest().await?.revision;
         if latest < last {
             return Err(history::Error::WentBack { last, latest }.into());
         }
@@ -207,7 +214,9 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     /// Fails with [`Error::Diverged`] unless the source has the same data at [`Replicator::revision`].
     pub(super) async fn verify(&mut self) -> Result<(), Error> {
-        let (source, revision, began) = (self.source, self.revision, self.environment.now());
+        let source = self.source;
+        let revision = self.revision;
+        let began = self.environment.now();
         let verified = verify(source, self, revision).await;
         if let Ok(()) | Err(Error::Diverged(_)) = verified {
             let took = self.environment.now() - began;
@@ -255,7 +264,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
     /// Replicates until an error occurs or this cluster has taken over.
     async fn follow(&mut self, commands: &mut Receiver<OperatorRequest>) -> Result<(), Error> {
         self.begin().await?;
-        let (environment, source) = (self.environment, self.source);
+        let environment = self.environment;
+        let source = self.source;
         self.source_id = source.latest().await?.cluster_id;
         let mut feed = environment.feed(self.source_id, self.revision);
         let opened = source.unless_lost(feed.next()).await?;
@@ -318,7 +328,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
         // earlier import is in flight.
         self.send(self.next_import()).await?;
         self.leases = self.own_leases().await?.into_iter().collect();
-        (self.sent_final_import, self.awaited) = (false, None);
+        self.sent_final_import = false;
+        self.awaited = None;
         // An interrupted takeover may have left the source fenced.
         let unfenced = self.unfence().await;
         match &self.record.progress {
@@ -367,7 +378,9 @@ impl<'a, E: Environment> Replicator<'a, E> {
 
     /// Imports `first` in one batch with any revisions that have already arrived after it.
     async fn import(&mut self, feed: &mut E::Feed, first: Step) -> Result<(), Error> {
-        let (mut revisions, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut revisions = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         let mut has_reconnected = false;
         while let Some(step) = next.take() {
             let Step::Changes(Changes { events, .. }) = step else {
@@ -382,7 +395,8 @@ impl<'a, E: Environment> Replicator<'a, E> {
             }
         }
         if !revisions.is_empty() {
-            let (leases, count) = (self.leases_of(&revisions).await?, revisions.len() as i64);
+            let leases = self.leases_of(&revisions).await?;
+            let count = revisions.len() as i64;
             self.leases.extend(leases.iter().map(|(lease, _)| lease));
             self.send(Import { revisions, leases, ..self.next_import() }).await?;
             self.revision = Revision(self.revision.0 + count);
@@ -431,8 +445,10 @@ impl<E: Environment> Replica for Replicator<'_, E> {
         let reply = self.request_engine(Request::HashKv { revision: 0 }).await?;
         let HashReply { hash, compact_revision, hash_revision } = reply.typed().body;
         // Another leader may have imported more in the meantime.
-        let is_current = hash_revision == self.revision.0;
-        is_current.then_some((hash, compact_revision)).ok_or(request::Error::NoLeader.into())
+        if hash_revision != self.revision.0 {
+            return Err(request::Error::NoLeader.into());
+        }
+        Ok((hash, compact_revision))
     }
 
     async fn is_etcd(&mut self) -> Result<bool, Error> {
@@ -468,9 +484,10 @@ fn change(event: Event) -> Option<Write> {
     let is_delete = event.r#type == EventType::Delete as i32;
     let KeyValue { key, create_revision, version, value, lease, .. } = event.kv?;
     let create = Revision(create_revision);
-    let change = match is_delete {
-        true => Change::Delete,
-        false => Change::Put { value, create, version, lease: LeaseId(lease) },
+    let change = if is_delete {
+        Change::Delete
+    } else {
+        Change::Put { value, create, version, lease: LeaseId(lease) }
     };
     Some(Write { key, change })
 }

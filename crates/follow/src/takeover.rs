@@ -17,9 +17,9 @@ use cored_store::standby::{Progress, SourceRecord, is_fence};
 use cored_store::types::Revision;
 use serde_json::{Value, json};
 
-use super::leases::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL};
+use super::leases::RECHECKED_AT_TAKEOVER;
 use super::monitor::PROBE_INTERVAL;
-use super::replicator::Replicator;
+use super::replicator::{RECHECKED_PER_POLL, Replicator};
 use super::survey::{ProbeResult, survey};
 use super::{Command, Environment, Error, Remote as _, all, fence, until};
 
@@ -71,10 +71,11 @@ impl<E: Environment> Replicator<'_, E> {
         let compared = self.last_comparison.map(|(Revision(revision), is_equal, took)| {
             json!({ "revision": revision, "equal": is_equal, "took_ms": took.as_millis() as u64 })
         });
-        let (state, now) = (self.source.state(), self.environment.now());
+        let state = self.source.state();
+        let now = self.environment.now();
         let endpoints = &self.options.endpoints;
         // Once the final import is sent, only this cluster can tell whether the fence may be lifted.
-        let fence = self.fence.filter(|_| !self.sent_final_import);
+        let fence = if self.sent_final_import { None } else { self.fence };
         if fence.is_some() {
             reasons.push(format!(
                 "the source may still reject writes. This cluster retries lifting its fence every \
@@ -111,7 +112,8 @@ impl<E: Environment> Replicator<'_, E> {
     /// What makes a takeover less reliable, without blocking it.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.source.problems();
-        let (given, members) = (self.options.endpoints.len(), self.record.members.len());
+        let given = self.options.endpoints.len();
+        let members = self.record.members.len();
         if given < members {
             warnings.push(format!("--follow names {given} of the source's {members} members"));
         }
@@ -120,7 +122,9 @@ impl<E: Environment> Replicator<'_, E> {
 
     /// Runs the checks for a status report, which any member can.
     pub(super) async fn check_status(&mut self, reasons: &mut Vec<String>) -> Result<(), Error> {
-        if let Some(reason) = self.record.reason().filter(|_| self.record.has_diverged()) {
+        if let Some(reason) = self.record.reason()
+            && self.record.has_diverged()
+        {
             return Err(Error::Diverged(reason.to_owned()));
         }
         self.leases = self.own_leases().await?.into_iter().collect();
@@ -131,9 +135,12 @@ impl<E: Environment> Replicator<'_, E> {
 
     /// Runs the cheap checks of the source.
     async fn check_source(&self, reasons: &mut Vec<String>) {
-        let describe = |alarm: &pb::AlarmMember| match is_fence(alarm) {
-            true => "the source is fenced: a cluster is taking over from it, or has".to_owned(),
-            false => format!("the source has the alarm {}", alarm.alarm().as_str_name()),
+        let describe = |alarm: &pb::AlarmMember| {
+            if is_fence(alarm) {
+                "the source is fenced: a cluster is taking over from it, or has".to_owned()
+            } else {
+                format!("the source has the alarm {}", alarm.alarm().as_str_name())
+            }
         };
         match self.source.call(&pb::AlarmRequest::default()).await {
             Ok(listed) => reasons.extend(listed.alarms.iter().map(describe)),
@@ -161,7 +168,8 @@ impl<E: Environment> Replicator<'_, E> {
             Ok(ReplyBody::Status(status)) => {
                 let alarms = status.alarms.iter().map(|it| it.alarm().as_str_name());
                 reasons.extend(alarms.map(|kind| format!("this cluster has the alarm {kind}")));
-                let (bytes, quota) = (status.db_in_use_bytes, self.options.quota_bytes);
+                let bytes = status.db_in_use_bytes;
+                let quota = self.options.quota_bytes;
                 if (0..=bytes).contains(&quota) {
                     reasons.push(format!("the data has {bytes} bytes, and --quota-backend-bytes is {quota}: this cluster would reject writes"));
                 }
@@ -294,7 +302,8 @@ impl<E: Environment> Replicator<'_, E> {
         &mut self,
         is_abandoned: impl Fn() -> bool,
     ) -> Result<Value, Error> {
-        let (environment, endpoints) = (self.environment, &self.options.endpoints);
+        let environment = self.environment;
+        let endpoints = &self.options.endpoints;
         let began = environment.now();
         // A member without a quorum still knows the others.
         let list = |url| until(environment, began + LIST_TIMEOUT, environment.members_at(url));

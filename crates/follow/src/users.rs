@@ -21,7 +21,7 @@ impl<E: Environment> Replicator<'_, E> {
                 if !there.is_empty() && !self.users.is_enabled() && self.is_auth_enabled().await? {
                     return Ok(Some(false));
                 }
-                Ok((there.is_empty() && self.users.is_empty()).then_some(true))
+                Ok(if there.is_empty() && self.users.is_empty() { Some(true) } else { None })
             }
             Err(error) => Err(error),
         }
@@ -54,12 +54,13 @@ impl<E: Environment> Replicator<'_, E> {
             self.copying = Some(self.environment.copy_users());
         }
         let Some(copying) = &mut self.copying else { return Ok(()) };
-        let copied = match waits {
-            true => self.source.unless_lost(async { Ok::<_, Error>(copying.await.ok()) }).await?,
-            false => match copying.try_recv() {
+        let copied = if waits {
+            self.source.unless_lost(async { Ok::<_, Error>(copying.await.ok()) }).await?
+        } else {
+            match copying.try_recv() {
                 Ok(None) => return Ok(()),
                 copied => copied.ok().flatten(),
-            },
+            }
         };
         self.copying = None;
         let copied = copied.unwrap_or_else(|| Err("cannot start copying the users".to_owned()));

@@ -36,7 +36,9 @@ pub async fn verify(
     // There is no reliable hash at a compaction's own revision.
     let theirs = match source.hash(at).await {
         Err(Error::Source(error)) if error.is_compacted() => None,
-        theirs => Some(theirs?).filter(|it| it.compact_revision < at.0),
+        Err(error) => return Err(error),
+        Ok(theirs) if theirs.compact_revision < at.0 => Some(theirs),
+        Ok(_) => None,
     };
     if let Some(pb::HashKvResponse { hash, compact_revision, .. }) = theirs {
         if compact_revision > 0 {
@@ -75,11 +77,18 @@ pub async fn compare_page(
     at: Revision,
 ) -> Result<(), Error> {
     // With an end, etcd does not count all remaining keys for each page.
-    let (range_end, limit) = (end.unwrap_or(ALL.into()), own.len() as i64 + 1);
-    let range = pb::RangeRequest { key, range_end, limit, revision: at.0, ..<_>::default() };
+    let range = pb::RangeRequest {
+        key,
+        range_end: end.unwrap_or(ALL.into()),
+        limit: own.len() as i64 + 1,
+        revision: at.0,
+        ..<_>::default()
+    };
     match source.call(&range).await {
         Err(Error::Source(error)) if error.is_compacted() => Err(Error::Overtaken(at)),
-        theirs => (theirs?.kvs == own).then_some(()).ok_or_else(|| differs(at)),
+        Err(error) => Err(error),
+        Ok(theirs) if theirs.kvs == own => Ok(()),
+        Ok(_) => Err(differs(at)),
     }
 }
 

@@ -10,8 +10,9 @@ use futures_lite::Stream;
 use http::HeaderMap;
 use http_body::Frame;
 
-use super::body::{Chunk, UnsentChunks};
-use super::{CallMeter, grpc, json};
+use super::chunk::{Chunk, UnsentChunks};
+use super::json::ChunkedJson;
+use super::{CallMeter, grpc};
 
 /// The rest of a response could not be read, so its stream is reset.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -20,7 +21,7 @@ pub(super) struct AbortError;
 
 pub(super) struct ChunkedBody {
     chunks: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
-    form: Format,
+    format: Format,
     /// Chunks not yet sent. Polling `chunks` to its end releases the response's memory reservation,
     /// so that must wait until these are sent.
     unsent: UnsentChunks,
@@ -33,7 +34,7 @@ pub(super) enum Format {
         len_bytes: Option<u32>,
         left_bytes: usize,
     },
-    Json(json::ChunkedJson),
+    Json(ChunkedJson),
     /// The bare value of a single key, already read (see `raw`). The response has no more rows,
     /// but keeps its memory reserved until the value is sent.
     Value(Option<Bytes>),
@@ -41,14 +42,15 @@ pub(super) enum Format {
 
 impl ChunkedBody {
     pub(super) fn grpc(response: LargeResponse, call: CallMeter) -> ChunkedBody {
-        let (len_bytes, left_bytes) = (Some(response.len_bytes), response.len_bytes as usize);
+        let len_bytes = Some(response.len_bytes);
+        let left_bytes = response.len_bytes as usize;
         ChunkedBody::new(response, Format::Grpc { len_bytes, left_bytes }, call)
     }
 
-    pub(super) fn new(response: LargeResponse, form: Format, call: CallMeter) -> ChunkedBody {
+    pub(super) fn new(response: LargeResponse, format: Format, call: CallMeter) -> ChunkedBody {
         ChunkedBody {
             chunks: response.chunks,
-            form,
+            format,
             unsent: UnsentChunks::default(),
             call: Some(call),
         }
@@ -59,20 +61,20 @@ impl ChunkedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Chunk>, AbortError>>> {
         let Some(call) = &mut self.call else { return Poll::Ready(None) };
-        if let Format::Value(value) = &mut self.form
+        if let Format::Value(value) = &mut self.format
             && let Some(value) = value.take()
         {
             return Poll::Ready(Some(Ok(Frame::data(self.unsent.add(Chunk::plain(value))))));
         }
         // Wait for earlier chunks to be sent before a poll that could end `chunks`. With gRPC,
         // `left_bytes` shows when more follows, in which case there is no need to wait.
-        if !matches!(self.form, Format::Grpc { left_bytes: 1.., .. }) {
+        if !matches!(self.format, Format::Grpc { left_bytes: 1.., .. }) {
             ready!(self.unsent.poll_none(cx));
         }
         let chunk =
             ready!(self.chunks.as_mut().poll_next(cx)).transpose().map_err(|_| AbortError)?;
         let is_last = chunk.is_none();
-        let frame = match (&mut self.form, chunk) {
+        let frame = match (&mut self.format, chunk) {
             (Format::Grpc { len_bytes, left_bytes }, Some(chunk)) => {
                 *left_bytes = left_bytes.saturating_sub(chunk.len());
                 Frame::data(match len_bytes.take() {

@@ -4,7 +4,6 @@
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
-use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -19,8 +18,9 @@ use hyper::service::{HttpService, service_fn};
 
 use super::body::Body;
 use super::clock::Sleep;
+use super::close_reason::CloseReason;
 use super::connection_limit::Admission;
-use super::footprint::Footprint;
+use super::footprint::{Footprint, HEAD_BYTES_MAX, HYPER_BYTES};
 use super::http2::{MovedConnection, Outcome};
 use super::listen::Connection;
 use super::listener::Protocols;
@@ -28,14 +28,6 @@ use super::pressure::Verdict;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{Buffers, Owner, Socket, SocketParts};
 use super::{ConnectionInfo, Front, Service, http2, route, websocket};
-
-/// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
-/// more by default, but no client needs it.
-pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
-
-/// This much of hyper's read buffer is covered by the limit on connections, besides what every
-/// connection may buffer.
-pub(super) const HYPER_BYTES: usize = 16 << 10;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -77,7 +69,7 @@ pub(super) async fn serve<C: Service>(
         Ok(socket) => socket,
         Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
     };
-    // It is declared after the socket, and so dropped before it.
+    // Declared after the socket, so that it is dropped before the descriptor can be reused.
     let admission = admission.watch(socket.fd());
     let registration = front.registry.register(&origin.footprint);
     let destination = {
@@ -278,43 +270,4 @@ where
         }
     })
     .await
-}
-
-#[derive(Debug, thiserror::Error)]
-pub(super) enum CloseReason {
-    #[error("the member is shutting down")]
-    Shutdown,
-    #[error("the client receives responses too slowly")]
-    Stalled,
-    #[error("its buffers exceed its share of memory")]
-    Buffers,
-    #[error("the member is short of memory, and this client holds the most")]
-    Pressure,
-    #[error("keepalive ping timed out")]
-    PingTimeout,
-    #[error("HTTP/1.1 protocol error or client disconnect")]
-    Http1(#[source] hyper::Error),
-    #[error("this address only accepts gRPC")]
-    NoGrpc,
-    #[error("HTTP/2 error: {0}")]
-    Http2(cored_http2::ConnectionError),
-    #[error("the socket failed")]
-    Socket(#[source] io::Error),
-}
-
-impl CloseReason {
-    /// Warns of each connection that a limit or a violation of HTTP/2 has closed.
-    fn log(&self, origin: &ConnectionInfo) {
-        use CloseReason::*;
-        let remote_addr = origin.client.map(|client| client.to_string());
-        match self {
-            Stalled | Buffers | Pressure | PingTimeout | Http2(_) => {
-                let held_bytes = origin.footprint.bytes();
-                tracing::warn!(remote_addr, held_bytes, reason = %self, "closing a connection");
-            }
-            Shutdown | Http1(_) | NoGrpc | Socket(_) => {
-                tracing::debug!(remote_addr, error = %self, "connection closed abnormally");
-            }
-        }
-    }
 }

@@ -57,7 +57,7 @@ struct Connections {
 
 #[derive(Debug)]
 struct ServedConnection {
-    source: ClientAddress,
+    address: ClientAddress,
     /// The last known activity, which is part of this connection's key in `silent`.
     since: Instant,
     socket: RawFd,
@@ -70,7 +70,7 @@ pub(super) struct Admission {
     /// The open-connection counter of this connection's core.
     core: Arc<AtomicUsize>,
     number: u64,
-    source: ClientAddress,
+    address: ClientAddress,
 }
 
 impl ConnectionTracker {
@@ -87,7 +87,7 @@ impl ConnectionTracker {
     /// one first. Returns `None` if that fails.
     pub(super) fn admit(
         self: &Arc<ConnectionTracker>,
-        source: ClientAddress,
+        address: ClientAddress,
         core: &Arc<AtomicUsize>,
     ) -> Option<Admission> {
         let mut connections = self.connections();
@@ -106,7 +106,7 @@ impl ConnectionTracker {
         let number = connections.next;
         drop(connections);
         core.fetch_add(1, Ordering::Relaxed);
-        Some(Admission { all: Arc::clone(self), core: Arc::clone(core), number, source })
+        Some(Admission { all: Arc::clone(self), core: Arc::clone(core), number, address })
     }
 
     /// Closes idle connections because the process is out of descriptors. Temporarily lowers the
@@ -137,8 +137,8 @@ impl Connections {
     }
 
     fn unwatch(&mut self, number: u64) {
-        if let Some(ServedConnection { source, since, .. }) = self.served.remove(&number) {
-            self.silent.remove(&[source], Reverse((since, number)));
+        if let Some(ServedConnection { address, since, .. }) = self.served.remove(&number) {
+            self.silent.remove(&[address], Reverse((since, number)));
         }
     }
 
@@ -150,26 +150,27 @@ impl Connections {
             let last = last_data(served.socket).unwrap_or(since);
             if last > since + PRECISION && attempt < SCAN_MAX {
                 served.since = last;
-                self.silent.add(&[served.source], Reverse((last, number)), ());
+                self.silent.add(&[served.address], Reverse((last, number)), ());
                 continue;
             }
             // SAFETY: the descriptor is open, because a connection's `Admission` removes it from
             // `served` before the socket is closed. The serving core will notice the shutdown.
             unsafe { libc::shutdown(served.socket, libc::SHUT_RDWR) };
-            let (source, silent) = (served.source, last.elapsed());
+            let address = served.address;
+            let silent = last.elapsed();
             self.served.remove(&number);
-            return self.log(source, silent);
+            return self.log(address, silent);
         }
     }
 
-    fn log(&mut self, source: ClientAddress, silent: Duration) {
+    fn log(&mut self, address: ClientAddress, silent: Duration) {
         if self.logged.is_some_and(|logged| logged.elapsed() < LOG_INTERVAL) {
             return;
         }
         self.logged = Some(Instant::now());
         tracing::warn!(
             connections = self.count,
-            address = %source,
+            %address,
             silent = ?silent,
             "too many connections: closing idle ones from the address with the most"
         );
@@ -180,10 +181,12 @@ impl Admission {
     /// Makes `socket` eligible for eviction. Called by the core that serves it. The result must be
     /// dropped before the socket, or eviction could shut down a reused descriptor.
     pub(super) fn watch(self, socket: RawFd) -> Admission {
-        let (since, source) = (Instant::now(), self.source);
+        let since = Instant::now();
         let mut connections = self.all.connections();
-        connections.served.insert(self.number, ServedConnection { source, since, socket });
-        connections.silent.add(&[source], Reverse((since, self.number)), ());
+        connections
+            .served
+            .insert(self.number, ServedConnection { address: self.address, since, socket });
+        connections.silent.add(&[self.address], Reverse((since, self.number)), ());
         drop(connections);
         self
     }

@@ -85,9 +85,11 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
             let mut caller = grpc::caller(request.headers(), origin);
             // A browser presents the user's certificate even for requests that another website
             // triggers, so don't let it authenticate those.
-            caller
-                .common_name
-                .take_if(|_| cross_site::is_cross_site(request.headers(), request.uri()));
+            if caller.common_name.is_some()
+                && cross_site::is_cross_site(request.headers(), request.uri())
+            {
+                caller.common_name = None;
+            }
             Rc::clone(&front.calls).page(path.to_owned(), query.to_owned(), caller).await
         }
     };

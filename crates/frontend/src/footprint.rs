@@ -6,7 +6,15 @@ use std::rc::Rc;
 use cored_api::shares::response_memory::Account;
 use cored_api::shares::{Charge, Share};
 
-use super::connection::CloseReason;
+use super::close_reason::CloseReason;
+
+/// Maximum size of a request's headers: enough for a token and some metadata. grpc-go allows far
+/// more by default, but no client needs it.
+pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// This much of hyper's read buffer is covered by the limit on connections, besides what every
+/// connection may buffer.
+pub(super) const HYPER_BYTES: usize = 16 << 10;
 
 /// Buffers up to this size are covered by the limit on connections.
 const UNCHARGED_BUFFER_BYTES: usize = 32 << 10;

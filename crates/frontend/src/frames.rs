@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use bytes::Buf;
 use cored_api::stream::MessageRun;
 
-use super::body::{FRAME_HEAD_BYTES, frame_head};
+/// Size of a gRPC frame header: one byte of flags and four bytes of message length.
+pub(super) const FRAME_HEAD_BYTES: usize = 5;
 
 const HEAD_BYTES_MAX: usize = FRAME_HEAD_BYTES + MessageRun::START_BYTES_MAX;
 
@@ -19,8 +20,14 @@ pub(super) struct FramedRuns {
     head_len: usize,
     frame_len: usize,
     /// How many bytes of the current frame have been consumed.
-    at: usize,
+    offset: usize,
     remaining: usize,
+}
+
+/// The frame header of an uncompressed message.
+pub(super) fn frame_head(len_bytes: u32) -> [u8; FRAME_HEAD_BYTES] {
+    let len = len_bytes.to_be_bytes();
+    [0, len[0], len[1], len[2], len[3]]
 }
 
 /// The length of the run's frames.
@@ -32,7 +39,8 @@ impl FramedRuns {
     pub(super) fn new(run: MessageRun, later: VecDeque<MessageRun>) -> FramedRuns {
         let remaining = framed_len(&run) + later.iter().map(framed_len).sum::<usize>();
         let head = [0; HEAD_BYTES_MAX];
-        let mut runs = FramedRuns { run, later, head, head_len: 0, frame_len: 0, at: 0, remaining };
+        let mut runs =
+            FramedRuns { run, later, head, head_len: 0, frame_len: 0, offset: 0, remaining };
         runs.begin_frame();
         runs
     }
@@ -55,18 +63,19 @@ impl Buf for FramedRuns {
 
     #[inline]
     fn chunk(&self) -> &[u8] {
-        match self.at.checked_sub(self.head_len) {
-            Some(at) => &self.run.rest()[at..],
-            None => &self.head[self.at..self.head_len],
+        match self.offset.checked_sub(self.head_len) {
+            Some(offset) => &self.run.rest()[offset..],
+            None => &self.head[self.offset..self.head_len],
         }
     }
 
     #[inline]
     fn advance(&mut self, count: usize) {
         self.remaining = self.remaining.checked_sub(count).expect("that many bytes remain");
-        self.at += count;
-        while self.at >= self.frame_len && (self.remaining > 0 || self.at > self.frame_len) {
-            self.at -= self.frame_len;
+        self.offset += count;
+        while self.offset >= self.frame_len && (self.remaining > 0 || self.offset > self.frame_len)
+        {
+            self.offset -= self.frame_len;
             if !self.run.advance() {
                 self.run = self.later.pop_front().expect("more bytes follow this frame");
             }

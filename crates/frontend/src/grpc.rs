@@ -5,38 +5,28 @@ use std::borrow::Cow;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::Instant;
 
 use bytes::{Buf, Bytes};
-use cored_http2::{End, Head};
-use cored_proto::{Kind, Method};
+use cored_api::Caller;
+use cored_api::handover::Handover;
+use cored_api::shares::Charge;
+use cored_api::shares::request_memory::PartialRequest;
+use cored_api::status::{Code, Status};
+use cored_http2::Head;
+use cored_proto::Method;
 use futures_lite::future::or;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
 
-pub use super::body::Chunk;
-use cored_api::handover::Handover;
-use cored_api::methods::properties;
-use cored_api::shares::Charge;
-use cored_api::shares::request_memory::PartialRequest;
-use cored_api::status::{Code, Status};
-use cored_api::stream::{self, MessageRun};
-use cored_api::{Call, Caller};
-
-use super::body::FRAME_HEAD_BYTES;
-use super::deadline;
-use super::http2::{CallOptions, Exchange, GrpcCall, RequestBody, SuspendedCall, fields};
+pub use super::chunk::Chunk;
+use super::frames::FRAME_HEAD_BYTES;
 use super::receiving::RequestBuffer;
-use super::relay::{Frames, Relay};
-use super::{CallMeter, ConnectionInfo, Front, Service, gzip, receiving, spawn};
+use super::{ConnectionInfo, Front, gzip, receiving};
 
 const GRPC: &str = "application/grpc";
 
 /// Maximum length of a path or other client value echoed in an error.
 const TEXT_BYTES_MAX: usize = 256;
-
-/// A larger request is decoded in a task, so that its owner can run out of credit before that.
-const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// The header prefix for metadata in the JSON gateway.
 const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
@@ -67,7 +57,7 @@ impl Default for Heads {
 
 /// What a call's request headers mean, apart from its deadline.
 pub(super) struct CallHeaders {
-    method: Method,
+    pub(super) method: Method,
     pub(super) caller: Rc<Caller>,
     pub(super) is_gzip: bool,
     /// The response headers, and the trailers of a successful call.
@@ -81,7 +71,8 @@ pub(super) fn parse_headers<C>(
     origin: &ConnectionInfo,
     head: &Head,
 ) -> Result<CallHeaders, Head> {
-    let (verb, path) = (text(head, ":method"), text(head, ":path"));
+    let verb = text(head, ":method");
+    let path = text(head, ":path");
     if verb != "POST" {
         let text = format!("Received a HEADERS frame with :method {verb:?} which should be POST");
         return Err(rejected("405", &Status { code: Code::Internal, message: text.into() }));
@@ -89,16 +80,19 @@ pub(super) fn parse_headers<C>(
     let content_type = head.get("content-type").unwrap_or_default();
     // The response must echo the request's subtype, such as `application/grpc+proto`.
     let has_subtype = content_type.get(GRPC.len()) == Some(&b'+');
-    let opening = match has_subtype && content_type.len() <= TEXT_BYTES_MAX {
-        true => Head::default().with(":status", "200").with("content-type", content_type).into(),
-        false => Rc::clone(&front.heads.opening),
+    let opening = if has_subtype && content_type.len() <= TEXT_BYTES_MAX {
+        Head::default().with(":status", "200").with("content-type", content_type).into()
+    } else {
+        Rc::clone(&front.heads.opening)
     };
     let Some(&method) = front.methods.get(&*path) else {
         return Err(failed(&opening, &unknown(&path)));
     };
     let (caller, encoding) = metadata(head.iter(), origin, false);
     let is_gzip = encoding.as_deref() == Some(gzip::NAME);
-    if let Some(encoding) = encoding.filter(|_| !is_gzip) {
+    if let Some(encoding) = encoding
+        && !is_gzip
+    {
         let encoding = &encoding[..encoding.floor_char_boundary(TEXT_BYTES_MAX)];
         let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
         let status = Status { code: Code::Unimplemented, message: text.into() };
@@ -113,181 +107,6 @@ pub(super) fn parse_headers<C>(
 fn text<'a>(head: &'a Head, name: &str) -> Cow<'a, str> {
     let value = head.get(name).unwrap_or_default();
     String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)])
-}
-
-/// Starts a call. Returns the bytes of its request that it has decoded so far.
-#[inline]
-pub(super) fn call<C: Service>(
-    front: &Rc<Front<C>>,
-    headers: Rc<CallHeaders>,
-    timeout: Option<&[u8]>,
-    arrived: Instant,
-    exchange: Exchange,
-) -> usize {
-    let due = match deadline::of(timeout) {
-        Ok(timeout) => timeout.map(|timeout| arrived + timeout),
-        Err(status) => {
-            exchange.reply(&rejected("400", &status).into(), None, End::Last);
-            return 0;
-        }
-    };
-    let method = headers.method;
-    let mut call = Call::new(method, Rc::clone(&headers.caller));
-    let early = match method.kind() {
-        Kind::ServerStream => exchange.take_arrived().map(first_frame),
-        _ => exchange.take_whole(),
-    };
-    let early = early.unwrap_or_default();
-    let client =
-        GrpcCall { meter: CallMeter::begin(&front.config, method), headers, due, exchange };
-    if due == Some(arrived) {
-        client.advance(Err(deadline::EXCEEDED));
-    } else if method.kind() == Kind::Unary && is_one_message(&early) {
-        call.arrived = Some(arrived);
-        return call_with_message(front, call, client, early);
-    } else {
-        call_with_body(front, call, client, early);
-    }
-    0
-}
-
-/// Starts a unary call whose only frame has arrived.
-#[inline]
-fn call_with_message<C: Service>(
-    front: &Rc<Front<C>>,
-    call: Call,
-    client: GrpcCall,
-    mut message: Bytes,
-) -> usize {
-    message.advance(FRAME_HEAD_BYTES);
-    let (method, len_bytes) = (call.method, message.len());
-    let meters = Rc::clone(&front.config.meters);
-    // The call may have to wait before it receives the message, and charges it only then.
-    let held = match call.memory.hold_request(len_bytes) {
-        Ok(held) => held,
-        Err(status) => {
-            client.advance(Err(status));
-            return 0;
-        }
-    };
-    let receive = async move |len_max| {
-        drop(held);
-        check_size(len_bytes, len_max)?;
-        meters.of(method).received.add(1);
-        Ok(message)
-    };
-    let start = || Rc::clone(&front.calls).unary(call, receive);
-    if properties(method).is_kv() && len_bytes <= INLINE_BYTES_MAX {
-        client.run(start);
-        return len_bytes;
-    }
-    client.spawn(Box::pin(start()));
-    0
-}
-
-/// Starts a call that reads its request body, beginning with `early`.
-fn call_with_body<C: Service>(front: &Rc<Front<C>>, call: Call, client: GrpcCall, early: Bytes) {
-    let (method, memory) = (call.method, call.memory.clone());
-    let mut messages = Messages::new(client.exchange.body(), memory.partial_request());
-    messages.set_chunk(early);
-    if let Err(status) = messages.keep_chunk() {
-        return client.advance(Err(status));
-    }
-    messages.is_gzip = client.headers.is_gzip;
-    if method.kind() == Kind::Unary {
-        let calls = Rc::clone(&front.calls);
-        let meters = Rc::clone(&front.config.meters);
-        let receive = async move |len_max| {
-            let mut messages = messages;
-            let message = messages.next(len_max).await?;
-            let message = message.ok_or(Status::fixed(Code::Unknown, "EOF"))?;
-            meters.of(method).received.add(1);
-            Ok(message)
-        };
-        return client.spawn(Box::pin(calls.unary(call, receive)));
-    }
-    let GrpcCall { meter, headers, due, exchange } = client;
-    exchange.reply(&headers.opening, None, End::Open);
-    let options = CallOptions { method, is_gzip: headers.is_gzip, due };
-    let stream = StreamingCall { call, options, meter, exchange, messages };
-    stream.spawn(front, Handover::default(), Vec::new());
-}
-
-/// Continues a streaming call that was suspended, on this core or another.
-pub(super) fn resume<C: Service>(
-    front: &Rc<Front<C>>,
-    origin: &ConnectionInfo,
-    suspended: SuspendedCall,
-    exchange: Exchange,
-) {
-    let SuspendedCall { options, began, state, unsent, .. } = suspended;
-    let caller =
-        Caller { memory: origin.memory.clone(), client: origin.client, ..Caller::default() };
-    let mut messages = Messages::new(exchange.body(), origin.memory.partial_request());
-    messages.is_gzip = options.is_gzip;
-    let meter = CallMeter::resume(&front.config, options.method, began);
-    let stream = StreamingCall {
-        call: Call::new(options.method, caller),
-        options,
-        meter,
-        exchange,
-        messages,
-    };
-    stream.spawn(front, Handover::resuming(state), unsent);
-}
-
-/// A streaming call whose response headers have been sent.
-struct StreamingCall {
-    call: Call,
-    options: CallOptions,
-    meter: CallMeter,
-    exchange: Exchange,
-    messages: Messages<RequestBody>,
-}
-
-impl StreamingCall {
-    /// Starts its task, which first sends the responses in `unsent`.
-    fn spawn<C: Service>(self, front: &Rc<Front<C>>, handover: Handover, unsent: Vec<MessageRun>) {
-        let StreamingCall { call, options, meter, exchange, mut messages } = self;
-        let memory = call.memory.clone();
-        let handover = Rc::new(handover);
-        let (mut responses, output) = stream::pair();
-        unsent.into_iter().for_each(|run| responses.push_run(run));
-        responses.set_handover(Rc::clone(&handover));
-        messages.handover = Some(Rc::clone(&handover));
-        let mut messages = Some(messages);
-        let receive = async move |len_max| {
-            let Some(reader) = messages.as_mut().filter(|_| len_max > 0) else { return Ok(None) };
-            let message = reader.next(len_max).await;
-            if options.method.kind() == Kind::ServerStream {
-                // The call has only one request, so discard whatever follows.
-                messages = None;
-            }
-            message
-        };
-        let handler = Box::pin(Rc::clone(&front.calls).stream(call, receive, responses));
-        let timer = options.due.map(|due| front.clock.sleep_until(due));
-        let relay = Relay::new(meter, handler, output, Box::new(Frames), &front.stop, timer);
-        spawn(&memory, exchange.relay(relay, options, handover));
-    }
-}
-
-/// Discards what follows the first frame of `body`.
-fn first_frame(body: Bytes) -> Bytes {
-    let Some(&[_, ref len @ ..]) = body.first_chunk::<FRAME_HEAD_BYTES>() else { return body };
-    let frame_bytes = FRAME_HEAD_BYTES + u32::from_be_bytes(*len) as usize;
-    if frame_bytes >= body.len() {
-        return body;
-    }
-    Bytes::copy_from_slice(&body[..frame_bytes])
-}
-
-/// Whether `body` consists of exactly one uncompressed frame.
-fn is_one_message(body: &[u8]) -> bool {
-    let Some((&[0, ref len @ ..], message)) = body.split_first_chunk::<FRAME_HEAD_BYTES>() else {
-        return false;
-    };
-    u32::from_be_bytes(*len) as usize == message.len()
 }
 
 pub(super) fn caller(headers: &HeaderMap, origin: &ConnectionInfo) -> Caller {
@@ -305,9 +124,13 @@ fn metadata<'a>(
     origin: &ConnectionInfo,
     json: bool,
 ) -> (Caller, Option<String>) {
-    let (common_name, memory) = (origin.common_name.clone(), origin.memory.clone());
-    let client = origin.client;
-    let mut caller = Caller { json, common_name, memory, client, ..Caller::default() };
+    let mut caller = Caller {
+        json,
+        common_name: origin.common_name.clone(),
+        memory: origin.memory.clone(),
+        client: origin.client,
+        ..Caller::default()
+    };
     let mut authorization = None;
     let mut encoding = None;
     for (name, value) in headers {
@@ -372,7 +195,7 @@ fn unknown(path: &str) -> Status {
 pub(super) fn failed(opening: &Head, status: &Status) -> Head {
     let mut headers = HeaderMap::with_capacity(2);
     status_headers(Some(status), &mut headers);
-    fields(opening.extended(), &headers)
+    with_headers(opening.extended(), &headers)
 }
 
 /// The response to a call that is rejected before it starts, with HTTP status `http`.
@@ -388,6 +211,13 @@ pub(super) fn wrong_content_type(head: &Head) -> Head {
     rejected("415", &status)
 }
 
+pub(super) fn with_headers(mut head: Head, headers: &HeaderMap) -> Head {
+    for (name, value) in headers {
+        head.add(name.as_str().as_bytes(), value.as_bytes());
+    }
+    head
+}
+
 /// Adds a status to headers or trailers. `None` means success.
 pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
     const CODES: [&str; 17] = [
@@ -395,7 +225,9 @@ pub(super) fn status_headers(status: Option<&Status>, headers: &mut HeaderMap) {
     ];
     let code = status.map_or(Code::Ok, |status| status.code) as usize;
     headers.insert(STATUS.clone(), HeaderValue::from_static(CODES[code]));
-    if let Some(status) = status.filter(|status| !status.message.is_empty()) {
+    if let Some(status) = status
+        && !status.message.is_empty()
+    {
         // gRPC requires escaping `%` and all bytes that are not printable ASCII.
         let stays = |byte: u8| (b' '..=b'~').contains(&byte) && byte != b'%';
         let text = HeaderValue::try_from(percent_encoded(status.text(), stays));
@@ -408,9 +240,10 @@ pub(super) fn percent_encoded(text: &str, stays: impl Fn(u8) -> bool) -> String 
     let digit = |number: u8| char::from(b"0123456789ABCDEF"[usize::from(number)]);
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
-        match stays(byte) {
-            true => out.push(char::from(byte)),
-            false => out.extend(['%', digit(byte >> 4), digit(byte & 15)]),
+        if stays(byte) {
+            out.push(char::from(byte));
+        } else {
+            out.extend(['%', digit(byte >> 4), digit(byte & 15)]);
         }
     }
     out
@@ -423,7 +256,7 @@ pub struct Messages<B> {
     body: B,
     len_max: usize,
     /// Whether messages may be compressed. Each one has its own flag.
-    is_gzip: bool,
+    pub(super) is_gzip: bool,
     /// The unconsumed part of the last chunk.
     chunk: Bytes,
     /// The size of that chunk, which is allocated until all of it is consumed.
@@ -433,7 +266,7 @@ pub struct Messages<B> {
     /// The start of a message that spans chunks, including its frame header.
     partial: RequestBuffer,
     /// Ends the messages early, so that the call can move to another core.
-    handover: Option<Rc<Handover>>,
+    pub(super) handover: Option<Rc<Handover>>,
 }
 
 impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
@@ -466,10 +299,15 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
             self.fill(self.partial.bytes.len() + self.chunk.len())?;
             self.keep_chunk()?;
             let broken = Status::fixed(Code::Canceled, "context canceled");
-            let handover = self.handover.as_ref().filter(|_| self.partial.bytes.is_empty());
-            let suspended = poll_fn(|_| match handover.is_some_and(|it| it.begin()) {
-                true => Poll::Ready(Ok(None)),
-                false => Poll::Pending,
+            let is_between_messages = self.partial.bytes.is_empty();
+            let suspended = poll_fn(|_| {
+                if is_between_messages
+                    && let Some(handover) = &self.handover
+                    && handover.begin()
+                {
+                    return Poll::Ready(Ok(None));
+                }
+                Poll::Pending
             });
             let chunk = receiving::next_chunk(&mut self.body, &self.partial.held, broken);
             match or(suspended, chunk).await? {
@@ -480,13 +318,13 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
         }
     }
 
-    fn set_chunk(&mut self, chunk: Bytes) {
+    pub(super) fn set_chunk(&mut self, chunk: Bytes) {
         self.chunk_bytes = chunk.len();
         self.chunk = chunk;
     }
 
     /// Frees the chunk if it is consumed, and otherwise charges it.
-    fn keep_chunk(&mut self) -> Result<(), Status> {
+    pub(super) fn keep_chunk(&mut self) -> Result<(), Status> {
         if self.chunk.is_empty() {
             self.chunk = Bytes::new();
             self.chunk_held = None;
@@ -517,7 +355,8 @@ impl<B: HttpBody<Data = Bytes> + Unpin> Messages<B> {
         let Some(head) = self.partial.bytes.first_chunk::<FRAME_HEAD_BYTES>() else {
             return Ok(None);
         };
-        let (is_compressed, whole) = (head[0] == 1, FRAME_HEAD_BYTES + self.check(*head)?);
+        let is_compressed = head[0] == 1;
+        let whole = FRAME_HEAD_BYTES + self.check(*head)?;
         self.fill(whole)?;
         if self.partial.bytes.len() < whole {
             return Ok(None);

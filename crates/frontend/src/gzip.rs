@@ -73,13 +73,12 @@ async fn pause(slice_start: &mut Instant) {
 }
 
 fn corrupt(has_header: bool) -> Status {
-    Status::fixed(
-        Code::Internal,
-        match has_header {
-            true => "grpc: failed to read decompressed data: gzip: invalid checksum",
-            false => "grpc: failed to decompress the message: gzip: invalid header",
-        },
-    )
+    let text = if has_header {
+        "grpc: failed to read decompressed data: gzip: invalid checksum"
+    } else {
+        "grpc: failed to decompress the message: gzip: invalid header"
+    };
+    Status::fixed(Code::Internal, text)
 }
 
 fn too_large(len_max: usize) -> Status {

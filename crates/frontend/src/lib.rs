@@ -23,12 +23,15 @@
 //! body              response bodies                  relay       the body of a streaming call
 //! chunked           the body of a large response     receiving   reads request bodies
 //! shutdown          closes connections on shutdown   frames      batches of gRPC frames
+//! close_reason      why a connection is closed       chunk       a part of a response body
 //! ```
 
 mod access;
 mod body;
+mod chunk;
 mod chunked;
 mod clock;
+mod close_reason;
 mod connection;
 mod connection_limit;
 mod cross_site;

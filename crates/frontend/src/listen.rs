@@ -80,7 +80,8 @@ impl Acceptor {
             open: ConnectionTracker::new(limits.connections_max),
             visits: Mutex::default(),
         });
-        let (streams, shares) = (Arc::default(), Arc::default());
+        let streams = Arc::default();
+        let shares = Arc::default();
         let incoming = |(core, memory)| Incoming {
             core,
             memory,
@@ -165,9 +166,10 @@ impl Shared {
         handshakes: Option<&Handshakes>,
     ) {
         let core = self.placement.for_new(Instant::now());
-        let source = ClientAddress::from(stream.peer_addr().ok());
-        let Some(admission) = self.open.admit(source, &self.placement.open[core]) else { return };
-        let (shared, offer) = (Arc::clone(self), listener.offer);
+        let address = ClientAddress::from(stream.peer_addr().ok());
+        let Some(admission) = self.open.admit(address, &self.placement.open[core]) else { return };
+        let shared = Arc::clone(self);
+        let offer = listener.offer;
         let hand_off = move |stream, session| {
             let socket = SocketParts::new(stream, session);
             shared.pass(core, Connection { socket, http2: None, offer, admission });
@@ -181,7 +183,7 @@ impl Shared {
             Err(error) => reject(&stream, &error),
         };
         let mut visits = self.visits.lock().expect("never poisoned");
-        let is_too_frequent = visits.is_too_frequent(source, Instant::now());
+        let is_too_frequent = visits.is_too_frequent(address, Instant::now());
         drop(visits);
         let priority = if is_too_frequent { Priority::Low } else { Priority::Normal };
         handshakes.expect("there is TLS").accept(stream, priority, or_plain, Box::new(done));
@@ -234,7 +236,8 @@ pub struct Incoming {
 impl Incoming {
     /// See [`Placement::for_http1`].
     pub(super) fn core_for_http1(&self) -> Option<usize> {
-        self.shared.placement.for_http1(self.core).filter(|_| !self.is_stopping())
+        let core = self.shared.placement.for_http1(self.core)?;
+        if self.is_stopping() { None } else { Some(core) }
     }
 
     /// See [`Placement::report`].

@@ -97,7 +97,11 @@ impl Placement {
 
     /// The core on which all connections should be, if there is one.
     fn home(&self, loads: &CoreLoads) -> Option<usize> {
-        Some(self.keys.load(Relaxed)).filter(|home| *home < self.open.len() && !loads.is_busy)
+        let home = self.keys.load(Relaxed);
+        if home >= self.open.len() || loads.is_busy {
+            return None;
+        }
+        Some(home)
     }
 
     fn open(&self, core: usize) -> usize {

@@ -104,7 +104,8 @@ pub(super) async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
 /// Discards the rest of an HTTP body. Otherwise hyper would close the connection after the response,
 /// and a client that is still sending would never see it.
 pub(super) async fn discard<B: Body<Data = Bytes> + Unpin>(body: &mut B) {
-    let (mut bytes, held) = (0, PartialRequest::default());
+    let mut bytes = 0;
+    let held = PartialRequest::default();
     while bytes < DISCARDED_BYTES_MAX
         && let Ok(Some(chunk)) = next_chunk(body, &held, UNEXPECTED_EOF).await
     {

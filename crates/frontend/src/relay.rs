@@ -14,7 +14,7 @@ use cored_proto::Kind;
 use http::HeaderMap;
 use http_body::Frame;
 
-use super::body::{Chunk, UnsentChunks};
+use super::chunk::{Chunk, UnsentChunks};
 use super::clock::Sleep;
 use super::frames::{FramedRuns, framed_len};
 use super::shutdown::{Shutdown, Stage, Ticket};
@@ -38,8 +38,9 @@ pub(super) struct Frames;
 impl StreamEncoder for Frames {
     fn chunk(&self, output: &mut Requests) -> (Chunk, usize) {
         let first = output.pop_run().expect("a message is queued");
-        let (mut later, mut bytes, mut count) =
-            (VecDeque::new(), framed_len(&first), first.count());
+        let mut later = VecDeque::new();
+        let mut bytes = framed_len(&first);
+        let mut count = first.count();
         while bytes < BATCH_BYTES
             && let Some(run) = output.pop_run()
         {
@@ -47,8 +48,14 @@ impl StreamEncoder for Frames {
             count += run.count();
             later.push_back(run);
         }
-        let only = if later.is_empty() { first.into_plain() } else { Err(first) };
-        (only.map_or_else(|first| Chunk::runs(FramedRuns::new(first, later)), Chunk::framed), count)
+        if !later.is_empty() {
+            return (Chunk::runs(FramedRuns::new(first, later)), count);
+        }
+        let chunk = match first.into_plain() {
+            Ok(message) => Chunk::framed(message),
+            Err(run) => Chunk::runs(FramedRuns::new(run, later)),
+        };
+        (chunk, count)
     }
 
     fn end(&self, status: Option<&Status>, _out: &mut BytesMut) -> Option<HeaderMap> {
@@ -67,8 +74,8 @@ pub(super) struct Relay {
     output: Requests,
     unsent: UnsentChunks,
     /// Whether `unsent` may include a large chunk.
-    is_long_unsent: bool,
-    writing: Box<dyn StreamEncoder>,
+    is_large_unsent: bool,
+    encoder: Box<dyn StreamEncoder>,
     ended: bool,
     /// Signals shutdown. Set only for bidirectional streams, which would not finish on their own.
     stop: Option<Ticket>,
@@ -81,20 +88,20 @@ impl Relay {
         call: CallMeter,
         handler: SubTask,
         output: Requests,
-        writing: Box<dyn StreamEncoder>,
+        encoder: Box<dyn StreamEncoder>,
         stop: &Shutdown,
         timer: Option<Sleep>,
     ) -> Relay {
         // A bidirectional stream stays open as long as its client wants. All others finish on their
         // own.
         let is_bidirectional = call.method.kind() == Kind::BidiStream;
-        let stop = is_bidirectional.then(|| stop.join());
+        let stop = if is_bidirectional { Some(stop.join()) } else { None };
         Relay {
             handler: Some(handler),
             output,
             unsent: UnsentChunks::default(),
-            is_long_unsent: false,
-            writing,
+            is_large_unsent: false,
+            encoder,
             ended: false,
             stop,
             timer,
@@ -121,7 +128,7 @@ impl Relay {
         let frame = ready!(self.next_frame(cx));
         Poll::Ready(frame.map(|frame| {
             frame.map_data(|chunk| {
-                self.is_long_unsent |= chunk.remaining() >= BATCH_BYTES;
+                self.is_large_unsent |= chunk.remaining() >= BATCH_BYTES;
                 self.unsent.add(chunk)
             })
         }))
@@ -134,7 +141,7 @@ impl Relay {
         match self.poll_output(cx) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Some(Ok(()))) => {
-                let (chunk, count) = self.writing.chunk(&mut self.output);
+                let (chunk, count) = self.encoder.chunk(&mut self.output);
                 self.call.messages_sent(count);
                 Poll::Ready(Some(Frame::data(chunk)))
             }
@@ -145,14 +152,21 @@ impl Relay {
 
     /// Runs the handler, even if it has responses queued.
     pub(super) fn poll_handler(&mut self, cx: &mut Context<'_>) {
-        self.handler.take_if(|handler| handler.as_mut().poll(cx).is_ready());
+        if let Some(handler) = &mut self.handler
+            && handler.as_mut().poll(cx).is_ready()
+        {
+            self.handler = None;
+        }
     }
 
     /// For a call whose handler has suspended it: returns when it began, and its queued responses.
     /// `None` if it has failed meanwhile.
     pub(super) fn suspend(mut self) -> Option<(Option<Instant>, Vec<MessageRun>)> {
         let unsent = std::iter::from_fn(|| self.output.pop_run()).collect();
-        (!self.ended).then(|| (self.call.suspend(), unsent))
+        if self.ended {
+            return None;
+        }
+        Some((self.call.suspend(), unsent))
     }
 
     /// Ready when `output` has a message, or the stream has finished.
@@ -166,9 +180,9 @@ impl Relay {
         if ready.is_ready() {
             return ready;
         }
-        if self.output.is_last_awaited() || self.is_long_unsent {
+        if self.output.is_last_awaited() || self.is_large_unsent {
             ready!(self.unsent.poll_none(cx));
-            self.is_long_unsent = false;
+            self.is_large_unsent = false;
         }
         self.poll_handler(cx);
         let polled = self.output.peek();
@@ -184,7 +198,7 @@ impl Relay {
     fn finish(&mut self, status: Option<&Status>) -> Option<Frame<Chunk>> {
         let mut out = BytesMut::new();
         self.call.finish(status.map_or(Code::Ok, |status| status.code));
-        let trailers = self.writing.end(status, &mut out);
+        let trailers = self.encoder.end(status, &mut out);
         self.ended = true;
         self.handler = None;
         if !out.is_empty() {

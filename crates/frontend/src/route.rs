@@ -40,7 +40,9 @@ pub(super) fn of_http2<C: Service>(
         Protocols::Grpc => grpc::wrong_content_type(head),
         Protocols::All if is_method() => grpc::wrong_content_type(head),
         _ => {
-            let (front, memory, origin) = (Rc::clone(front), &origin.memory, Rc::clone(origin));
+            let front = Rc::clone(front);
+            let memory = &origin.memory;
+            let origin = Rc::clone(origin);
             let response = async move |request| serve(&front, &origin, request).await;
             spawn(memory, exchange.clone().respond(request.clone(), response));
             return None;
@@ -67,9 +69,10 @@ async fn respond<C: Service, B: IncomingBody>(
 ) -> Response<Body> {
     let path = decoded(request.uri().path()).into_owned();
     if origin.offer == Protocols::Monitoring {
-        return match endpoints::is_monitoring(&path) {
-            true => endpoints::respond(front, origin, &path, request).await,
-            false => endpoints::not_found(),
+        return if endpoints::is_monitoring(&path) {
+            endpoints::respond(front, origin, &path, request).await
+        } else {
+            endpoints::not_found()
         };
     }
     let access = &front.config.access;
@@ -95,9 +98,10 @@ async fn respond<C: Service, B: IncomingBody>(
             path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
     {
         let (parts, body) = request.into_parts();
-        match websocket::is_wanted(&parts) {
-            true => websocket::accept(front, origin, below, parts),
-            false => json::respond(front, origin, below, parts, body).await,
+        if websocket::is_wanted(&parts) {
+            websocket::accept(front, origin, below, parts)
+        } else {
+            json::respond(front, origin, below, parts, body).await
         }
     } else {
         endpoints::respond(front, origin, &path, request).await

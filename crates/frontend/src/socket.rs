@@ -246,7 +246,10 @@ impl<O: Owner> Socket<O> {
         if state.unread.is_empty() && state.session.is_none() {
             let mut buffer = self.owner.buffers().read.borrow_mut();
             let count = ready!(state.poll_socket(cx, &*self.owner, &mut buffer))?;
-            return Poll::Ready(Ok((count > 0).then(|| take(&buffer[..count]))));
+            if count == 0 {
+                return Poll::Ready(Ok(None));
+            }
+            return Poll::Ready(Ok(Some(take(&buffer[..count]))));
         }
         if state.unread.is_empty() && !ready!(state.poll_receive(cx, &*self.owner, READ_MAX))? {
             return Poll::Ready(Ok(None));

@@ -77,9 +77,9 @@ pub enum Exchange {
 impl Greeter {
     /// `session` must be different on every startup, so that peers can detect a restart.
     pub fn new(members: &Members, lanes: u16, session: u64) -> Greeter {
-        let (own, list) = (Hello::of(members, lanes, session), members.configuration.clone());
+        let list = members.configuration.clone();
         Greeter {
-            own,
+            own: Hello::of(members, lanes, session),
             durable_version: list.version,
             list,
             version: Release::OLDEST,

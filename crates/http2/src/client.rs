@@ -109,7 +109,8 @@ impl Channel {
         let task_shared = Rc::clone(&shared);
         let task = async move {
             let mut driver = Driver { socket, shared: task_shared, out: Vec::new(), sent: 0 };
-            let (mut buffer, mut inbox) = (vec![0; READ_BYTES], Inbox::default());
+            let mut buffer = vec![0; READ_BYTES];
+            let mut inbox = Inbox::default();
             let why = poll_fn(|cx| driver.poll(cx, &mut buffer, &mut inbox)).await;
             driver.shared.lost.replace(Some(why));
             driver.shared.connection.borrow_mut().lose();
@@ -133,9 +134,13 @@ impl Channel {
         let opened =
             poll_fn(|cx| self.with(|it| it.poll_open(cx, head, &mut chunk, &mut end))).await;
         let stream = opened.map_err(|gone| self.error(gone))?;
-        let (unsent, incoming) = (VecDeque::new(), Incoming::Head);
-        let received = Messages::new(self.shared().bytes_max);
-        Ok(Call { client: self.clone(), stream, unsent, incoming, received })
+        Ok(Call {
+            client: self.clone(),
+            stream,
+            unsent: VecDeque::new(),
+            incoming: Incoming::Head,
+            received: Messages::new(self.shared().bytes_max),
+        })
     }
 
     /// Sends a ping. Any incoming data counts as the reply; see [`Channel::last_received`].
@@ -300,9 +305,10 @@ impl Call {
     /// Ready once flow control has let all messages pass, or the stream was reset.
     pub fn poll_flushed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_send(cx);
-        match self.unsent.is_empty() {
-            true => self.client.with(|it| it.poll_sent(self.stream, cx)).map(drop),
-            false => Poll::Pending,
+        if self.unsent.is_empty() {
+            self.client.with(|it| it.poll_sent(self.stream, cx)).map(drop)
+        } else {
+            Poll::Pending
         }
     }
 
@@ -456,9 +462,11 @@ impl Messages {
         let Some(len) = self.framed_len(&self.partial)? else { return Ok(None) };
         self.partial.reserve_exact(len - self.partial.len());
         self.fill(len);
-        let is_complete = self.partial.len() == len;
-        Ok(is_complete
-            .then(|| Bytes::from(std::mem::take(&mut self.partial)).slice(PREFIX_BYTES..)))
+        if self.partial.len() != len {
+            return Ok(None);
+        }
+        let frame = Bytes::from(std::mem::take(&mut self.partial));
+        Ok(Some(frame.slice(PREFIX_BYTES..)))
     }
 
     /// The size of the message at the start of `bytes` with its prefix, if that is complete.
@@ -481,9 +489,10 @@ impl Messages {
     }
 
     fn finish(&self) -> Result<(), Error> {
-        match self.pending.is_empty() && self.partial.is_empty() {
-            true => Ok(()),
-            false => Err(Error::NotGrpc("truncated message".to_owned())),
+        if self.pending.is_empty() && self.partial.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::NotGrpc("truncated message".to_owned()))
         }
     }
 }

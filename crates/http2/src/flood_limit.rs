@@ -37,8 +37,14 @@ pub(crate) struct FloodLimit {
 
 impl Default for FloodLimit {
     fn default() -> Self {
-        let (since, now, last_ping) = (None, None, None);
-        FloodLimit { units: UNITS_MAX, since, now, last_ping, early_pings: 0, has_sent: false }
+        FloodLimit {
+            units: UNITS_MAX,
+            since: None,
+            now: None,
+            last_ping: None,
+            early_pings: 0,
+            has_sent: false,
+        }
     }
 }
 

@@ -121,7 +121,8 @@ pub(crate) fn number(bytes: &[u8]) -> u32 {
 }
 
 pub(crate) fn begin(out: &mut Vec<u8>, len: usize, kind: u8, flags: u8, stream: u32) {
-    let ([_, a, b, c], id) = ((len as u32).to_be_bytes(), stream.to_be_bytes());
+    let [_, a, b, c] = (len as u32).to_be_bytes();
+    let id = stream.to_be_bytes();
     out.extend_from_slice(&[a, b, c, kind, flags, id[0], id[1], id[2], id[3]]);
 }
 

@@ -93,7 +93,8 @@ impl Head {
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut start = 0;
         self.ends.iter().map(move |&(name_end, end)| {
-            let (name_end, end) = (name_end as usize, end as usize);
+            let name_end = name_end as usize;
+            let end = end as usize;
             let name = &self.text[start..name_end];
             start = end;
             (name, &self.text[name_end..end])
@@ -112,7 +113,8 @@ impl Head {
     /// Takes the first value for `name`, and leaves an empty one. Fails if the value is invalid.
     #[inline]
     pub(crate) fn take_value(&mut self, name: &str) -> Result<Option<Box<[u8]>>, MalformedHead> {
-        let (mut index, mut field_start) = (0, 0);
+        let mut index = 0;
+        let mut field_start = 0;
         let (start, end) = loop {
             let Some(&(name_end, end)) = self.ends.get(index) else { return Ok(None) };
             // The lengths rule out most fields, without touching the text.
@@ -150,7 +152,8 @@ impl Head {
     /// Validates a received header list (RFC 9113, 8.2 and 8.3) and parses its `content-length`.
     pub(crate) fn check(&mut self, place: HeadRole) -> Result<(), MalformedHead> {
         let mut pseudo = [0_u8; PSEUDO.len()];
-        let (mut is_regular, mut length) = (false, None);
+        let mut is_regular = false;
+        let mut length = None;
         for (name, value) in self.iter() {
             check_value(value)?;
             if name.first() == Some(&b':') {
@@ -190,7 +193,7 @@ const AUTHORITY: usize = 3;
 
 fn check_value(value: &[u8]) -> Result<(), MalformedHead> {
     let is_valid = !value.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n'));
-    is_valid.then_some(()).ok_or(MalformedHead)
+    if is_valid { Ok(()) } else { Err(MalformedHead) }
 }
 
 fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
@@ -204,9 +207,10 @@ fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
         b"connection" | b"proxy-connection" | b"keep-alive" | b"transfer-encoding" | b"upgrade"
     );
     let is_bad_te = name == b"te" && value != b"trailers";
-    match !name.is_empty() && name.iter().all(is_token) && !is_hop_by_hop && !is_bad_te {
-        true => Ok(()),
-        false => Err(MalformedHead),
+    if !name.is_empty() && name.iter().all(is_token) && !is_hop_by_hop && !is_bad_te {
+        Ok(())
+    } else {
+        Err(MalformedHead)
     }
 }
 
@@ -214,7 +218,7 @@ fn check_regular(name: &[u8], value: &[u8]) -> Result<(), MalformedHead> {
 pub fn percent_decoded(mut text: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     while let Some(&byte) = text.split_off_first() {
-        let hex = text.get(..2).filter(|_| byte == b'%');
+        let hex = if byte == b'%' { text.get(..2) } else { None };
         match hex.and_then(|hex| u8::from_str_radix(std::str::from_utf8(hex).ok()?, 16).ok()) {
             Some(decoded) => {
                 bytes.push(decoded);

@@ -26,6 +26,14 @@ struct Counts {
     stream: Number,
 }
 
+/// The number of requests of one kind from the clients of one version.
+pub(super) struct RequestCount<'a> {
+    pub version: &'a str,
+    /// `unary` or `stream`.
+    pub kind: &'static str,
+    pub count: u64,
+}
+
 impl Clients {
     pub fn count(&self, version: Option<&str>, is_stream: bool) {
         let counts = version.and_then(|version| self.counts(version)).unwrap_or(&self.unknown);
@@ -48,14 +56,17 @@ impl Clients {
         None
     }
 
-    /// Yields (version, `unary` or `stream`, count) for every non-zero count.
-    pub(super) fn each(&self) -> impl Iterator<Item = (&str, &'static str, u64)> {
+    /// Yields every non-zero count.
+    pub(super) fn each(&self) -> impl Iterator<Item = RequestCount<'_>> {
         let known = self.known.iter().filter_map(|(name, counts)| Some((&**name.get()?, counts)));
         let all = known.chain([(UNKNOWN, &self.unknown)]);
-        all.flat_map(|(name, counts)| {
-            [(name, "stream", counts.stream.get()), (name, "unary", counts.unary.get())]
+        all.flat_map(|(version, counts)| {
+            [
+                RequestCount { version, kind: "stream", count: counts.stream.get() },
+                RequestCount { version, kind: "unary", count: counts.unary.get() },
+            ]
         })
-        .filter(|(_, _, count)| *count > 0)
+        .filter(|requests| requests.count > 0)
     }
 }
 
@@ -75,7 +86,7 @@ mod tests {
             clients.count(version, false);
         }
         clients.count(Some("3.7"), true);
-        let all: Vec<_> = clients.each().collect();
+        let all: Vec<_> = clients.each().map(|it| (it.version, it.kind, it.count)).collect();
         let expected = [
             ("3.7", "stream", 1),
             ("3.7", "unary", 2),
@@ -87,6 +98,6 @@ mod tests {
             clients.count(Some(&format!("9.{n}")), false);
         }
         assert_eq!(clients.each().count(), VERSIONS_MAX + 2);
-        assert_eq!(clients.each().map(|(_, _, count)| count).sum::<u64>(), 1007);
+        assert_eq!(clients.each().map(|it| it.count).sum::<u64>(), 1007);
     }
 }

@@ -120,7 +120,8 @@ impl Summary {
 
     /// Adds an entry, or replaces the one with the lowest rank. Returns its index.
     fn insert(&mut self, span: Span<'_>, hash: u64) -> usize {
-        let (span, counts) = (span.to_owned(), Counts::default());
+        let span = span.to_owned();
+        let counts = Counts::default();
         if self.entries.len() < ENTRIES {
             self.by_hash.insert(hash, self.entries.len());
             self.entries.push(Entry { span, hash, rank: 0.0, counts });
@@ -225,7 +226,8 @@ pub fn report<'a>(
     prefix: &[u8],
     now: Instant,
 ) -> Report {
-    let (mut keys, mut ranges) = (HashMap::new(), HashMap::new());
+    let mut keys = HashMap::new();
+    let mut ranges = HashMap::new();
     let mut all = Counts::default();
     for core in cores {
         let mut hot = core.lock().unwrap_or_else(PoisonError::into_inner);

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod clients;
+mod facts;
 mod histogram;
 pub mod hot_keys;
 pub mod page;
@@ -29,9 +30,10 @@ use cored_proto::CODE_NAMES;
 use cored_proto::etcdserverpb::Member;
 
 pub use clients::Clients;
+pub use facts::{ConditionState, Facts, LimitUse, StorageUse};
 pub use histogram::{Buckets, Histogram};
 pub use hot_keys::HotKeys;
-pub use page::{ConditionState, Facts, LimitUse, StorageUse, page, startup_page};
+pub use page::{page, startup_page};
 pub use process::{Process, count_descriptors};
 pub use progress::Progress;
 pub use slow_requests::SlowLog;

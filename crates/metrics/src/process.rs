@@ -66,7 +66,8 @@ impl Process {
     }
 
     fn add_interfaces(&mut self, dev: &str) {
-        (self.received_bytes, self.transmitted_bytes) = (0, 0);
+        self.received_bytes = 0;
+        self.transmitted_bytes = 0;
         for line in dev.lines().skip(2) {
             let Some((_, numbers)) = line.split_once(':') else { continue };
             let mut numbers = numbers.split_whitespace().map(|n| n.parse::<u64>().unwrap_or(0));

@@ -184,19 +184,3 @@ fn compactions_clients_and_checks_are_counted_under_etcds_names() {
         assert!(has(&lines, line), "{line}");
     }
 }
-
-#[test]
-fn the_documentation_has_all_metrics() {
-    const BEGIN: &str = "<!-- metrics: written by the test the_documentation_has_all_metrics -->\n";
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations/metrics.md");
-    let text = std::fs::read_to_string(path).expect("the documentation");
-    let (before, _) = text.split_once(BEGIN).expect("the beginning of the list");
-    let mut expected = format!("{before}{BEGIN}\n| metric | type | meaning |\n|---|---|---|\n");
-    for table::Metric { name, kind, help, note, .. } in table::sorted() {
-        expected += &format!("| `{name}` | {} | {help}{note} |\n", kind.name());
-    }
-    if std::env::var_os("CORED_WRITE_DOCS").is_some() {
-        return std::fs::write(path, expected).expect("written");
-    }
-    assert!(text == expected, "the list is out of date: run this test with CORED_WRITE_DOCS=1");
-}

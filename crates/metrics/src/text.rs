@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 
 use super::histogram::Histogram;
-use super::table::Metric;
 
 /// Names and values.
 pub(super) type Labels<'a> = [(&'a str, &'a str)];
@@ -13,8 +12,8 @@ pub(super) struct Text(String);
 
 impl Text {
     /// Starts a metric family, and returns its offset. Its samples must follow.
-    pub(super) fn family(&mut self, Metric { name, kind, help, .. }: &Metric) -> usize {
-        let (start, kind) = (self.0.len(), kind.name());
+    pub(super) fn family(&mut self, name: &str, kind: &str, help: &str) -> usize {
+        let start = self.0.len();
         writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}").expect("into a String");
         start
     }
@@ -59,11 +58,11 @@ impl Text {
             self.0.push_str(name);
             self.0.push_str("=\"");
             // Skip escaping if possible: a page has thousands of label values, and few need it.
-            match value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
-                false => self.0.push_str(value),
-                true => self.0.push_str(
-                    &value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"),
-                ),
+            if value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
+                let escaped = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+                self.0.push_str(&escaped);
+            } else {
+                self.0.push_str(value);
             }
             self.0.push('"');
         }

@@ -88,7 +88,8 @@ fn full_names(name: &str, resolv_conf: &str) -> Vec<String> {
     if let Some(full) = name.strip_suffix('.') {
         return vec![full.to_owned()];
     }
-    let (mut domains, mut dots) = (Vec::new(), 1);
+    let mut domains = Vec::new();
+    let mut dots = 1;
     for line in resolv_conf.lines() {
         let mut words = line.split_whitespace();
         match words.next() {

@@ -28,9 +28,10 @@ pub fn allow_huge_pages(allowed: bool) -> bool {
 
 /// Creates a ring to check that io_uring is permitted and has the features of Linux 5.11.
 pub fn probe_uring() -> io::Result<()> {
-    match IoUring::new(1)?.params().is_feature_ext_arg() {
-        true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old")),
+    if IoUring::new(1)?.params().is_feature_ext_arg() {
+        Ok(())
+    } else {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old"))
     }
 }
 

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,11 +13,11 @@ use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{CORES_MAX, Hello, JOIN, Rejection};
 use cored_proto::etcdserverpb as pb;
-use cored_store::cluster::MemberLabel;
 
-use super::error::Error;
-use super::events::{Cause, Event, EventQueues};
+use super::error::{Cause, Error};
+use super::events::{Event, EventQueues};
 use super::member_list::MemberList;
+use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer};
 use super::socket::Connection;
 
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
@@ -29,98 +28,6 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Concurrent dials to one peer. Those of four peers fit in the acceptor's limit on handshakes.
 const DIALS_MAX: usize = 16;
-
-#[derive(Clone, Debug)]
-pub(super) struct Peer {
-    pub(super) id: u64,
-    pub(super) noticed: Arc<Sender<ConnectorEvent>>,
-    pub(super) addresses: Arc<Addresses>,
-    /// Until when, by the monotonic clock, some core's data connection counts as stalled.
-    pub(super) stalled_until_ms: Arc<AtomicU64>,
-}
-
-#[derive(Debug)]
-pub(super) enum ConnectorEvent {
-    /// The connection with this value of `Hello::core` has closed.
-    Ended(u16),
-    /// The peer has connected to us, so it is reachable.
-    Reachable,
-    /// The dial for this value of `Hello::core` is over.
-    Dialed(u16, Result<(), Error>),
-}
-
-/// A peer's name and URLs, shared with its connector thread.
-#[derive(Debug)]
-pub(super) struct Addresses {
-    member: Mutex<pb::Member>,
-    /// The peer was removed from the cluster. Existing connections stay open until it exits, and
-    /// the thread stops at the next failed attempt.
-    is_removed: AtomicBool,
-    /// Why the latest dial has failed, unless it has succeeded.
-    failure: Mutex<Option<DialFailure>>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DialFailure {
-    pub(super) text: String,
-    /// See [`Error::is_rejection`].
-    pub(super) is_rejection: bool,
-}
-
-impl Peer {
-    /// Creates a peer and its connector. The caller runs [`Connector::start`].
-    pub(super) fn new(
-        member: &pb::Member,
-        tls: &Arc<Tls>,
-        list: &Arc<MemberList>,
-        events: &Arc<EventQueues>,
-    ) -> (Peer, Connector) {
-        let (sender, noticed) = mpsc::channel();
-        let sender = Arc::new(sender);
-        let id = member.id;
-        let addresses = Arc::new(Addresses {
-            member: Mutex::new(member.clone()),
-            is_removed: AtomicBool::new(false),
-            failure: Mutex::new(None),
-        });
-        let connector = Connector {
-            to: id,
-            tls: Arc::clone(tls),
-            addresses: Arc::clone(&addresses),
-            list: Arc::clone(list),
-            events: Arc::clone(events),
-            noticed,
-            results: Arc::downgrade(&sender),
-        };
-        (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
-    }
-
-    /// Updates the peer's name and URLs, or marks it as removed if `None`.
-    pub(super) fn update(&self, member: Option<&pb::Member>) {
-        match member {
-            Some(member) => *self.addresses.member() = member.clone(),
-            None => self.addresses.is_removed.store(true, SeqCst),
-        }
-    }
-}
-
-impl Addresses {
-    fn member(&self) -> MutexGuard<'_, pb::Member> {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn failure(&self) -> MutexGuard<'_, Option<DialFailure>> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn urls(&self) -> Vec<String> {
-        self.member().peer_ur_ls.clone()
-    }
-
-    pub(super) fn name(&self) -> String {
-        MemberLabel::of(&self.member()).to_string()
-    }
-}
 
 pub(super) struct Connector {
     to: u64,
@@ -135,6 +42,29 @@ pub(super) struct Connector {
 }
 
 impl Connector {
+    /// Creates a peer and its connector. The caller runs [`Connector::start`].
+    pub(super) fn with_peer(
+        member: &pb::Member,
+        tls: &Arc<Tls>,
+        list: &Arc<MemberList>,
+        events: &Arc<EventQueues>,
+    ) -> (Peer, Connector) {
+        let (sender, noticed) = mpsc::channel();
+        let sender = Arc::new(sender);
+        let id = member.id;
+        let addresses = Arc::new(Addresses::new(member));
+        let connector = Connector {
+            to: id,
+            tls: Arc::clone(tls),
+            addresses: Arc::clone(&addresses),
+            list: Arc::clone(list),
+            events: Arc::clone(events),
+            noticed,
+            results: Arc::downgrade(&sender),
+        };
+        (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
+    }
+
     pub(super) fn start(self) -> io::Result<()> {
         thread::Builder::new().name("connect".into()).spawn(move || self.run()).map(drop)
     }
@@ -143,8 +73,10 @@ impl Connector {
     fn run(mut self) {
         let cores = 0..self.events.cores();
         let mut missing: BTreeSet<u16> = cores.flat_map(|core| [core, CORES_MAX + core]).collect();
-        let (mut next, mut wait) = (Instant::now(), WAIT_MIN);
-        let (mut dials, mut repeated) = (0, BTreeSet::new());
+        let mut next = Instant::now();
+        let mut wait = WAIT_MIN;
+        let mut dials = 0;
+        let mut closed_once = BTreeSet::new();
         loop {
             // After a failure, one dial must succeed before the others begin.
             let dials_max = if self.addresses.failure().is_some() { 1 } else { DIALS_MAX };
@@ -173,7 +105,7 @@ impl Connector {
                     dials -= 1;
                     wait = WAIT_MIN;
                     *self.addresses.failure() = None;
-                    repeated.remove(&core);
+                    closed_once.remove(&core);
                     if missing.is_empty() && dials == 0 {
                         next = Instant::now() + wait;
                     }
@@ -183,9 +115,8 @@ impl Connector {
                     missing.insert(core);
                     // A proxy that drops its connections also interrupts their handshakes, so only
                     // the second one counts. Concurrent failures count once.
-                    if matches!(error, Error::Closed) && repeated.insert(core)
-                        || Instant::now() < next
-                    {
+                    let is_first_close = matches!(error, Error::Closed) && closed_once.insert(core);
+                    if is_first_close || Instant::now() < next {
                         continue;
                     }
                     if !self.report(&error) {
@@ -203,9 +134,10 @@ impl Connector {
     /// Tells the cores of a failed dial. Returns whether the peer is still a member.
     fn report(&mut self, error: &Error) -> bool {
         self.events.disconnected(self.to, error.cause());
-        if self.addresses.is_removed.load(SeqCst) {
-            (0..self.events.cores())
-                .for_each(|core| self.events.push(core, Event::Removed(self.to)));
+        if self.addresses.is_removed() {
+            for core in 0..self.events.cores() {
+                self.events.push(core, Event::Removed(self.to));
+            }
             return false;
         }
         self.log_error(error);
@@ -223,15 +155,19 @@ impl Connector {
         let failure = DialFailure { text: error.to_string(), is_rejection: error.is_rejection() };
         let last = self.addresses.failure().replace(failure.clone());
         if last.as_ref() != Some(&failure) {
-            let (member, urls) = (self.addresses.name(), self.addresses.urls().join(","));
+            let member = self.addresses.name();
+            let urls = self.addresses.urls().join(",");
             tracing::warn!(member, urls, error = failure.text, "cannot connect to a member");
         }
     }
 
     /// Starts a thread that opens one connection, and sends the outcome to `results`.
     fn dial(&self, core: u16, results: Sender<ConnectorEvent>) -> io::Result<()> {
-        let (to, urls, tls) = (self.to, self.addresses.urls(), Arc::clone(&self.tls));
-        let (list, events) = (Arc::clone(&self.list), Arc::clone(&self.events));
+        let to = self.to;
+        let urls = self.addresses.urls();
+        let tls = Arc::clone(&self.tls);
+        let list = Arc::clone(&self.list);
+        let events = Arc::clone(&self.events);
         let dial = move || {
             let own = list.greeter().hello(to, core);
             let resolved = |found: &[_]| list.add_addresses(to, found);
@@ -345,7 +281,15 @@ mod tests {
         let configuration = Configuration { members: listed.into(), ..Configuration::default() };
         let members = Members { cluster_id: 1, own_id: 1, directory_id: 1, configuration };
         let (tls, serve) = (Arc::default(), Box::new(|_, _| Ok(())));
-        let _links = crate::start(&members, (2, 2), 1, Vec::new(), &tls, <_>::default(), serve);
+        let _links = crate::start(
+            &members,
+            crate::Layout { cores: 2, lanes: 2 },
+            1,
+            Vec::new(),
+            &tls,
+            <_>::default(),
+            serve,
+        );
         let accepted: Vec<_> = listener.incoming().take(4).flatten().collect();
         let core_of = |mut socket: &TcpStream| {
             let mut hello = [0; HELLO_BYTES];

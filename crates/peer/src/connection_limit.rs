@@ -1,5 +1,5 @@
-//! Limits the connections that occupy a thread. At the limit, the oldest connection of the source
-//! with the most connections is closed, so a source that opens many idle connections barely affects
+//! Limits the connections that occupy a thread. At the limit, the oldest connection of the owner
+//! with the most connections is closed, so an owner that opens many idle connections barely affects
 //! others.
 
 use std::cmp::Reverse;
@@ -10,71 +10,74 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cored_net::fair_queue::FairQueue;
 
-/// The open connections, grouped by source `S`.
+/// The open connections, grouped by their owner `O`: a client address or a member ID.
 #[derive(Debug)]
-pub(super) struct ConnectionLimit<S> {
+pub(super) struct ConnectionLimit<O> {
     max: usize,
-    open: Mutex<ConnectionTable<S>>,
+    open: Mutex<ConnectionTable<O>>,
 }
 
 #[derive(Debug)]
-struct ConnectionTable<S> {
+struct ConnectionTable<O> {
     next: u64,
-    connections: FairQueue<S, Reverse<u64>, TcpStream>,
-    /// The source of each slot, by its number.
-    sources: BTreeMap<u64, S>,
+    connections: FairQueue<O, Reverse<u64>, TcpStream>,
+    /// The owner of each slot, by its number.
+    owners: BTreeMap<u64, O>,
 }
 
 /// A connection counts toward the limit until this guard is dropped.
 #[derive(Debug)]
-pub(super) struct ConnectionSlot<S: Copy + Ord> {
-    served: Arc<ConnectionLimit<S>>,
-    of: S,
+pub(super) struct ConnectionSlot<O: Copy + Ord> {
+    limit: Arc<ConnectionLimit<O>>,
+    owner: O,
     number: u64,
 }
 
-impl<S: Copy + Ord> ConnectionLimit<S> {
-    pub(super) fn new(max: usize) -> Arc<ConnectionLimit<S>> {
-        let (connections, sources) = (FairQueue::default(), BTreeMap::new());
-        let open = Mutex::new(ConnectionTable { next: 0, connections, sources });
+impl<O: Copy + Ord> ConnectionLimit<O> {
+    pub(super) fn new(max: usize) -> Arc<ConnectionLimit<O>> {
+        let open = Mutex::new(ConnectionTable {
+            next: 0,
+            connections: FairQueue::default(),
+            owners: BTreeMap::new(),
+        });
         Arc::new(ConnectionLimit { max, open })
     }
 
     /// Adds a connection. If that exceeds the limit, shuts one down so that its thread exits.
     pub(super) fn add(
-        self: &Arc<ConnectionLimit<S>>,
-        of: S,
+        self: &Arc<ConnectionLimit<O>>,
+        owner: O,
         socket: &TcpStream,
-    ) -> io::Result<ConnectionSlot<S>> {
+    ) -> io::Result<ConnectionSlot<O>> {
         let socket = socket.try_clone()?;
         let mut open = self.open();
         let number = open.next;
         open.next += 1;
-        open.sources.insert(number, of);
-        open.connections.add(&[of], Reverse(number), socket);
+        open.owners.insert(number, owner);
+        open.connections.add(&[owner], Reverse(number), socket);
         if open.connections.len() > self.max
             && let Some((_, socket)) = open.connections.take_excess()
         {
             // This fails if the connection is already closed.
             let _ = socket.shutdown(Shutdown::Both);
         }
-        Ok(ConnectionSlot { served: Arc::clone(self), of, number })
+        Ok(ConnectionSlot { limit: Arc::clone(self), owner, number })
     }
 
-    pub(super) fn contains(&self, source: S) -> bool {
-        self.open().sources.values().any(|of| *of == source)
+    pub(super) fn contains(&self, owner: O) -> bool {
+        self.open().owners.values().any(|other| *other == owner)
     }
 
-    fn open(&self) -> MutexGuard<'_, ConnectionTable<S>> {
+    fn open(&self) -> MutexGuard<'_, ConnectionTable<O>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<S: Copy + Ord> Drop for ConnectionSlot<S> {
+impl<O: Copy + Ord> Drop for ConnectionSlot<O> {
     fn drop(&mut self) {
-        let mut open = self.served.open();
-        open.connections.remove(&[self.of], Reverse(self.number));
-        open.sources.remove(&self.number);
+        let mut open = self.limit.open();
+        open.connections.remove(&[self.owner], Reverse(self.number));
+        open.owners.remove(&self.number);
     }
 }
 
@@ -86,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_connection_of_the_busiest_source_is_evicted() {
+    fn the_oldest_connection_of_the_busiest_owner_is_evicted() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("bound");
         let connect = |_| {
@@ -107,7 +110,7 @@ mod tests {
         assert!((0..5).all(is_open));
         let _next = add(5, 'a');
         assert_eq!([0, 1, 2, 4, 5].map(is_open), [true, false, true, true, true]);
-        // Now both sources have two connections.
+        // Now both owners have two connections.
         let _next = add(6, 'd');
         assert_eq!([0, 2, 4, 5, 6].map(is_open), [false, true, true, true, true]);
     }

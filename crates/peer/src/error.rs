@@ -5,7 +5,14 @@ use std::io;
 use cored_handshake::Rejection;
 use cored_net::tls;
 
-use super::events::Cause;
+/// What a disconnection proves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// Nothing: a proxy may have closed the connection, or the network may be down.
+    Unknown,
+    /// The member's address has rejected a connection, or the member has restarted.
+    Exit,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {

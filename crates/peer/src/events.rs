@@ -12,7 +12,8 @@ use cored_handshake::CORES_MAX;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
-use super::connect::Peer;
+use super::error::Cause;
+use super::peer::Peer;
 use super::socket::Connection;
 
 /// An event for a core. A leading `u64` is the ID of the member concerned.
@@ -36,15 +37,6 @@ pub(super) enum Event {
     Disconnected(u64, Cause),
     /// A removed member is unreachable, and is not dialed again.
     Removed(u64),
-}
-
-/// What a disconnection proves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
-    /// Nothing: a proxy may have closed the connection, or the network may be down.
-    Unknown,
-    /// The member's address has rejected a connection, or the member has restarted.
-    Exit,
 }
 
 impl Event {
@@ -118,11 +110,15 @@ impl EventQueues {
     }
 
     pub(super) fn disconnected(&self, member: u64, cause: Cause) {
-        (0..self.cores()).for_each(|core| self.push(core, Event::Disconnected(member, cause)));
+        for core in 0..self.cores() {
+            self.push(core, Event::Disconnected(member, cause));
+        }
     }
 
     pub(super) fn joined(&self, peer: &Peer) {
-        (0..self.cores()).for_each(|core| self.push(core, Event::Joined(peer.clone())));
+        for core in 0..self.cores() {
+            self.push(core, Event::Joined(peer.clone()));
+        }
     }
 
     pub(super) fn take(&self, core: u16) -> Vec<Event> {
@@ -134,9 +130,10 @@ impl EventQueues {
     pub(super) fn poll(&self, core: u16, waker: &Waker) -> Poll<()> {
         let queue = &self.0[usize::from(core)];
         queue.waker.register(waker);
-        match queue.events.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
-            true => Poll::Pending,
-            false => Poll::Ready(()),
+        if queue.events.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
         }
     }
 }

@@ -50,7 +50,8 @@ pub(super) fn empty() -> [u8; HEAD_BYTES] {
 
 fn head_of(payload: &[u8]) -> [u8; HEAD_BYTES] {
     let len = u32::try_from(payload.len()).expect("payloads are at most 1 GiB long");
-    let (crc, mut head) = (crc32c::crc32c(payload), [0; HEAD_BYTES]);
+    let crc = crc32c::crc32c(payload);
+    let mut head = [0; HEAD_BYTES];
     head[0..4].copy_from_slice(&len.to_le_bytes());
     head[4..8].copy_from_slice(&crc.to_le_bytes());
     let crc = crc32c::crc32c(&head[0..8]);

@@ -30,8 +30,15 @@ impl Incoming {
         counts: Arc<cored_metrics::Peer>,
     ) -> io::Result<Incoming> {
         let Connection { tcp, session, .. } = connection;
-        let (reader, frames) = (Reader::new(tcp, session)?, FrameBuffer::new());
-        Ok(Incoming { member: counts.member, core, counts, reader, frames, end: None })
+        let reader = Reader::new(tcp, session)?;
+        Ok(Incoming {
+            member: counts.member,
+            core,
+            counts,
+            reader,
+            frames: FrameBuffer::new(),
+            end: None,
+        })
     }
 
     /// Ready once a frame has arrived or the connection has closed. Stops reading at the next

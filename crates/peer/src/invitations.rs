@@ -16,7 +16,6 @@ use cored_store::cluster;
 use super::connect::connect;
 use super::error::Error;
 use super::events::{Event, EventQueues};
-use super::join::{read_framed, write_framed};
 use super::member_list::MemberList;
 use super::socket::Connection;
 
@@ -77,8 +76,8 @@ fn invite(
         return Ok(None);
     }
     let info = list.greeter().cluster_info();
-    write_framed(&mut connection, &info)?;
-    let name = match check_application(invitation, &read_framed(&mut connection)?) {
+    connection.write_framed(&info)?;
+    let name = match check_application(invitation, &connection.read_framed()?) {
         Ok(name) => name,
         Err(why) => {
             report(invitation, &why);
@@ -118,9 +117,9 @@ pub(super) fn respond(
     own.check_version(theirs)?;
     let is_invitation = theirs.core == JOIN && theirs.from != 0;
     if is_invitation {
-        let info = read_framed(&mut connection)?;
+        let info = connection.read_framed()?;
         let application = applicant().receive_invitation(&info)?;
-        write_framed(&mut connection, &application)?;
+        connection.write_framed(&application)?;
     }
     Ok(())
 }

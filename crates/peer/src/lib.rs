@@ -13,6 +13,7 @@
 //! frame                one turn's messages, checksummed
 //! socket               socket options, TLS, and the hellos of `cored_handshake`
 //! connect, listen      threads that dial and accept connections
+//! peer                 what the cores share with the thread that dials a peer
 //! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
 //! applicant            waits for a place in a cluster, with `--membership auto`
@@ -48,6 +49,7 @@ mod links;
 mod listen;
 mod member_list;
 mod outgoing;
+mod peer;
 mod socket;
 
 use std::io;
@@ -60,7 +62,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
-use connect::Peer;
+use connect::Connector;
 use events::{Event, EventQueues};
 use listen::{Acceptor, Service};
 use member_list::MemberList;
@@ -72,6 +74,13 @@ pub use join::fetch_cluster_info;
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 pub use socket::Connection;
+
+/// How many cores and lanes this member has.
+#[derive(Clone, Copy, Debug)]
+pub struct Layout {
+    pub cores: u16,
+    pub lanes: u16,
+}
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
 /// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.
@@ -86,13 +95,14 @@ pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
 /// for `https://` URLs. Fails if a thread cannot be spawned.
 pub fn start(
     members: &Members,
-    (cores, lanes): (u16, u16),
+    layout: Layout,
     session: u64,
     listeners: Vec<Listener>,
     tls: &Arc<Tls>,
     timeouts: Timeouts,
     checkpoints: CheckpointServer,
 ) -> io::Result<Vec<LinksSetup>> {
+    let Layout { cores, lanes } = layout;
     let greeter = Greeter::new(members, lanes, session);
     let own = greeter.hello(0, 0);
     let events = Arc::new(EventQueues::new(cores));
@@ -102,7 +112,7 @@ pub fn start(
     let service = Service::Member { events: Arc::clone(&events), checkpoints };
     let listening = Acceptor::start(&list, listeners, service)?;
     let connect = |member: &pb::Member| {
-        let (peer, connector) = Peer::new(member, tls, &list, &events);
+        let (peer, connector) = Connector::with_peer(member, tls, &list, &events);
         connector.start().map(|()| peer)
     };
     let peers = members.others().map(connect).collect::<io::Result<Vec<_>>>()?;

@@ -21,8 +21,8 @@ use cored_net::tcp::Retransmissions;
 use cored_store::format_version::Release;
 use cored_store::types::LaneId;
 
-use super::connect::Peer;
 use super::outgoing::{Outgoing, UnsentRequest};
+use super::peer::Peer;
 use super::socket::Connection;
 
 /// The data connection has a backlog above this many undelivered bytes: 13 ms at 20 Mbit/s.
@@ -98,7 +98,8 @@ impl Link {
     }
 
     pub(super) fn set_version(&mut self, version: Release) {
-        (self.data.version, self.control.version) = (version, version);
+        self.data.version = version;
+        self.control.version = version;
     }
 
     /// Switches to a new connection, identified by its value of `Hello::core`. On an error, the
@@ -119,7 +120,8 @@ impl Link {
         self.counts.is_connected.set(0);
         self.data.disconnect();
         self.appended.clear();
-        (self.measured_offset, self.ticked_offset) = (0, 0);
+        self.measured_offset = 0;
+        self.ticked_offset = 0;
         self.retransmissions = Retransmissions::default();
     }
 
@@ -135,8 +137,10 @@ impl Link {
         }
         let PeerMessage::Raft(lane, append) = &message else { return self.data.push(message) };
         let Some(last) = append.entries.last() else { return self.data.push(message) };
-        let (lane, term) = (*lane, append.term);
-        let (previous, last) = (Cut { index: append.index, term }, Cut { index: last.index, term });
+        let lane = *lane;
+        let term = append.term;
+        let previous = Cut { index: append.index, term };
+        let last = Cut { index: last.index, term };
         if self.is_useless(lane, previous) {
             self.counts.sent_failures.add(1);
             return None;
@@ -179,14 +183,16 @@ impl Link {
 
     /// Keeps the connections alive, detects a stall, and updates the link's metrics.
     pub(super) fn tick(&mut self) {
-        let (now_ms, end_offset) = (now_ms(), self.data.end_offset());
+        let now_ms = now_ms();
+        let end_offset = self.data.end_offset();
         let elapsed_ms = now_ms - std::mem::replace(&mut self.ticked_ms, now_ms);
         let ticked_offset = std::mem::replace(&mut self.ticked_offset, end_offset);
         self.counts.silent_ms.set(now_ms - self.heard_ms);
         let is_delivered = self.undelivered_bytes() == 0;
         if now_ms >= self.kept_alive_ms + KEEP_ALIVE_INTERVAL_MS {
             self.kept_alive_ms = now_ms;
-            [&mut self.data, &mut self.control].into_iter().for_each(Outgoing::keep_alive);
+            self.data.keep_alive();
+            self.control.keep_alive();
         }
         if is_delivered {
             return;

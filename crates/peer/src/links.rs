@@ -13,14 +13,16 @@ use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
-use super::connect::Peer;
-use super::events::{Cause, Event, EventQueues};
+use super::connect::Connector;
+use super::error::Cause;
+use super::events::{Event, EventQueues};
 use super::incoming::Incoming;
 use super::invitations::Invitations;
 use super::link::Link;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
 use super::outgoing::{Outgoing, UnsentRequest};
+use super::peer::Peer;
 
 /// Members ping each other twice a second, but an idle one only at its ticks, once a second.
 const SILENT_MS: u64 = 2500;
@@ -67,7 +69,8 @@ impl Links {
         let mut links = Links::default();
         let to =
             setup.peers.iter().map(|peer| Link::new(peer, setup.core, links.version)).collect();
-        (links.setup, links.to) = (Some(setup), to);
+        links.setup = Some(setup);
+        links.to = to;
         links
     }
 
@@ -101,7 +104,10 @@ impl Links {
     /// periodically pings the peers.
     pub fn tick(&mut self) {
         self.to.iter_mut().for_each(Link::tick);
-        let Some(setup) = self.setup.as_ref().filter(|setup| setup.core == 0) else { return };
+        let Some(setup) = &self.setup else { return };
+        if setup.core != 0 {
+            return;
+        }
         let offered = setup.list.greeter().offer_received();
         if let Some((from, list)) = offered {
             setup.events.push(0, Event::Members(from, list));
@@ -211,7 +217,7 @@ impl Links {
             if member.id == own.from || peers.iter().any(|peer| peer.id == member.id) {
                 continue;
             }
-            let (peer, connector) = Peer::new(member, tls, list, events);
+            let (peer, connector) = Connector::with_peer(member, tls, list, events);
             // The cores must learn of the new member before they receive connections to it.
             events.joined(&peer);
             peers.push(peer);
@@ -316,7 +322,9 @@ impl Links {
                     });
                     // A member that has just joined can connect before `Event::Joined`.
                     let to = self.to.iter().find(|to| to.member == member);
-                    to.into_iter().for_each(|to| to.data.notify_reachable());
+                    if let Some(to) = to {
+                        to.data.notify_reachable();
+                    }
                     let counts = to.map(|to| Arc::clone(&to.counts));
                     let counts =
                         counts.unwrap_or_else(|| Arc::new(cored_metrics::Peer::new(member)));
@@ -349,7 +357,9 @@ impl Links {
                     // These requests were definitely not executed. They must precede the notice,
                     // after which the engine assumes that any outstanding request may have been
                     // executed.
-                    unsent.for_each(|unsent| visit(rejected(unsent)));
+                    for (member, request) in unsent {
+                        visit(rejected(member, request));
+                    }
                     visit(match cause {
                         Cause::Unknown => Input::Disconnected(member),
                         Cause::Exit => Input::PeerGone(member),
@@ -357,11 +367,14 @@ impl Links {
                 }
             }
         }
-        self.unsent.drain(..).for_each(|unsent| visit(rejected(unsent)));
+        for (member, request) in self.unsent.drain(..) {
+            visit(rejected(member, request));
+        }
     }
 }
 
-fn rejected((member, (requester, error)): (u64, UnsentRequest)) -> Input {
+fn rejected(member: u64, request: UnsentRequest) -> Input {
+    let (requester, error) = request;
     Input::Peer(member, PeerMessage::Reply { requester, reply: Err(error), others: 0 })
 }
 

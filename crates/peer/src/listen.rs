@@ -30,8 +30,8 @@ use socket2::SockRef;
 
 use super::checkpoint::CheckpointServer;
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
-use super::error::Error;
-use super::events::{Cause, EventQueues};
+use super::error::{Cause, Error};
+use super::events::EventQueues;
 use super::member_list::MemberList;
 use super::socket::Connection;
 use super::{invitations, join};

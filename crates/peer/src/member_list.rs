@@ -12,7 +12,6 @@ use cored_engine::timeouts::Timeouts;
 use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
 
 use super::events::{Event, EventQueues};
-use super::join;
 use super::socket::Connection;
 
 #[derive(Debug)]
@@ -28,11 +27,10 @@ const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {
     pub(super) fn new(greeter: Greeter, timeouts: Timeouts) -> Arc<MemberList> {
-        let (addresses, foreign_handshakes) = Default::default();
         Arc::new(MemberList {
             greeter: Mutex::new(greeter),
-            addresses,
-            foreign_handshakes,
+            addresses: Mutex::default(),
+            foreign_handshakes: AtomicU64::new(0),
             timeouts,
         })
     }
@@ -94,9 +92,9 @@ impl MemberList {
         }
         match &greeting.exchange {
             Exchange::Nothing => Ok(()),
-            Exchange::Send(bytes) => join::write_framed(connection, bytes),
+            Exchange::Send(bytes) => connection.write_framed(bytes),
             Exchange::Receive => {
-                let bytes = join::read_framed(connection)?;
+                let bytes = connection.read_framed()?;
                 self.greeter().receive(member, &bytes)
             }
         }

@@ -37,8 +37,8 @@ use cored_net::tls::Session;
 use cored_store::format_version::Release;
 use cored_store::txn::TxnError;
 
-use super::connect::{ConnectorEvent, Peer};
 use super::frame;
+use super::peer::{ConnectorEvent, Peer};
 use super::socket::Connection;
 
 /// A frame is closed once it exceeds this size, so that the receiver can start processing it.
@@ -217,8 +217,13 @@ impl Outgoing {
     }
 
     fn clear_buffer(&mut self) {
-        (self.out, self.sealed, self.sent, self.open) = (Vec::new(), 0, 0, None);
-        (self.largest_bytes, self.written, self.delivered) = (0, 0, 0);
+        self.out = Vec::new();
+        self.sealed = 0;
+        self.sent = 0;
+        self.open = None;
+        self.largest_bytes = 0;
+        self.written = 0;
+        self.delivered = 0;
     }
 
     /// Removes and returns the queued requests, after a connection closed or could not be opened.
@@ -286,7 +291,8 @@ impl Outgoing {
                     let rest = entries.split_off(count);
                     let CommittedEntry { index, term: of, .. } = entries[count - 1];
                     send(previous, entries);
-                    (previous, entries) = (Cut { index, term: of }, rest);
+                    previous = Cut { index, term: of };
+                    entries = rest;
                 }
                 send(previous, entries)
             }
@@ -375,7 +381,9 @@ impl Outgoing {
     fn compact_buffer(&mut self) {
         if self.sent == self.out.len() {
             self.out.clear();
-            (self.sealed, self.sent, self.largest_bytes) = (0, 0, 0);
+            self.sealed = 0;
+            self.sent = 0;
+            self.largest_bytes = 0;
             if self.out.capacity() > SPARE_BYTES_MAX {
                 self.out = Vec::new();
             }
@@ -419,7 +427,9 @@ impl Socket {
                 Ok(count) => count,
                 Err(error) => return Poll::Ready(error),
             };
-            if let Some(session) = self.session.as_mut().filter(|_| count > 0) {
+            if let Some(session) = &mut self.session
+                && count > 0
+            {
                 let mut plain = BytesMut::new();
                 match session.open(&received[..count], &mut plain) {
                     Ok(()) if plain.is_empty() && !session.has_peer_closed() => continue,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{HELLO_BYTES, Hello};
+use cored_handshake::{CLUSTER_INFO_BYTES_MAX, HELLO_BYTES, Hello};
 use cored_net::tls::{self, Session};
 use socket2::{SockRef, TcpKeepalive};
 
@@ -62,6 +62,27 @@ impl Connection {
         let mut bytes = [0; HELLO_BYTES];
         self.read_exact(&mut bytes)?;
         Hello::decode(&bytes).ok_or(Error::NotAHello)
+    }
+
+    /// Reads a payload that is prefixed with its length and checksum.
+    pub(super) fn read_framed(&mut self) -> io::Result<Vec<u8>> {
+        let mut head = [0; 8];
+        self.read_exact(&mut head)?;
+        let (len, crc) = head.split_at(4);
+        let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().expect("four bytes"));
+        if number(len) as usize > CLUSTER_INFO_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut response = vec![0; number(len) as usize];
+        self.read_exact(&mut response)?;
+        let is_intact = crc32c::crc32c(&response) == number(crc);
+        if is_intact { Ok(response) } else { Err(io::ErrorKind::InvalidData.into()) }
+    }
+
+    pub(super) fn write_framed(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let len = bytes.len() as u32;
+        let crc = crc32c::crc32c(bytes);
+        self.write_all(&[&len.to_le_bytes(), &crc.to_le_bytes(), bytes].concat())
     }
 
     /// Replaces the deadline: a read or write now fails after [`Timeouts::copy_ms`] without progress.

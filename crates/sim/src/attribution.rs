@@ -10,8 +10,9 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::redo::{Change, Write};
 use cored_store::types::{LeaseId, Revision};
 
-use crate::checker::{Rows, States, Violation, all_leases};
 use crate::history::History;
+use crate::states::{Rows, States, all_leases};
+use crate::violation::Violation;
 
 /// A request whose client never learned whether it was executed.
 pub(super) struct UnknownOutcome {

@@ -33,7 +33,8 @@ fn range(random: &mut Random) -> (Bytes, Bytes) {
     match random.below(4) {
         0 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
         1 => {
-            let (a, b) = (key(random), key(random));
+            let a = key(random);
+            let b = key(random);
             if a < b { (a, b) } else { (a, Bytes::from_static(b"\0")) }
         }
         _ => (key(random), Bytes::new()),
@@ -158,8 +159,13 @@ fn compare(random: &mut Random) -> pb::Compare {
         }
         _ => (CompareTarget::Lease, TargetUnion::Lease(random.below(2) as i64)),
     };
-    let (result, target) = (result as i32, target as i32);
-    pb::Compare { result, target, key, range_end, target_union: Some(union) }
+    pb::Compare {
+        result: result as i32,
+        target: target as i32,
+        key,
+        range_end,
+        target_union: Some(union),
+    }
 }
 
 fn delete(random: &mut Random) -> pb::DeleteRangeRequest {
@@ -293,7 +299,8 @@ fn about_the_past(random: &mut Random, latest: i64) -> Request {
         kind => {
             let revision = if kind < 7 { 0 } else { revision };
             // Leave the range open-ended, so that it usually spans several cores.
-            let (key, range_end) = (key(random), Bytes::from_static(b"\0"));
+            let key = key(random);
+            let range_end = Bytes::from_static(b"\0");
             Request::Range(pb::RangeRequest { key, range_end, revision, ..Default::default() })
         }
     }
@@ -327,7 +334,8 @@ fn about_leases(random: &mut Random, value: Values) -> Request {
         6 => Request::LeaseTimeToLive { id, keys: true },
         7 | 8 => Request::Put(leased(random, value)),
         _ => {
-            let (one, other) = (leased(random, value), put(random, value, false));
+            let one = leased(random, value);
+            let other = put(random, value, false);
             let puts = if one.key == other.key { vec![one] } else { vec![one, other] };
             let success = puts.into_iter().map(Op::RequestPut);
             let success = success.map(|op| pb::RequestOp { request: Some(op) }).collect();

@@ -83,7 +83,8 @@ impl Cost {
 
 impl fmt::Display for Cost {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (cores, awake) = (self.cores.len(), self.awake().count());
+        let cores = self.cores.len();
+        let awake = self.awake().count();
         write!(out, "{:<28}{:<9}{cores:>5}{awake:>6}", self.load, self.role)?;
         for (_, counter) in Counts::ALL {
             write!(out, "{:>9.2}", self.per_operation(counter))?;

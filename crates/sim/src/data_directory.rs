@@ -153,7 +153,8 @@ impl DataDirectory {
         // The next startup fails, too, if this one has lost anything.
         let result = self.start_as(identity, input);
         if matches!(result, Err(Error::Rewrite { source }) if source.is_full()) {
-            let (found, current) = (self.logs().expect("it is alive"), self.identity().logs);
+            let found = self.logs().expect("it is alive");
+            let current = self.identity().logs;
             assert!(found.into_iter().eq(current), "a failed rewrite frees its space");
         }
         *self = self.crash(how);

@@ -17,8 +17,9 @@ use cored_engine::lane::{Cut, LogRecord};
 use cored_store::redo::{self, Configuration, Control, Record, RecordRef, Write};
 use cored_store::types::{LaneId, LeaseId, Position, Revision};
 
-use crate::checker::{States, Violation, expect_equal, keys_of_lease};
 use crate::model::{ControlModel, Takeover};
+use crate::states::{States, keys_of_lease};
+use crate::violation::{Violation, expect_equal};
 
 /// A Raft entry that a member has appended to its log.
 pub(super) struct LoggedEntry {
@@ -185,7 +186,8 @@ impl History {
     }
 
     fn propose(&mut self, epoch: u64, mut proposal: Proposal) -> Result<(), Violation> {
-        let (at, latest) = (proposal.at, self.latest());
+        let at = proposal.at;
+        let latest = self.latest();
         if epoch >= latest.control.epoch.number && number(at) <= number(latest.at) {
             let text = format!("logs a record at {at}, but {} was exposed", latest.at);
             return Err(Violation::new(format!("epoch {epoch} {text}")));
@@ -217,7 +219,8 @@ impl History {
     }
 
     fn apply(&mut self, epoch: u64, record: Proposal) -> Result<(), Violation> {
-        let (before, mut control) = (self.latest().at, Arc::clone(&self.latest().control));
+        let before = self.latest().at;
+        let mut control = Arc::clone(&self.latest().control);
         let rows = self.states.at(before.revision)?;
         let wrong = |what| Violation::new(format!("the record at {}: {what}", record.at));
         if let Some(change) = &record.control {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use cored_store::lease::LoggedLease;
 use cored_store::types::LeaseId;
 
-use super::checker::Violation;
 use super::model::ControlModel;
+use super::violation::Violation;
 
 /// A point in time, with its position among all requests and responses.
 #[derive(Clone, Copy, Debug)]

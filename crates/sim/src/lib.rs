@@ -22,8 +22,10 @@ mod clock;
 mod confirmations;
 mod counts;
 mod data_directory;
+mod draws;
 mod file_system;
 mod history;
+mod job;
 mod leases;
 mod limits;
 mod malformed;
@@ -36,22 +38,25 @@ mod restarts;
 mod seeds;
 mod settings;
 mod source;
+mod states;
 mod statistics;
 mod trace;
 mod transport;
 mod users;
 mod verdicts;
+mod violation;
 mod wal_model;
 mod watch_checker;
 mod world;
+mod write_volume;
 
-pub use checker::Violation;
 use cored_random::Random;
 pub use counts::{Cost, Counter, Counts};
+pub use draws::Draws;
 pub use plan::Plan;
 pub use seeds::{Batch, FailedSeed, Report};
-pub use settings::Draws;
 pub use statistics::{Category, Statistics};
+pub use violation::Violation;
 pub use world::{World, count_work};
 
 /// The result of a run.

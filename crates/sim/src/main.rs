@@ -66,9 +66,17 @@ fn print_counts(cores: &[u16]) -> ExitCode {
 
 /// Parses the command line. Returns `None` if it is invalid.
 fn read(mut arguments: impl Iterator<Item = String>) -> Option<(Batch, Plan)> {
-    let (mut seed, mut seeds, mut seconds, mut members, mut steps) = (None, None, None, None, None);
-    let (mut until_ms, mut trace, mut overrides) = (u64::MAX, None, Vec::new());
-    let (mut malformed, mut load, mut follows) = (false, false, false);
+    let mut seed = None;
+    let mut seeds = None;
+    let mut seconds = None;
+    let mut members = None;
+    let mut steps = None;
+    let mut until_ms = u64::MAX;
+    let mut trace = None;
+    let mut overrides = Vec::new();
+    let mut malformed = false;
+    let mut load = false;
+    let mut follows = false;
     let mut batch = Batch::new(0..0);
     while let Some(flag) = arguments.next() {
         let mut number = || arguments.next()?.parse::<u64>().ok();
@@ -110,7 +118,8 @@ fn read(mut arguments: impl Iterator<Item = String>) -> Option<(Batch, Plan)> {
         Some(members) => Plan::cluster(members),
         None => Plan::default(),
     };
-    let (steps, overrides) = (steps.unwrap_or(plan.steps), &*overrides.leak());
+    let steps = steps.unwrap_or(plan.steps);
+    let overrides = &*overrides.leak();
     Some((batch, Plan { until_ms, trace, steps, follows, overrides, ..plan }))
 }
 

@@ -23,11 +23,11 @@ use cored_wal::testing::{Crash, FaultRates, MemoryDisk, Pace};
 
 use super::clock::Clock;
 use super::data_directory::{DataDirectory, StartupInput};
+use super::job::Job;
 use super::limits::Sizes;
 use super::trace::{Actor, Trace};
 use super::transport::Transport;
 use super::wal_model::WalModel;
-use super::world::Job;
 use super::{Plan, Random};
 
 /// A tenth of the default election timeout.
@@ -395,7 +395,8 @@ impl Member {
 
     /// Runs the server's startup, possibly after some that crash.
     fn open_logs(&mut self, plan: Plan, random: &mut Random) -> Result<Logs<MemoryDisk>, Error> {
-        let (sizes, is_forced) = (self.sizes, std::mem::take(&mut self.is_forced));
+        let sizes = self.sizes;
+        let is_forced = std::mem::take(&mut self.is_forced);
         loop {
             // Another core count rewrites the logs, so keep it often enough for them to grow old.
             let cores = match self.directory.identity().logs.len() as u16 {
@@ -425,13 +426,19 @@ impl Member {
     pub(super) fn lose_disk(&mut self, random: &mut Random) {
         let Member { id, configuration, lanes, sizes, binary, .. } = &*self;
         let empty = Member::new(*id, configuration, *lanes, *sizes, random);
-        let (addresses, former_addresses) = (self.addresses.clone(), self.former_addresses);
-        *self = Member { binary: *binary, addresses, former_addresses, ..empty };
+        *self = Member {
+            binary: *binary,
+            addresses: self.addresses.clone(),
+            former_addresses: self.former_addresses,
+            ..empty
+        };
     }
 
     /// Replaces the data directory with an older `copy`. The process must be killed next.
     pub(super) fn roll_back(&mut self, copy: DataDirectory) {
-        (self.directory, self.wal, self.is_rolled_back) = (copy, WalModel::default(), true);
+        self.directory = copy;
+        self.wal = WalModel::default();
+        self.is_rolled_back = true;
     }
 
     /// False for an admitted member whose applicant has not learned of that.
@@ -450,7 +457,8 @@ impl Member {
     }
 
     pub(super) fn trace_startup(&self, trace: Trace) {
-        let (cores, lanes) = (self.cores.len(), self.lanes);
+        let cores = self.cores.len();
+        let lanes = self.lanes;
         let at = self.order.watermark();
         let what = format_args!("starts at revision {at}, cores: {cores}, lanes: {lanes}");
         trace.line(Actor::Member(self.id), what);
@@ -521,8 +529,9 @@ impl Member {
         let started = self.binary.run(|| {
             let checkpoints = directory.checkpoints(self.sizes)?;
             let checkpoint = checkpoints.checkpoint();
-            let (state, cores, sizes) =
-                (&checkpoints.state()?, self.disks.len() as u16, self.sizes);
+            let state = &checkpoints.state()?;
+            let cores = self.disks.len() as u16;
+            let sizes = self.sizes;
             directory.start(StartupInput { state, checkpoint, cores, sizes, is_forced: false })
         });
         !started.is_err_and(|error| error.code() == 16)

@@ -16,7 +16,7 @@ use cored_store::redo::{Change, Control, Epoch, Write};
 use cored_store::standby::{Standby, StandbyChange};
 use cored_store::types::{LeaseId, Position, Revision};
 
-use crate::checker::{Rows, keys_of_lease};
+use crate::states::{Rows, keys_of_lease};
 
 /// The replicated state, apart from keys and members.
 #[derive(Clone, PartialEq, Eq)]
@@ -151,7 +151,8 @@ impl fmt::Debug for ControlModel {
             self;
         let lease = |(id, it): (&LeaseId, &LoggedLease)| (id.0, (it.ttl_s, it.left_s));
         let leases: BTreeMap<_, _> = leases.iter().map(lease).collect();
-        let (users, permit) = (auth.users().count(), auth.permit());
+        let users = auth.users().count();
+        let permit = auth.permit();
         write!(out, "(leases {leases:?}, {users} users with {permit:?}, alarms {alarms:?}, ")?;
         write!(out, "compacted at {compacted}, epoch {}, {version:?}, ", epoch.number)?;
         write!(out, "{standby:?}, range map {}, roster of {})", map.version(), roster.len())

@@ -6,7 +6,7 @@ use cored_engine::PeerMessage;
 use cored_store::types::LaneId;
 
 use super::Random;
-use super::settings::{Draws, log_uniform};
+use super::draws::{Draws, log_uniform};
 use super::trace::{Actor, Brief, Trace};
 
 /// A message between two members, identified by index.
@@ -137,7 +137,8 @@ impl Network {
         let mut occurs = |period| period > 0 && random.one_in(period);
         let packet = self.packets.remove(at);
         let Packet { from, core, to, ref message } = packet;
-        let (sender, receiver) = (from + 1, to + 1);
+        let sender = from + 1;
+        let receiver = to + 1;
         if !self.is_connected(&packet) || occurs(loss_period) {
             let shown = Brief(message);
             trace.line(Actor::Network, format_args!("loses {sender} → {receiver}: {shown}"));
@@ -150,7 +151,8 @@ impl Network {
             self.packets.push(Packet { from, core, to, message: message.clone() });
         }
         if occurs(delay_period) {
-            let (ms, shown) = (log_uniform(random, 20, 5000), Brief(message));
+            let ms = log_uniform(random, 20, 5000);
+            let shown = Brief(message);
             trace.line(
                 Actor::Network,
                 format_args!("delays {sender} → {receiver} by {ms} ms: {shown}"),
@@ -225,7 +227,7 @@ impl Network {
     }
 
     /// Drops all future messages from one core of `from` to `to`.
-    pub(super) fn interrupt_core(&mut self, (from, core): (usize, usize), to: usize) {
+    pub(super) fn interrupt_core(&mut self, from: usize, core: usize, to: usize) {
         self.interrupted_cores.insert((from, core, to));
     }
 

@@ -47,9 +47,13 @@ struct Shared {
 
 impl Replicator {
     pub(super) fn new(source: &Rc<RefCell<Source>>, seed: u64) -> Replicator {
-        let (request, reply, endpoint) = Default::default();
-        let (source, random) = (Rc::clone(source), Random::new(seed).into());
-        let shared = Rc::new(Shared { source, random, request, reply, endpoint });
+        let shared = Rc::new(Shared {
+            source: Rc::clone(source),
+            random: Random::new(seed).into(),
+            request: Default::default(),
+            reply: Default::default(),
+            endpoint: Default::default(),
+        });
         let endpoints = URLS[..ENDPOINTS].iter().map(ToString::to_string).collect();
         let options =
             Options { endpoints, cluster_id: 7 << 32, quota_bytes: -1, limits: Limits::SMALL };
@@ -109,7 +113,8 @@ impl Shared {
         request: &C,
         is_avoided: impl Fn() -> bool,
     ) -> Result<C::Response, Error> {
-        let (method, request) = (Method::at(C::PATH).expect("a method"), request.encode_to_vec());
+        let method = Method::at(C::PATH).expect("a method");
+        let request = request.encode_to_vec();
         let deadline = self.source.borrow().now + CALL_TIMEOUT;
         let responds = |source: &Source| match method {
             Method::MemberList => source.members[member] != MemberState::Silent,
@@ -241,12 +246,14 @@ impl Feed for SimulatedFeed {
     /// Unlike the real one, does not compare the last revision's events, so only the hash can tell.
     async fn next(&mut self) -> Result<Step, history::Error> {
         poll_fn(|_| {
-            let (source, member) = (self.shared.source.borrow(), self.shared.endpoint.get());
+            let source = self.shared.source.borrow();
+            let member = self.shared.endpoint.get();
             if !source.serves_at(member) || self.shared.one_in(4) {
                 return Poll::Pending;
             }
             let pb::ResponseHeader { cluster_id: found, revision: latest, .. } = source.header();
-            let (last, compacted) = (self.last.0, source.compacted().0);
+            let last = self.last.0;
+            let compacted = source.compacted().0;
             let is_new = self.connection.replace((member, source.restarts))
                 != Some((member, source.restarts));
             Poll::Ready(match source.changes(self.last.next()) {

@@ -17,8 +17,10 @@ use cored_store::redo::{Change, Write};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message;
 
-use super::checker::{States, Violation, as_txn, digest, keys_of_lease, range};
+use super::checker::as_txn;
 use super::model::Takeover;
+use super::states::{States, digest, keys_of_lease, range};
+use super::violation::Violation;
 
 /// The client URLs of the source's members.
 pub(super) const URLS: [&str; 3] = ["source-1", "source-2", "source-3"];
@@ -80,8 +82,11 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn header(&self) -> pb::ResponseHeader {
-        let (cluster_id, revision) = (1 + self.restores, self.states.latest().0);
-        pb::ResponseHeader { cluster_id, revision, ..<_>::default() }
+        pb::ResponseHeader {
+            cluster_id: 1 + self.restores,
+            revision: self.states.latest().0,
+            ..<_>::default()
+        }
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -102,10 +107,8 @@ impl Source {
                 self.restarts += 1;
                 // Often, its clients pass the old revision before the standby reconnects.
                 for count in 0..2 * lost * (lost % 2) {
-                    let (key, value) = (
-                        Bytes::from(crate::client::KEYS[count as usize % 8]),
-                        "after the break".into(),
-                    );
+                    let key = Bytes::from(crate::client::KEYS[count as usize % 8]);
+                    let value = "after the break".into();
                     self.serve(
                         &Request::Put(pb::PutRequest { key, value, ..<_>::default() }),
                         last,
@@ -278,7 +281,8 @@ impl Source {
     /// Checks that a standby has one history of the source up to its takeover. After
     /// a planned takeover, it must have everything, and exactly the same leases.
     pub(super) fn check(&self, here: &States, takeover: &Takeover) -> Result<(), Violation> {
-        let (last, taken) = (takeover.revision, &takeover.leases);
+        let last = takeover.revision;
+        let taken = &takeover.leases;
         if !self.is_lost && *taken != self.leases {
             return Err(Violation::new(format!(
                 "the source has the leases {:?}, not {taken:?}",
@@ -295,15 +299,15 @@ impl Source {
         };
         let continues = is_prefix(&self.states)
             || self.is_broken() && self.compacted > Revision::ZERO && has_same_keys(last);
-        let is_right = match self.is_lost {
-            true => continues || self.earlier.as_ref().is_some_and(is_prefix),
-            false => continues && last == self.states.latest(),
+        let is_right = if self.is_lost {
+            continues || self.earlier.as_ref().is_some_and(is_prefix)
+        } else {
+            continues && last == self.states.latest()
         };
-        match is_right {
-            true => Ok(()),
-            false => Err(Violation::new(format!(
-                "up to {last}, the standby has no history of its source"
-            ))),
+        if is_right {
+            Ok(())
+        } else {
+            Err(Violation::new(format!("up to {last}, the standby has no history of its source")))
         }
     }
 }

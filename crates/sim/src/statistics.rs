@@ -146,7 +146,8 @@ impl Statistics {
                 3600.0 * per_s
             )?;
         }
-        let (mut previous, mut column) = (None, 0);
+        let mut previous = None;
+        let mut column = 0;
         for ((category, name), count) in &self.kinds {
             if previous.replace(category) != Some(category) {
                 write!(out, "{}\n{category:?}:", if column > 0 { "\n" } else { "" })?;

@@ -55,7 +55,9 @@ impl Transport {
     /// Notes that the connection to `peer` has closed. The first attempt to reconnect is immediate.
     pub(super) fn disconnect(&mut self, peer: u64) {
         if let Some(link) = self.links.get_mut(&peer).filter(|link| link.is_connected) {
-            (link.is_connected, link.retry_at_ms, link.backoff_ms) = (false, 0, 0);
+            link.is_connected = false;
+            link.retry_at_ms = 0;
+            link.backoff_ms = 0;
         }
     }
 }

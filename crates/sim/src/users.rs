@@ -89,7 +89,8 @@ impl Users {
         request: Option<&Request>,
         reply: Option<&Reply>,
     ) -> Result<(), Violation> {
-        let (before, permit) = (self.changing.remove(&id), self.permits.remove(&id));
+        let before = self.changing.remove(&id);
+        let permit = self.permits.remove(&id);
         let must_reject = self.must_reject.remove(&id);
         let Some(reply) = reply else { return Ok(()) };
         // A write can be concurrent with a change, but must not appear after its response (R13).
@@ -117,9 +118,10 @@ impl Users {
         mut cores: impl Iterator<Item = &'a Store>,
     ) -> Result<(), Violation> {
         let knows_all = |auth: &Store| self.added.iter().all(|name| auth.user(name).is_some());
-        match cores.all(knows_all) {
-            true => Ok(()),
-            false => Err(Violation::new("a core does not know a user who was added")),
+        if cores.all(knows_all) {
+            Ok(())
+        } else {
+            Err(Violation::new("a core does not know a user who was added"))
         }
     }
 }

@@ -15,9 +15,10 @@ use cored_store::redo::Configuration;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::Revision;
 
-use crate::checker::{States, as_txn};
+use crate::checker::as_txn;
 use crate::history::Point;
 use crate::model::ControlModel;
+use crate::states::States;
 
 /// A request, and the part of the history in which it was in progress.
 pub(super) struct Window<'a> {
@@ -105,7 +106,8 @@ impl Window<'_> {
 
     /// The request's authorization error and its other error in one state. Either may be returned.
     fn errors(&self, control: &ControlModel, at: Revision) -> [Option<Error>; 2] {
-        let (auth, rejected) = (&control.auth, |error: TxnError| Some(error.into()));
+        let auth = &control.auth;
+        let rejected = |error: TxnError| Some(error.into());
         let stale = auth.admit(self.permit).err().map(Error::from);
         let read_at = |revision: i64| match Revision(revision) {
             Revision(..=0) => None,

@@ -69,8 +69,8 @@ impl WalModel {
     /// The logs at startup, when the membership has this `version`.
     pub(super) fn recovered(lanes: &[RecoveredLane], version: u64) -> WalModel {
         let written: Vec<_> = lanes.iter().map(LaneLog::recovered).collect();
-        let (durable, turns) = (written.clone(), BTreeMap::new());
-        WalModel { written, durable, turns, first_version: version }
+        let durable = written.clone();
+        WalModel { written, durable, turns: BTreeMap::new(), first_version: version }
     }
 
     /// Checks that a restart has kept everything that was durable `before` it.
@@ -127,7 +127,8 @@ impl WalModel {
     /// Notes that a core's turns up to `number` are durable, in `segment` or earlier ones. Returns
     /// the kinds of their records.
     pub(super) fn persist(&mut self, core: usize, number: u64, segment: u64) -> Vec<Logged> {
-        let (turns, mut kinds) = (self.turns.entry(core).or_default(), Vec::new());
+        let turns = self.turns.entry(core).or_default();
+        let mut kinds = Vec::new();
         while let Some(turn) = turns.pop_front_if(|turn| turn.number <= number) {
             for (lane, record) in &turn.records {
                 self.durable[usize::from(lane.0)].add(record, segment);
@@ -196,8 +197,15 @@ impl WalModel {
 
 impl LaneLog {
     fn recovered(lane: &RecoveredLane) -> LaneLog {
-        let (cut, entries, memberships) = (lane.cut(), Vec::new(), Vec::new());
-        let mut log = LaneLog { cut, entries, term: 0, vote: 0, commit: cut.index, memberships };
+        let cut = lane.cut();
+        let mut log = LaneLog {
+            cut,
+            entries: Vec::new(),
+            term: 0,
+            vote: 0,
+            commit: cut.index,
+            memberships: Vec::new(),
+        };
         lane.records().for_each(|record| log.add(&record, u64::MAX));
         log
     }
@@ -228,7 +236,8 @@ impl LaneLog {
     }
 
     fn check(&self, record: &LogRecord) -> Result<(), String> {
-        let ([term, vote, commit], last) = (record.fields(), self.last());
+        let [term, vote, commit] = record.fields();
+        let last = self.last();
         match record.entry_index() {
             Some(index) if index <= self.commit => {
                 Err(format!("overwrites entry {index}, which its log says is committed"))
@@ -249,7 +258,8 @@ impl LaneLog {
             self.memberships.retain(|(at, _)| *at < index);
             self.memberships.extend(membership_version(&record.body).map(|it| (index, it)));
         } else {
-            (self.term, self.vote) = (term, vote);
+            self.term = term;
+            self.vote = vote;
         }
         self.commit = self.commit.max(commit.min(self.last()));
     }

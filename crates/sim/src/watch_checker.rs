@@ -8,7 +8,8 @@ use cored_store::redo::{Change, Write};
 use cored_store::types::{KeyRange, Revision};
 use pb::watch_create_request::FilterType;
 
-use super::checker::{States, Violation, to_kv};
+use super::states::{States, to_kv};
+use super::violation::Violation;
 
 /// A watch stream with one watcher.
 pub(super) struct WatchChecker {

@@ -2,11 +2,9 @@
 
 use std::array::from_fn;
 
-use stateright::{Model, Property};
-
 use crate::raft::{Entry, Index, Lane, Log, Position, Term};
 use crate::snapshot::{Entries, Frontier, Records, Snapshot, records};
-use crate::{LANES, MEMBERS, Rule, Spec, properties};
+use crate::{LANES, MEMBERS, Rule, Spec};
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Cluster {
@@ -14,7 +12,7 @@ pub struct Cluster {
     pub members: [Member; MEMBERS],
     /// The highest frontier that was sent. It, or any lower one, may reach any member at any time.
     pub announced: Frontier,
-    proposed: u8,
+    pub proposed: u8,
     /// For the properties: all that a response, a watch or a linearizable read may have shown.
     pub seen: Records,
 }
@@ -39,7 +37,7 @@ pub struct Member {
 pub struct Leader {
     pub term: Term,
     /// The last position that it has taken. The first is that of its epoch record.
-    counter: Option<Position>,
+    pub counter: Option<Position>,
 }
 
 /// What a member serves. After a restart, it opens when it has reached the given frontier.
@@ -72,79 +70,6 @@ pub enum Action {
     Install { member: usize, checkpoint: Snapshot },
 }
 
-impl Model for Spec {
-    type State = Cluster;
-    type Action = Action;
-
-    fn init_states(&self) -> Vec<Cluster> {
-        let follower = Member {
-            logs: [Log::default(); LANES],
-            checkpoint: Snapshot::INITIAL,
-            state: Snapshot::INITIAL,
-            leader: None,
-            service: Service::Open,
-            acknowledged: [0; LANES],
-            served: 0,
-        };
-        let leader = Member { leader: Some(Leader { term: 1, counter: Some(0) }), ..follower };
-        let led_by = |first| Cluster {
-            lanes: [Lane { term: 1, log: Log::default(), commit: 0 }; LANES],
-            members: from_fn(|member| if member == first { leader } else { follower }),
-            announced: Snapshot::INITIAL.frontier(),
-            proposed: 0,
-            seen: 0,
-        };
-        // By symmetry, it only matters whether the first leader is slow.
-        [0, self.bounds.slow].into_iter().filter(|first| *first < MEMBERS).map(led_by).collect()
-    }
-
-    fn actions(&self, cluster: &Cluster, actions: &mut Vec<Action>) {
-        let Cluster { lanes, members, .. } = cluster;
-        let slow = self.bounds.slow;
-        for (lane, raft) in lanes.iter().enumerate() {
-            let Some(index) = raft.next_commit() else { continue };
-            // Members that are not slow store the entries in the same step.
-            let lacking = members[..slow].iter().filter(|it| it.acknowledged[lane] < index);
-            if lacking.count() <= MEMBERS / 2 {
-                actions.push(Action::Commit { lane, index });
-            }
-        }
-        for (member, it) in members.iter().enumerate() {
-            actions.push(Action::Apply { member });
-            if let Some(leader) = it.leader {
-                cluster.leader_actions(self, member, leader, actions);
-            }
-            // Members that are not slow are interchangeable, so only the first one campaigns.
-            if member <= slow && lanes[0].term <= self.bounds.elections {
-                actions.extend(cluster.electable(0).map(|log| Action::Elect { member, log }));
-            }
-            if member < slow {
-                actions.extend((0..LANES).map(|lane| Action::Store { member, lane }));
-            }
-            if member < slow && self.bounds.restarts {
-                cluster.restart_actions(self, member, actions);
-            }
-        }
-    }
-
-    fn next_state(&self, cluster: &Cluster, action: Action) -> Option<Cluster> {
-        let mut next = *cluster;
-        next.perform(self, action)?;
-        // A leader announces its W immediately. The network may delay the frontier.
-        let leaders = next.members.iter().filter(|it| it.is_serving_leader(self));
-        next.announced = leaders.map(|it| it.state.frontier()).fold(next.announced, Frontier::max);
-        for member in self.bounds.slow..MEMBERS {
-            next.keep_up(self, member);
-        }
-        next.serve(self);
-        Some(next)
-    }
-
-    fn properties(&self) -> Vec<Property<Spec>> {
-        properties::all(self)
-    }
-}
-
 impl Cluster {
     pub fn committed(&self) -> Entries<'_> {
         self.lanes.each_ref().map(Lane::committed)
@@ -155,11 +80,17 @@ impl Cluster {
         Snapshot::INITIAL.replay(spec, self.committed())
     }
 
-    fn electable(&self, lane: usize) -> impl Iterator<Item = Log> {
+    pub fn electable(&self, lane: usize) -> impl Iterator<Item = Log> {
         self.lanes[lane].electable(self.members.iter().map(|it| it.logs[lane])).into_iter()
     }
 
-    fn leader_actions(&self, spec: &Spec, member: usize, leader: Leader, out: &mut Vec<Action>) {
+    pub fn leader_actions(
+        &self,
+        spec: &Spec,
+        member: usize,
+        leader: Leader,
+        out: &mut Vec<Action>,
+    ) {
         let leads = |lane: &usize| self.lanes[*lane].term == leader.term;
         let has_barrier = |lane: usize| {
             self.applicable(spec, member)[lane].len() >= self.lanes[lane].barrier().into()
@@ -186,7 +117,7 @@ impl Cluster {
         }
     }
 
-    fn restart_actions(&self, spec: &Spec, member: usize, out: &mut Vec<Action>) {
+    pub fn restart_actions(&self, spec: &Spec, member: usize, out: &mut Vec<Action>) {
         let Member { state: own, checkpoint: oldest, .. } = self.members[member];
         for state in self.history(spec) {
             let is_older = state.position < oldest.position;
@@ -205,7 +136,7 @@ impl Cluster {
     }
 
     /// Returns `None` if the action is not possible.
-    fn perform(&mut self, spec: &Spec, action: Action) -> Option<()> {
+    pub fn perform(&mut self, spec: &Spec, action: Action) -> Option<()> {
         match action {
             Action::Propose { member, lane, is_batched } => {
                 let Leader { term, counter } = self.members[member].leader.as_mut()?;
@@ -231,7 +162,8 @@ impl Cluster {
             }
             Action::TakeOver { lane, log } => self.elect(lane, self.lanes[0].term, log),
             Action::LogEpoch { member } => {
-                let (state, entries) = (self.members[member].state, self.applicable(spec, member));
+                let state = self.members[member].state;
+                let entries = self.applicable(spec, member);
                 let mut resume = state.replay(spec, entries).last()?.position;
                 if !spec.has(Rule::ResumeAtGap) {
                     let all = state.rest(entries).filter_map(|(_, entry)| entry.last_position());
@@ -257,7 +189,8 @@ impl Cluster {
     }
 
     fn store(&mut self, spec: &Spec, member: usize, lane: usize) -> Option<()> {
-        let (member, Lane { term, log, .. }) = (&mut self.members[member], &self.lanes[lane]);
+        let member = &mut self.members[member];
+        let Lane { term, log, .. } = &self.lanes[lane];
         let index = member.logs[lane].matched(log) + 1;
         member.logs[lane] = (index <= log.last_index()).then(|| log.prefix(index))?;
         member.acknowledged[lane] = index;
@@ -293,7 +226,8 @@ impl Cluster {
         let member = &mut self.members[member];
         let forgotten = member.checkpoint.cuts;
         for (lane, log) in member.logs.iter_mut().enumerate() {
-            let (cut, leaders) = (checkpoint.cuts[lane], &self.lanes[lane].log);
+            let cut = checkpoint.cuts[lane];
+            let leaders = &self.lanes[lane].log;
             let has_cut = (forgotten[lane]..=log.matched(leaders)).contains(&cut);
             if !has_cut || !spec.has(Rule::InstallKeepsEntries) {
                 *log = leaders.prefix(cut);
@@ -307,7 +241,7 @@ impl Cluster {
     }
 
     /// Does all that a member that is not slow does without an action of its own.
-    fn keep_up(&mut self, spec: &Spec, member: usize) {
+    pub fn keep_up(&mut self, spec: &Spec, member: usize) {
         for lane in 0..LANES {
             while self.members[member].acknowledged[lane] < self.lanes[lane].commit {
                 self.store(spec, member, lane).expect("the leader has the committed entries");
@@ -317,7 +251,7 @@ impl Cluster {
     }
 
     /// Every member shows clients all that it may, as early as it may.
-    fn serve(&mut self, spec: &Spec) {
+    pub fn serve(&mut self, spec: &Spec) {
         for member in &mut self.members {
             if let Service::SerializableUntil(it) | Service::ClosedUntil(it) = member.service
                 && it <= self.announced.min(member.state.frontier())

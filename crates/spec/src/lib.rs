@@ -6,6 +6,7 @@
 //! snapshot     how a member applies its lanes: positions, the watermark W, voiding and cuts
 //! cluster      the actions: proposals, epoch changes, restarts, installing a checkpoint
 //! properties   what must hold in every state, and which states must be reachable
+//! model        the initial states and the enabled actions, for the model checker
 //! roster       a separate model: bootstrapping, wiped disks and changes of the roster
 //! ```
 //!
@@ -23,6 +24,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod model;
 mod properties;
 mod raft;
 pub mod roster;

@@ -136,7 +136,8 @@ fn cuts_are_as_defined_and_never_fall(spec: &Spec, cluster: &Cluster) -> bool {
 /// that contains the entry and that the member may install. So two never wait for each other.
 fn every_member_can_catch_up(spec: &Spec, cluster: &Cluster) -> bool {
     let can_supply = |source: &Member, member: &Member, lane: usize| {
-        let (cut, stored) = (source.state.cuts[lane], member.acknowledged[lane]);
+        let cut = source.state.cuts[lane];
+        let stored = member.acknowledged[lane];
         let committed = source.acknowledged[lane].min(cluster.lanes[lane].commit);
         let forgotten = if spec.has(Rule::ForgetUpToCuts) { cut } else { committed };
         stored >= forgotten || cut > stored && source.state.position > member.state.position

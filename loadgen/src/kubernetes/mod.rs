@@ -89,9 +89,12 @@ impl ClusterThread {
         cluster: ClusterPlan,
         stats: Arc<ThreadStats>,
     ) -> Result<ClusterThread, CallError> {
-        let (objects, pod_bytes) = (plan.settings.picker.count(), plan.settings.value_len_bytes);
-        let (nodes, servers) = (objects / 10, cluster.api_servers);
-        let (mut resources, mut watchers) = (Vec::new(), Vec::new());
+        let objects = plan.settings.picker.count();
+        let pod_bytes = plan.settings.value_len_bytes;
+        let nodes = objects / 10;
+        let servers = cluster.api_servers;
+        let mut resources = Vec::new();
+        let mut watchers = Vec::new();
         for (prefix, objects, value_bytes) in [
             ("/registry/leases/kube-node-lease/", nodes, pod_bytes / 4),
             ("/registry/minions/", nodes, 2 * pod_bytes),
@@ -204,14 +207,16 @@ impl Clients {
     /// Updates leases or changes pods, whenever the pacer allows it.
     async fn write(self: Rc<Self>, kind: usize, client: usize, pacer: Rc<Pacer>) {
         let resource = if kind == POD { self.pods() } else { self.leases() };
-        let (mut caller, mut random) = (resource.caller(client), Random::new(client as u64));
+        let mut caller = resource.caller(client);
+        let mut random = Random::new(client as u64);
         while let Some(due) = pacer.next().await {
             let deleted = if kind == POD { self.deleted.borrow_mut().pop_front() } else { None };
             let number = deleted.unwrap_or_else(|| resource.next_object());
             let deletes = kind == POD && resource.exists(number) && random.one_in(9);
-            let change = match deletes {
-                true => resource.delete(number),
-                false => resource.put(number, (due - self.timeline.load_start).as_nanos() as u64),
+            let change = if deletes {
+                resource.delete(number)
+            } else {
+                resource.put(number, (due - self.timeline.load_start).as_nanos() as u64)
             };
             self.measure(kind, due, resource.change(&mut caller, number, change)).await;
             if deletes {
@@ -223,10 +228,14 @@ impl Clients {
     /// Lists one resource after the other.
     async fn list(self: Rc<Self>, pacer: Rc<Pacer>) {
         for resource in self.resources.iter().cycle() {
-            let (mut caller, range) = (resource.caller(0), resource.range());
-            let (key, range_end) = (range.start, range.end);
-            let mut next =
-                Some(RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() });
+            let mut caller = resource.caller(0);
+            let range = resource.range();
+            let mut next = Some(RangeRequest {
+                key: range.start,
+                range_end: range.end,
+                limit: PAGE_KEYS,
+                ..Default::default()
+            });
             while let Some(request) = next.take() {
                 let Some(due) = pacer.next().await else { return };
                 self.measure(PAGE, due, read_page(&mut caller, request, &mut next)).await;

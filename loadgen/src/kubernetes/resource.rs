@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use crate::client::{CallError, Caller, Connection, Rpc};
 use crate::keyspace::KeyNames;
-use crate::verify::write_tag;
+use crate::tag::write_tag;
 use crate::watch::Goal;
 use crate::workload::{ResponseSummary, found_revision, if_unchanged};
 
@@ -83,7 +83,8 @@ impl Resource {
 
     /// Writes part `share` of `shares` equal parts of the objects.
     pub(super) async fn fill(self: Rc<Self>, share: usize, shares: usize) -> Result<(), CallError> {
-        let (mut caller, objects) = (self.caller(share), self.objects() as usize);
+        let mut caller = self.caller(share);
+        let objects = self.objects() as usize;
         let batch = (FILL_BYTES / self.value.len()).clamp(1, FILL_OBJECTS);
         for first in (share * batch..objects).step_by(shares * batch) {
             let numbers = first..objects.min(first + batch);
@@ -100,8 +101,11 @@ impl Resource {
     pub(super) fn put(&self, number: u64, due_ns: u64) -> request_op::Request {
         let mut value = self.value.clone();
         write_tag(&mut value, due_ns);
-        let (key, value) = (self.names.name(number).into(), value.into());
-        request_op::Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
+        request_op::Request::RequestPut(PutRequest {
+            key: self.names.name(number).into(),
+            value: value.into(),
+            ..PutRequest::default()
+        })
     }
 
     pub(super) fn delete(&self, number: u64) -> request_op::Request {
@@ -128,7 +132,8 @@ impl Resource {
             self.revisions.borrow_mut()[number as usize] = found_revision(&response);
             return Ok(ResponseSummary { compare_failed: true, ..ResponseSummary::default() });
         }
-        let (revision, written) = (response.header.map_or(0, |it| it.revision), self.written.get());
+        let revision = response.header.map_or(0, |it| it.revision);
+        let written = self.written.get();
         self.revisions.borrow_mut()[number as usize] = if is_put { revision } else { 0 };
         let writes = written.writes + 1;
         self.written.set(Goal { revision: revision.max(written.revision), writes });

@@ -152,7 +152,8 @@ pub fn run(
     };
 
     let (sender, messages) = channel();
-    let (mut all_stats, mut starts) = (Vec::new(), Vec::new());
+    let mut all_stats = Vec::new();
+    let mut starts = Vec::new();
     for role in roles {
         let stats = Arc::new(ThreadStats::new(kinds));
         let (start, started) = oneshot::channel();
@@ -242,13 +243,16 @@ impl<'a> Coordinator<'a> {
         }
         let begun = SystemTime::now();
         let write_error = |source| RunError::Machine { what: "write a report", source };
-        let (mut outcome, mut tally) = (Outcome::default(), None);
-        let (mut clients_done, mut done) = (0, 0);
+        let mut outcome = Outcome::default();
+        let mut tally = None;
+        let mut clients_done = 0;
+        let mut done = 0;
         while done < threads {
             match self.messages.recv_timeout(self.until_next()) {
                 Ok(Message::ClientsDone(one)) => {
                     outcome.add(*one);
-                    (clients_done, done) = (clients_done + 1, done + 1);
+                    clients_done += 1;
+                    done += 1;
                     if clients_done == self.job.plan.threads {
                         self.on_writers_done();
                     }
@@ -258,7 +262,9 @@ impl<'a> Coordinator<'a> {
                     done += 1;
                 }
                 Ok(Message::ClusterDone(requests, events)) => {
-                    (outcome, tally, done) = (*requests, Some(events), done + 1);
+                    outcome = *requests;
+                    tally = Some(events);
+                    done += 1;
                 }
                 Ok(Message::Failed(source)) => {
                     return Err(RunError::Machine { what: "run the load", source });

@@ -247,7 +247,11 @@ fn a_sweep_tells_a_rate_below_a_servers_limit_from_one_above() {
     let holds = |rate_per_s| {
         let job = args.step(rate_per_s).job().unwrap();
         let measured = run(&job, &mut |_| Ok(())).unwrap();
-        Sweep::new(args.slo, args.rate).add(rate_per_s, &job, &measured).holds
+        let report =
+            Report { job: &job, measured: &measured, verdict: None, sweep: None, command: "" };
+        Sweep::new(args.slo, args.rate)
+            .add(rate_per_s, &job, &measured, report.has_failures())
+            .holds
     };
     wait_for("half the limit holds", || holds(100).then_some(()));
     // Three times the limit builds up a delay of more than 200 ms.

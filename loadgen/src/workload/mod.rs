@@ -16,7 +16,7 @@ use prost::Message;
 
 use crate::client::Rpc;
 use crate::keyspace::{KeyNames, KeyPicker};
-use crate::verify::{TAG_BYTES, write_tag};
+use crate::tag::{TAG_BYTES, write_tag};
 use crate::wire;
 
 /// The kinds of operations that can be mixed.

@@ -62,7 +62,7 @@ fn puts_carry_their_tag_and_no_two_are_alike() {
     let put: PutRequest = read(&first);
     assert_eq!((&put.key[..], put.value.len()), (&b"00000000"[..], 32));
     let Write::Value { tag, keys: 1 } = first.write else { panic!("{:?}", first.write) };
-    assert_eq!(crate::verify::read_tag(&put.value), Some(tag));
+    assert_eq!(crate::tag::read_tag(&put.value), Some(tag));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_value_can_contain_its_due_time() {
     let mut settings = settings(Mix::only(Kind::Put), KeyDistribution::Sequential, 100);
     settings.tag = Tag::Due;
     let put: PutRequest = read(&workload(settings).next(1_234_567).unwrap());
-    assert_eq!(crate::verify::read_tag(&put.value), Some(1_234_567));
+    assert_eq!(crate::tag::read_tag(&put.value), Some(1_234_567));
 }
 
 #[test]

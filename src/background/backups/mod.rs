@@ -36,7 +36,7 @@ use futures_channel::{mpsc, oneshot};
 use futures_lite::StreamExt as _;
 use futures_lite::future::block_on;
 
-use super::worker::yield_to_cores;
+use super::priority::yield_to_cores;
 
 /// Maximum concurrent backups per member.
 const BACKUPS_MAX: usize = 16;

@@ -9,7 +9,7 @@ use cored_engine::{Effects, Engine};
 use cored_peer::Links;
 use cored_store::standby::{SourceRecord, State};
 
-use crate::node::executor::Shared;
+use crate::node::shared::Shared;
 use crate::standby::Source;
 
 /// A source whose quorum has confirmed nothing for this long counts as lost.
@@ -19,8 +19,10 @@ const SOURCE_SILENCE: Duration = Duration::from_secs(10);
 pub(in crate::node) struct CoordinatorWatch {
     engine: EngineConditions,
     source: Option<Arc<Source>>,
-    /// The leader, and whether the cluster was a standby, at the last update.
-    seen: (Option<u64>, bool),
+    /// The leader at the last update.
+    seen_leader: Option<u64>,
+    /// Whether the cluster was a standby at the last update.
+    was_standby: bool,
     /// Whether the next update ends the startup. Otherwise the initial corruption check does.
     ends_startup: bool,
 }
@@ -39,19 +41,23 @@ impl CoordinatorWatch {
     pub(in crate::node) fn may_have_changed(&self, engine: &Engine, fx: &Effects) -> bool {
         !fx.log_events.is_empty()
             || !fx.rare.is_empty()
-            || self.seen != (engine.order().leader().id(), engine.follows())
+            || self.seen_leader != engine.order().leader().id()
+            || self.was_standby != engine.is_standby()
     }
 
     #[cold]
     pub(in crate::node) fn update(&mut self, engine: &Engine, links: &Links, now_ms: u64) {
         let health = engine.health().expect("core 0 has lane 0");
-        self.seen = (health.leader, engine.follows());
+        self.seen_leader = health.leader;
+        self.was_standby = engine.is_standby();
         let (mut found, unreachable) = links.conditions(&health);
         found.extend(self.engine.find(&health, &unreachable, now_ms));
-        if engine.follows() {
+        if engine.is_standby() {
             let record = &engine.control().standby.source;
             found.extend(of_standby(record));
-            found.extend(self.of_source().filter(|_| !record.has_diverged()));
+            if !record.has_diverged() {
+                found.extend(self.of_source());
+            }
         }
         of_member().update(Reporter::Coordinator, found);
         if std::mem::take(&mut self.ends_startup) {

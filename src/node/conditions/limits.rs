@@ -8,7 +8,7 @@ use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_metrics::Process;
 
 use super::certificates;
-use crate::node::executor::Shared;
+use crate::node::shared::Shared;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 

@@ -19,7 +19,7 @@ use std::thread;
 use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_metrics::ConditionState;
 
-use super::executor::Shared;
+use super::shared::Shared;
 
 pub(super) use coordinator::CoordinatorWatch;
 

@@ -30,12 +30,12 @@ use cored_wal::Disk;
 use super::barrier::{Barrier, Closed};
 use super::conditions::CoordinatorWatch;
 use super::event_log;
-use super::executor::Event;
 use super::governor::MemoryGauge;
 use super::load::LoadTracker;
 use super::log_writes::LogWrites;
 use super::mesh::Mesh;
 use super::metrics_sampler::{MetricsSampler, count_done};
+use super::shared::Event;
 use super::shutdown::Shutdown;
 use crate::background::readers::Readers;
 use crate::background::worker::Background;
@@ -134,7 +134,8 @@ impl<D: Disk> DriveLoop<D> {
     fn new(parts: Parts<D>) -> DriveLoop<D> {
         let writes = LogWrites::new(&parts.log.stats(), parts.disk);
         let log_event = parts.log.wake_fd().map(EventFd::new);
-        let (bell, core) = (parts.mesh.bell(), parts.core);
+        let bell = parts.mesh.bell();
+        let core = parts.core;
         DriveLoop {
             readers: Readers::new(move || bell.wake(core)),
             effects: Effects::default(),
@@ -320,7 +321,8 @@ impl<D: Disk> DriveLoop<D> {
         for effect in std::mem::take(&mut self.effects.rare) {
             self.carry_out_rare(effect)?;
         }
-        let (queue, fx) = (&self.parts.queue, &mut self.effects);
+        let queue = &self.parts.queue;
+        let fx = &mut self.effects;
         fx.watch.drain(..).for_each(|(id, response)| queue.deliver_watch(id, response));
         fx.log_events.drain(..).for_each(event_log::log);
         Ok(())
@@ -331,7 +333,9 @@ impl<D: Disk> DriveLoop<D> {
         match effect {
             Effect::Serve => {
                 queue.open();
-                serves.take().into_iter().for_each(|serves| serves());
+                if let Some(serves) = serves.take() {
+                    serves();
+                }
             }
             Effect::Fail(upto, error) => queue.fail(upto, error),
             Effect::CorruptWatch(stream) => queue.fail_corrupt_watch(stream),
@@ -434,7 +438,9 @@ impl<D: Disk> DriveLoop<D> {
     fn arrived(&mut self, now_ms: Option<u64>, cx: &mut Context<'_>) -> Poll<()> {
         self.arm_timer(cx);
         let mut arrived = self.parts.queue.poll_arrived(cx.waker()).is_ready();
-        if let Some(event) = self.log_event.as_mut().filter(|_| self.parts.log.is_busy()) {
+        if let Some(event) = &mut self.log_event
+            && self.parts.log.is_busy()
+        {
             arrived |= event.poll_event(cx).is_ready();
         }
         arrived |= self.writes.poll_due(&self.parts.log, cx).is_ready();
@@ -517,7 +523,7 @@ impl<D: Disk> DriveLoop<D> {
         });
         metrics.in_flight.set(queue.in_flight() as u64);
         self.load.note_turn(metrics, engine.order(), log.unpersisted_turns(), ended);
-        self.sampler.turn(engine, (began, took, ended), metrics);
+        self.sampler.turn(engine, began, took, ended, metrics);
         metrics.turns.add(1);
         if took > SLOW_TURN {
             metrics.slow_turns.add(1);

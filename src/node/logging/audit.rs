@@ -86,13 +86,15 @@ pub fn open(config: &Config) -> io::Result<Option<Arc<AuditLog>>> {
     let output = Output::start(Box::new(write), Box::new(drop_notice))?;
     let output = OUTPUT.get_or_init(|| output).clone();
     let prefixes = config.audit_prefixes.iter().map(|prefix| prefix.clone().into_bytes()).collect();
-    let (rates, started) = (Mutex::new(Rates::default()), Instant::now());
+    let rates = Mutex::new(Rates::default());
+    let started = Instant::now();
     let write = move |line: &str, priority, owner: Option<&Arc<str>>| {
         let now_ns = started.elapsed().as_nanos() as u64;
         let mut rates = rates.lock().unwrap_or_else(PoisonError::into_inner);
-        match rates.admit(line.len(), priority, owner, now_ns) {
-            true => output.add(line, priority == Priority::Admin),
-            false => output.count_dropped(),
+        if rates.admit(line.len(), priority, owner, now_ns) {
+            output.add(line, priority == Priority::Admin)
+        } else {
+            output.count_dropped()
         }
     };
     Ok(Some(Arc::new(AuditLog { prefixes, write: Box::new(write) })))

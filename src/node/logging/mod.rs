@@ -139,8 +139,15 @@ impl Log {
             Some(at) => outputs[at].clone(),
             None => start("stderr")?,
         };
-        let (repeats, has_held, began) = (Mutex::default(), Condvar::new(), Instant::now());
-        Ok(Log { level, form, outputs, stderr, repeats, has_held, began })
+        Ok(Log {
+            level,
+            form,
+            outputs,
+            stderr,
+            repeats: Mutex::default(),
+            has_held: Condvar::new(),
+            began: Instant::now(),
+        })
     }
 
     fn add(&self, line: Line) {
@@ -280,7 +287,8 @@ impl Line {
     }
 
     fn console(&self) -> String {
-        let (ts, level) = (timestamp(self.since_1970_us), self.level());
+        let ts = timestamp(self.since_1970_us);
+        let level = self.level();
         let mut line = format!("{ts}\t{level}\t{}\t{}", self.caller, self.message());
         if !self.fields.is_empty() {
             let fields = self.fields.iter();

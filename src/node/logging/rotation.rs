@@ -55,8 +55,13 @@ impl RotatingFile {
                 }
             }
         })?;
-        let (len_bytes, rotated_at) = (metadata.len(), Duration::ZERO);
-        Ok(RotatingFile { file, len_bytes, backups, rotated_at, clean_up })
+        Ok(RotatingFile {
+            file,
+            len_bytes: metadata.len(),
+            backups,
+            rotated_at: Duration::ZERO,
+            clean_up,
+        })
     }
 
     /// Appends lines. No line is split between two files. Returns how many could not be written.
@@ -146,7 +151,10 @@ impl Backups {
         let time = path.file_name()?.as_bytes().get(start..start + TIME_PATTERN.len())?;
         let time = std::str::from_utf8(time).ok()?;
         let is_time = time.replace(|letter: char| letter.is_ascii_digit(), "0") == TIME_PATTERN;
-        let plain = is_time.then(|| self.path_at(time))?;
+        if !is_time {
+            return None;
+        }
+        let plain = self.path_at(time);
         (path == plain || path == plain.with_added_extension("gz")).then(|| time.to_owned())
     }
 
@@ -162,7 +170,8 @@ impl Backups {
 /// Replaces `plain` with `compressed`. If interrupted, `plain` remains and the next clean-up starts
 /// over.
 fn compress(plain: &Path, compressed: &Path) -> io::Result<()> {
-    let (mut source, target) = (File::open(plain)?, append_to(compressed)?);
+    let mut source = File::open(plain)?;
+    let target = append_to(compressed)?;
     target.set_len(0)?;
     target.set_permissions(source.metadata()?.permissions())?;
     let mut encoder = GzEncoder::new(target, Compression::default());

@@ -92,7 +92,9 @@ fn sample(time: Duration, is_wanted: impl Fn() -> bool) -> io::Result<Profile> {
     let mut callers = Unwinder::default();
     let mut buffer = vec![0; size_of::<Registers>() + STACK_BYTES];
     let mut stacks = HashMap::new();
-    let (began, began_at, before) = (Instant::now(), SystemTime::now(), Process::read());
+    let began = Instant::now();
+    let began_at = SystemTime::now();
+    let before = Process::read();
     set_timer(PERIOD_US);
     loop {
         let is_over = began.elapsed() >= time || !is_wanted();

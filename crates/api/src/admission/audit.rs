@@ -116,7 +116,8 @@ impl Api {
         method: &'static str,
         caller: &Caller,
         who: &Credential,
-        (key, range_end): (&[u8], &[u8]),
+        key: &[u8],
+        range_end: &[u8],
         result: &Result<(), Status>,
     ) {
         if let Some(mut entry) = self.audit_action(method, caller, who.user(), false) {
@@ -140,7 +141,8 @@ impl Api {
                 if create.key.is_empty() { b"\0" } else { &create.key },
                 &create.range_end,
             );
-            (entry.stream, entry.failure) = (StreamPhase::Starting, None);
+            entry.stream = StreamPhase::Starting;
+            entry.failure = None;
         }
     }
 
@@ -148,7 +150,10 @@ impl Api {
     pub(crate) fn note_proxied_login(&self, request: &[u8], response: &[u8]) {
         let [user, token] = [(request, 1), (response, 2)]
             .map(|(message, number)| std::str::from_utf8(wire::last_bytes(message, number)));
-        if let (Some(_), Ok(user), Ok(token)) = (&self.settings.audit, user, token) {
+        if self.settings.audit.is_some()
+            && let Ok(user) = user
+            && let Ok(token) = token
+        {
             self.tokens.set_source_user(token, user);
         }
     }
@@ -167,7 +172,9 @@ impl AuditEntry {
             Method::Put | Method::Unlock => self.add_keys(bytes(1), b""),
             Method::Txn => {
                 validate::encoded_txn(request, self.max_txn_ops)?;
-                pb::TxnRequest::decode(request.clone()).iter().for_each(|txn| self.add_txn(txn));
+                if let Ok(txn) = pb::TxnRequest::decode(request.clone()) {
+                    self.add_txn(&txn);
+                }
             }
             Method::Lock | Method::Campaign | Method::Leader | Method::Observe => {
                 let (key, range_end) = KeyQueue::new(bytes(1)).range();
@@ -175,7 +182,11 @@ impl AuditEntry {
             }
             Method::Proclaim | Method::Resign => {
                 let request = cored_proto::v3electionpb::ResignRequest::decode(request.clone());
-                request.ok().and_then(|it| it.leader).inspect(|it| self.add_keys(&it.key, b""));
+                if let Ok(request) = request
+                    && let Some(leader) = request.leader
+                {
+                    self.add_keys(&leader.key, b"");
+                }
             }
             // An unknown name could be a password that was typed into the wrong field.
             Method::Authenticate => {
@@ -200,10 +211,11 @@ impl AuditEntry {
             Method::UserGrantRole | Method::UserRevokeRole => vec![text(bytes(1)), text(bytes(2))],
             Method::RoleGrantPermission => {
                 let grant = pb::AuthRoleGrantPermissionRequest::decode(request.clone());
-                grant
-                    .ok()
-                    .and_then(|it| it.perm)
-                    .inspect(|it| self.add_range(&it.key, &it.range_end));
+                if let Ok(grant) = grant
+                    && let Some(permission) = grant.perm
+                {
+                    self.add_range(&permission.key, &permission.range_end);
+                }
                 vec![text(bytes(1))]
             }
             Method::RoleRevokePermission => {
@@ -260,9 +272,10 @@ impl AuditEntry {
                 self.note_omission();
             }
         }
-        match is_audited || !self.has_audited_keys {
-            true => self.add_range(key, range_end),
-            false => self.note_omission(),
+        if is_audited || !self.has_audited_keys {
+            self.add_range(key, range_end);
+        } else {
+            self.note_omission();
         }
     }
 
@@ -286,7 +299,9 @@ impl AuditEntry {
     }
 
     fn add_txn(&mut self, txn: &pb::TxnRequest) {
-        txn.compare.iter().for_each(|it| self.add_keys(&it.key, &it.range_end));
+        for compare in &txn.compare {
+            self.add_keys(&compare.key, &compare.range_end);
+        }
         for op in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
             match op {
                 Op::RequestRange(range) => self.add_keys(&range.key, &range.range_end),
@@ -310,7 +325,8 @@ impl AuditEntry {
     /// Logs that a server stream has been admitted, because it may never end.
     pub(crate) fn start_stream(&mut self) {
         let mut start = self.clone();
-        (start.stream, start.failure) = (StreamPhase::Starting, None);
+        start.stream = StreamPhase::Starting;
+        start.failure = None;
         self.stream = StreamPhase::Started;
     }
 
@@ -358,7 +374,7 @@ impl Drop for AuditEntry {
             }
             _ => Priority::Denial,
         };
-        let owner = self.user.as_ref().filter(|_| !is_stranger);
+        let owner = if is_stranger { None } else { self.user.as_ref() };
         (self.log.write)(&format!("{}\n", Value::Object(line)), priority, owner);
     }
 }

@@ -10,7 +10,6 @@
 pub mod audit;
 mod proxy;
 mod repair;
-pub(crate) mod timing;
 pub(crate) mod unary;
 
 use std::cell::RefCell;
@@ -260,11 +259,15 @@ impl Api {
             let Some(message) = message else { return Ok(None) };
             if call.method.kind() == Kind::ServerStream {
                 let held = call.memory.hold_request(WAITING_COPIES * message.len())?;
-                audit.borrow_mut().iter_mut().try_for_each(|it| it.describe(call, &message))?;
+                if let Some(entry) = &mut *audit.borrow_mut() {
+                    entry.describe(call, &message)?;
+                }
                 if self.source_for(call, &Bytes::new()).is_none() {
                     self.authorize(call, &self.identify(call)).await?;
                 }
-                audit.borrow_mut().iter_mut().for_each(|it| it.start_stream());
+                if let Some(entry) = &mut *audit.borrow_mut() {
+                    entry.start_stream();
+                }
                 input.push(message);
                 return Ok(held);
             }
@@ -312,9 +315,10 @@ impl Api {
             }
         };
         let served = future::or(served, disconnected);
-        match call.requires_leader {
-            true => future::or(served, self.fail_when_leaderless()).await,
-            false => served.await,
+        if call.requires_leader {
+            future::or(served, self.fail_when_leaderless()).await
+        } else {
+            served.await
         }
     }
 
@@ -344,5 +348,8 @@ impl Api {
 
 /// Tells a client whose request is too large for its lack of an identity to authenticate.
 fn or_unidentified(status: Status, unidentified: Option<Status>) -> Status {
-    unidentified.filter(|_| status.code == Code::ResourceExhausted).unwrap_or(status)
+    match unidentified {
+        Some(unidentified) if status.code == Code::ResourceExhausted => unidentified,
+        _ => status,
+    }
 }

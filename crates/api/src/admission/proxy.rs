@@ -75,7 +75,8 @@ async fn ask(
 impl Api {
     /// The source, if this cluster is still a standby.
     pub(crate) fn followed(&self) -> Option<&dyn Upstream> {
-        self.settings.source.as_deref().filter(|_| self.queue.view().follows)
+        let source = self.settings.source.as_deref()?;
+        if self.queue.view().follows { Some(source) } else { None }
     }
 
     /// Replaces the error of a call that a fence has rejected.
@@ -109,7 +110,7 @@ impl Api {
         let is_own = properties(call.method).place == Place::Local
             || call.method == Method::Snapshot && is_only_copy()
             || self.settings.follow_reads_locally && self.can_read(call.method, call, request);
-        (!is_own).then_some(source)
+        if is_own { None } else { Some(source) }
     }
 
     /// Whether this member can serve the call from its own, possibly stale, data. It must also
@@ -138,7 +139,8 @@ impl Api {
         caller: &Call,
         request: &Bytes,
     ) -> Option<Result<Response, Status>> {
-        let (method, row) = (caller.method, properties(caller.method));
+        let method = caller.method;
+        let row = properties(caller.method);
         let bytes = match row.handler {
             Handler::Kv | Handler::Keys(_) if method != Method::Put => ReadLimits::RANGE.bytes,
             Handler::Unary(bytes, _) => bytes,
@@ -158,9 +160,10 @@ impl Api {
                 })
             };
             let taken_over = async {
-                match waits {
-                    true => self.queue.taken_over().await,
-                    false => std::future::pending().await,
+                if waits {
+                    self.queue.taken_over().await;
+                } else {
+                    std::future::pending::<()>().await;
                 }
                 None
             };
@@ -193,7 +196,9 @@ impl Api {
                             Err(status) => return Some(Err(status)),
                         }
                     }
-                    if let (Method::Authenticate, Ok(response)) = (method, &response) {
+                    if method == Method::Authenticate
+                        && let Ok(response) = &response
+                    {
                         self.note_proxied_login(request, response);
                     }
                     return Some(response.map(|message| Response::whole(message, held)));
@@ -229,8 +234,12 @@ impl Api {
         if self.tokens.is_known_at_source(token, self.queue.view().now_ms) {
             return true;
         }
-        let (key, serializable) = (Bytes::from_static(b"\0"), true);
-        let range = pb::RangeRequest { key, serializable, count_only: true, ..Default::default() };
+        let range = pb::RangeRequest {
+            key: Bytes::from_static(b"\0"),
+            serializable: true,
+            count_only: true,
+            ..Default::default()
+        };
         let read = source.call(Method::Range, caller, range.encode_to_vec().into(), true).await;
         let is_known = read.map_or_else(|status| status.code == Code::PermissionDenied, |_| true);
         if is_known {

@@ -4,6 +4,9 @@
 //! So a failed write is retried, and a failed read is retried as a transaction. Its response must
 //! then fit into one message between members. Larger responses and streams fail with `Unavailable`,
 //! which makes etcd's clients retry or resume them at their next endpoint.
+//!
+//! Leaving all retries to the client would not do: etcd's Go client retries a Range that fails with
+//! `Unavailable`, but not a Put, a DeleteRange or a Txn, even a read-only one.
 
 use std::time::Duration;
 

@@ -117,7 +117,8 @@ impl Api {
     }
 
     async fn verify(&self, token: &str, client: Option<SocketAddr>) -> Option<SignedToken> {
-        let (issuer, now_ms) = (Arc::clone(&self.settings.issuer), self.queue.view().now_ms);
+        let issuer = Arc::clone(&self.settings.issuer);
+        let now_ms = self.queue.view().now_ms;
         let signed = if issuer.is_slow() {
             // A job that outlives its call does not keep the token.
             let token = Arc::new(token.to_owned());
@@ -260,8 +261,8 @@ impl Api {
             Credential::User(Principal { user, revision })
                 if auth.is_token_valid(user, *revision) =>
             {
-                let (user, revision) = (Arc::clone(user), auth.revision());
-                self.permit(&Credential::User(Principal { user, revision }), check)
+                let principal = Principal { user: Arc::clone(user), revision: auth.revision() };
+                self.permit(&Credential::User(principal), check)
             }
             who => self.permit(who, check),
         }

@@ -13,14 +13,20 @@ const USER_BYTES_MAX: usize = 64;
 pub(crate) const WAITING_MAX: usize = 10_000;
 
 pub(crate) struct WorkQueue<J> {
-    /// The jobs, keyed by arrival order, and the last key.
-    waiting: Mutex<(FairQueue<String, u64, J>, u64)>,
+    waiting: Mutex<Backlog<J>>,
     arrived: Condvar,
+}
+
+struct Backlog<J> {
+    /// Keyed by arrival order.
+    jobs: FairQueue<String, u64, J>,
+    last_key: u64,
 }
 
 impl<J> Default for WorkQueue<J> {
     fn default() -> WorkQueue<J> {
-        WorkQueue { waiting: Mutex::default(), arrived: Condvar::new() }
+        let backlog = Backlog { jobs: FairQueue::default(), last_key: 0 };
+        WorkQueue { waiting: Mutex::new(backlog), arrived: Condvar::new() }
     }
 }
 
@@ -32,9 +38,9 @@ impl<J> WorkQueue<J> {
             user[..user.floor_char_boundary(USER_BYTES_MAX)].to_owned(),
             client.map(|client| client.port().to_string()).unwrap_or_default(),
         ];
-        let (jobs, last) = &mut *self.lock();
-        *last += 1;
-        jobs.add(&owners, *last, job);
+        let Backlog { jobs, last_key } = &mut *self.lock();
+        *last_key += 1;
+        jobs.add(&owners, *last_key, job);
         self.arrived.notify_one();
         if jobs.len() > WAITING_MAX { jobs.take_excess().map(|(_, job)| job) } else { None }
     }
@@ -43,7 +49,7 @@ impl<J> WorkQueue<J> {
     pub(crate) fn take(&self) -> J {
         let mut waiting = self.lock();
         loop {
-            match waiting.0.take_next() {
+            match waiting.jobs.take_next() {
                 Some((_, job)) => return job,
                 None => waiting = self.arrived.wait(waiting).expect("panics abort the process"),
             }
@@ -53,11 +59,11 @@ impl<J> WorkQueue<J> {
     /// Removes the jobs that match, in linear time.
     pub(crate) fn extract(&self, is_wanted: impl Fn(&J) -> bool) -> Vec<J> {
         let mut found = Vec::new();
-        self.lock().0.extract(&is_wanted, &mut found);
+        self.lock().jobs.extract(&is_wanted, &mut found);
         found
     }
 
-    fn lock(&self) -> MutexGuard<'_, (FairQueue<String, u64, J>, u64)> {
+    fn lock(&self) -> MutexGuard<'_, Backlog<J>> {
         self.waiting.lock().expect("panics abort the process")
     }
 }

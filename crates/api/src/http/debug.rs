@@ -33,8 +33,8 @@ impl Api {
         query: &str,
         caller: &Caller,
     ) -> Option<Page> {
-        let profile = self.settings.profile.filter(|_| name == "pprof/profile");
-        let source = self.settings.source.as_ref().filter(|_| name == "follow");
+        let profile = if name == "pprof/profile" { self.settings.profile } else { None };
+        let source = if name == "follow" { self.settings.source.as_ref() } else { None };
         if profile.is_none() && source.is_none() && !matches!(name, "hot" | "slow") {
             return None;
         }
@@ -102,7 +102,8 @@ impl Api {
             let seconds = values(query, name).next()?.parse().ok()?;
             Some(now.saturating_sub(Duration::try_from_secs_f64(seconds).ok()?))
         };
-        let (since, until) = (ago("since"), ago("until"));
+        let since = ago("since");
+        let until = ago("until");
         found.retain(|request| {
             let arrived = Duration::from_millis(request.since_1970_ms);
             since.is_none_or(|since| arrived + request.took >= since)

@@ -7,31 +7,22 @@
 use std::fmt;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use cored_engine::request::{
-    Error, LargeRange, RangeReply, ReadLimits, Slice, SliceOutput, SliceReply,
-};
+use cored_engine::request::{LargeRange, RangeReply, ReadLimits, SliceOutput};
 use cored_proto::etcdserverpb as pb;
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
-use cored_store::txn::{self, TxnError};
+use cored_store::txn;
 use cored_store::types::KeyRange;
 use futures_lite::stream::{self, Stream, StreamExt};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
+use crate::ranges::reader::{RangeSummary, Reader};
 use crate::ranges::sorted::{Sorter, WINDOW_BYTES_MIN};
 use crate::request_queue::RequestQueue;
 use crate::shares::response_memory::{Account, Reservation};
-use crate::status::{PIN_REVOKED, Status};
-
-/// Memory reserved for a range once the engine reports an unusually large row in it. The size
-/// limits a core to sending five such ranges at a time.
-const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
-
-/// Time limit for receiving a large response, whose pinned revision blocks garbage collection.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
+use crate::status::Status;
 
 /// If a range's encoded rows total at least this many bytes, the response header is appended to
 /// them instead of prepended. That avoids copying the rows, which would dominate the cost of a
@@ -88,29 +79,12 @@ pub(crate) struct Rows {
     sorter: Option<Sorter>,
 }
 
-/// Reads slices of a range at its pinned revision.
-pub(crate) struct Reader {
-    queue: Rc<RequestQueue>,
-    range: LargeRange,
-    pub(crate) held: Reservation,
-    /// Whether `held` has grown to [`LARGE_ROW_RESERVATION_BYTES`].
-    allows_large_rows: bool,
-    began: Instant,
-}
-
 #[derive(Clone)]
 struct Remainder {
     /// The remaining keys; `None` at the end of the range.
     keys: Option<KeyRange>,
     /// Rows left until the limit.
     rows: usize,
-}
-
-/// A response's `count` and `more` fields, and the encoded size of its rows.
-pub(crate) struct RangeSummary {
-    pub(crate) count: i64,
-    pub(crate) more: bool,
-    pub(crate) rows_bytes: u64,
 }
 
 impl Rows {
@@ -135,13 +109,7 @@ impl Rows {
             _ => usize::MAX,
         };
         let keys = Some(KeyRange::from_request(&request.key, &request.range_end));
-        let reader = Reader {
-            queue: Rc::clone(queue),
-            range,
-            held,
-            allows_large_rows: false,
-            began: Instant::now(),
-        };
+        let reader = Reader::new(queue, range, held);
         Rows { reader, rest: Remainder { keys, rows }, sorter: None }
     }
 
@@ -149,38 +117,42 @@ impl Rows {
         self.reader.held
     }
 
-    /// The first pass: computes the range's summary. `rows_bytes` is valid only if `lengths` is
-    /// set. Fails with [`Status::RESPONSE_TOO_LARGE`] if the rows do not fit in one message.
-    pub(crate) async fn measure(&mut self, lengths: bool) -> Result<RangeSummary, Status> {
-        let (request, count) = (self.reader.request(), self.reader.range.count);
+    /// The first pass: computes the range's summary. `rows_bytes` is valid only if `needs_length`
+    /// is set. Fails with [`Status::RESPONSE_TOO_LARGE`] if the rows do not fit in one message.
+    pub(crate) async fn measure(&mut self, needs_length: bool) -> Result<RangeSummary, Status> {
+        let request = self.reader.request();
+        let count = self.reader.range.count;
         if needs_sorting(request) {
-            return self.measure_sorted(lengths).await;
+            return self.measure_sorted(needs_length).await;
         }
-        let (mut rest, limit) = (self.rest.clone(), self.rest.rows);
-        let filters = txn::is_filtered(request);
-        let (mut keys, mut rows, mut rows_bytes) = (0, 0, 0);
+        let mut rest = self.rest.clone();
+        let limit = self.rest.rows;
+        let is_filtered = txn::is_filtered(request);
+        let mut keys = 0;
+        let mut rows = 0;
+        let mut rows_bytes = 0;
         // With a filter, `more` is known only after finding one row beyond `limit`.
         while rest.keys.is_some()
-            && (count.is_none() || lengths && (rows < limit || filters && rows == limit))
+            && (count.is_none() || needs_length && (rows < limit || is_filtered && rows == limit))
         {
             let sliced = self.reader.slice(&mut rest.keys, rest.rows, SliceOutput::Length).await?;
             keys += sliced.keys;
             rows += sliced.rows;
             rows_bytes += sliced.bytes;
             rest.rows = rest.rows.saturating_sub(sliced.rows);
-            if lengths && rows_bytes > MESSAGE_BYTES_MAX as u64 {
+            if needs_length && rows_bytes > MESSAGE_BYTES_MAX as u64 {
                 return Err(Status::RESPONSE_TOO_LARGE);
             }
         }
         let count = count.unwrap_or(keys as i64);
-        let found = if filters { rows } else { count as usize };
+        let found = if is_filtered { rows } else { count as usize };
         Ok(RangeSummary { count, more: limit > 0 && found > limit, rows_bytes })
     }
 
-    async fn measure_sorted(&mut self, lengths: bool) -> Result<RangeSummary, Status> {
+    async fn measure_sorted(&mut self, needs_length: bool) -> Result<RangeSummary, Status> {
         let keys = self.rest.keys.clone().expect("a sorted range is read by its sorter");
         let (sorter, mut measured) = Sorter::new(&mut self.reader, keys, self.rest.rows).await?;
-        if lengths && measured.more {
+        if needs_length && measured.more {
             // We have to sort to know which rows fall within the limit.
             let mut trial = sorter.clone();
             measured.rows_bytes = 0;
@@ -191,7 +163,7 @@ impl Rows {
             }
         }
         self.sorter = Some(sorter);
-        if lengths && measured.rows_bytes > MESSAGE_BYTES_MAX as u64 {
+        if needs_length && measured.rows_bytes > MESSAGE_BYTES_MAX as u64 {
             return Err(Status::RESPONSE_TOO_LARGE);
         }
         Ok(measured)
@@ -231,45 +203,6 @@ impl Rows {
         });
         let chunks = Box::pin(stream::once(Ok(head)).chain(rows));
         Ok(Response::Large(LargeResponse { len_bytes: len_bytes as u32, chunks }))
-    }
-}
-
-impl Reader {
-    pub(crate) fn request(&self) -> &pb::RangeRequest {
-        &self.range.request
-    }
-
-    /// Reads the next slice and advances `rest`, which becomes `None` at the end of the range. A
-    /// slice can be empty even if more rows follow. Fails with [`Status::TIMEOUT`] after
-    /// [`RECEIVE_TIMEOUT`].
-    pub(crate) async fn slice(
-        &mut self,
-        rest: &mut Option<KeyRange>,
-        rows_max: usize,
-        output: SliceOutput,
-    ) -> Result<SliceReply, Status> {
-        let Some(keys) = rest.clone() else { return Ok(SliceReply::default()) };
-        if self.began.elapsed() > RECEIVE_TIMEOUT {
-            return Err(Status::TIMEOUT);
-        }
-        self.held.record_progress();
-        let (end, allows_large_rows) = (keys.end.clone(), self.allows_large_rows);
-        let slice = Slice { rows_max, output, allows_large_rows, ..self.range.slice(keys) };
-        let slice = Box::new(slice);
-        let ticket = self.held.enter(|| txn::cost::SCAN_WORK).await;
-        let mut sliced = match self.queue.slice(slice).await {
-            Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
-            reply => reply?.body,
-        };
-        drop(ticket);
-        if sliced.has_large_row {
-            self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
-            self.allows_large_rows = true;
-            return Ok(SliceReply::default());
-        }
-        let next = sliced.next.take().filter(|next| end.as_ref().is_none_or(|end| next < end));
-        *rest = next.map(|start| KeyRange { start, end });
-        Ok(sliced)
     }
 }
 

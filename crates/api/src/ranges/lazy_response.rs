@@ -12,7 +12,8 @@ use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use futures_lite::stream;
 use prost::encoding::{WireType, decode_varint, encode_varint};
 
-use crate::ranges::large::{LargeResponse, RangeSummary, Response, Rows, range_response};
+use crate::ranges::large::{LargeResponse, Response, Rows, range_response};
+use crate::ranges::reader::RangeSummary;
 use crate::request_queue::RequestQueue;
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
@@ -55,7 +56,8 @@ enum Part {
 
 impl Parts {
     pub(crate) fn of(bytes: Bytes) -> Parts {
-        let (len_bytes, kept_bytes) = (bytes.len() as u64, bytes.len());
+        let len_bytes = bytes.len() as u64;
+        let kept_bytes = bytes.len();
         Parts { parts: [Part::Bytes(bytes)].into(), len_bytes, kept_bytes }
     }
 
@@ -176,7 +178,8 @@ impl PartReader {
 
 /// Replaces the protobuf field key of each length-delimited field in `fields`.
 fn with_key(fields: Bytes, key: u8) -> Bytes {
-    let (mut fields, mut at) = (BytesMut::from(fields), 0);
+    let mut fields = BytesMut::from(fields);
+    let mut at = 0;
     while at < fields.len() {
         fields[at] = key;
         let mut rest = &fields[at + 1..];

@@ -3,4 +3,5 @@
 pub(crate) mod large;
 pub(crate) mod lazy_response;
 pub(crate) mod read_txn;
+pub(crate) mod reader;
 mod sorted;

@@ -144,8 +144,11 @@ impl Api {
         compare: &pb::Compare,
         held: &mut Reservation,
     ) -> Result<Option<Verdict>, Status> {
-        let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
-        let range = pb::RangeRequest { key, range_end, ..Default::default() };
+        let range = pb::RangeRequest {
+            key: compare.key.clone(),
+            range_end: compare.range_end.clone(),
+            ..Default::default()
+        };
         let mut verdict = Verdict::default();
         let mut add = |kvs: &[u8]| {
             let rows = pb::RangeResponse::decode(kvs).expect("encoded by a shard of this member");

@@ -26,7 +26,7 @@ use cored_proto::mvccpb::KeyValue;
 use cored_store::txn::{ROW_BYTES, RowOrder, row_bytes, version_of};
 use cored_store::types::KeyRange;
 
-use crate::ranges::large::{RangeSummary, Reader};
+use crate::ranges::reader::{RangeSummary, Reader};
 use crate::status::Status;
 
 /// Guaranteed window size, reserved by the caller. Small in tests.
@@ -69,8 +69,11 @@ impl Sorter {
         limit: usize,
     ) -> Result<(Sorter, RangeSummary), Status> {
         let order = RowOrder::of(reader.request());
-        let (mut count, mut rows, mut rows_bytes) = (0, 0, 0);
-        let (mut chunks, mut chunks_bytes) = (BTreeMap::new(), 0);
+        let mut count = 0;
+        let mut rows = 0;
+        let mut rows_bytes = 0;
+        let mut chunks = BTreeMap::new();
+        let mut chunks_bytes = 0;
         // The current chunk's first row and start key.
         let mut chunk: Option<(Row, Vec<u8>)> = None;
         let mut rest = Some(keys.clone());
@@ -93,9 +96,16 @@ impl Sorter {
                 _ => chunk = Some((first, start)),
             }
         }
-        chunks.extend(chunk.map(|(first, start)| (first, KeyRange { start, end: keys.end })));
-        let (window, rows_left) = (BTreeSet::new(), rows.min(limit));
-        let sorter = Sorter { order, chunks, window, last: None, rows_left };
+        if let Some((first, start)) = chunk {
+            chunks.insert(first, KeyRange { start, end: keys.end });
+        }
+        let sorter = Sorter {
+            order,
+            chunks,
+            window: BTreeSet::new(),
+            last: None,
+            rows_left: rows.min(limit),
+        };
         Ok((sorter, RangeSummary { count, more: rows > limit, rows_bytes }))
     }
 
@@ -125,7 +135,8 @@ impl Sorter {
 
     /// Runs one pass to refill the window. It gets at least one row, even an oversized one.
     async fn fill_window(&mut self, reader: &mut Reader) -> Result<(), Status> {
-        let (mut bytes, mut bytes_max) = (0, WINDOW_BYTES_MIN);
+        let mut bytes = 0;
+        let mut bytes_max = WINDOW_BYTES_MIN;
         // The first row in sort order that did not fit in the window. Later rows are skipped.
         let mut excluded: Option<Row> = None;
         let mut finished = Vec::new();
@@ -133,7 +144,8 @@ impl Sorter {
             if excluded.as_ref().is_some_and(|excluded| excluded <= first) {
                 break;
             }
-            let (mut rest, mut rows) = (Some(keys.clone()), 0);
+            let mut rest = Some(keys.clone());
+            let mut rows = 0;
             while rest.is_some() {
                 let before = excluded.as_ref().map(|row| row.kv.clone());
                 let output = SliceOutput::Sorted(SortBounds { after: self.last.clone(), before });

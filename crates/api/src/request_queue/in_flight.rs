@@ -29,7 +29,9 @@ pub struct Completions {
 impl Completions {
     pub(super) fn push(&self, token: u32) {
         self.tokens.borrow_mut().push_back(token);
-        self.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 
     /// Returns the token of the next call. Without one, a later reply wakes the task.
@@ -82,10 +84,8 @@ impl InFlight {
     }
 
     pub(crate) fn poll_replied(&self, cx: &Context<'_>) -> Poll<()> {
-        match self.wait(|| State::Waiting(Some(cx.waker().clone()))) {
-            true => Poll::Pending,
-            false => Poll::Ready(()),
-        }
+        let is_waiting = self.wait(|| State::Waiting(Some(cx.waker().clone())));
+        if is_waiting { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Takes the reply if it has arrived and is `wanted`.

@@ -419,7 +419,11 @@ impl RequestQueue {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&number) else { return };
         match &mut slot.state {
-            State::Waiting(waker) => waker.take().into_iter().for_each(Waker::wake),
+            State::Waiting(waker) => {
+                if let Some(waker) = waker.take() {
+                    waker.wake();
+                }
+            }
             State::Parked(completions, token) => completions.push(*token),
             State::Batched(batch) => {
                 batch.upgrade().expect("the last call abandons its batch").complete(reply);
@@ -441,15 +445,21 @@ impl RequestQueue {
     pub fn fail(&self, upto: RequestId, error: Error) {
         let mut waiting: Vec<u64> = self.slots.borrow().keys().copied().collect();
         waiting.retain(|number| *number <= upto.number);
-        waiting.into_iter().for_each(|number| self.complete(number, Err(error)));
+        for number in waiting {
+            self.complete(number, Err(error));
+        }
     }
 
     /// For the drive loop: queues encoded `WatchResponse`s for a stream.
     pub fn deliver_watch(&self, id: StreamId, responses: MessageRun) {
-        if let Some(queue) = self.streams.borrow_mut().get_mut(&id).filter(|it| !it.is_corrupt) {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id)
+            && !queue.is_corrupt
+        {
             queue.unread.add(responses.len_bytes());
             queue.responses.push_back(responses);
-            queue.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = queue.waker.take() {
+                waker.wake();
+            }
         }
     }
 
@@ -457,18 +467,22 @@ impl RequestQueue {
     pub fn deliver_suspended_watch(&self, id: StreamId, state: Box<SuspendedStream>) {
         if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
             queue.suspended = Some(state);
-            queue.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = queue.waker.take() {
+                waker.wake();
+            }
         }
     }
 
     /// For the drive loop: fails a stream that needs corrupt data, if another member could serve
     /// it. Later responses are dropped, so its client resumes before the missing events.
     pub fn fail_corrupt_watch(&self, id: StreamId) {
-        if let Some(queue) =
-            self.streams.borrow_mut().get_mut(&id).filter(|_| self.view().has_peers)
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id)
+            && self.view().has_peers
         {
             queue.is_corrupt = true;
-            queue.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = queue.waker.take() {
+                waker.wake();
+            }
         }
     }
 

@@ -60,7 +60,7 @@ impl EngineView {
         self.version = engine.version();
         self.term = engine.term();
         self.leader_id = engine.leader_id();
-        self.follows = engine.follows();
+        self.follows = engine.is_standby();
         self.may_move_watchers = engine.may_move_watchers();
         self.is_fenced = engine.control().alarms.is_fenced();
         self.is_joining = engine.is_joining();

@@ -38,7 +38,8 @@ impl Api {
         request: pb::AuthenticateRequest,
     ) -> Result<pb::AuthenticateResponse, Status> {
         let pb::AuthenticateRequest { name, password } = request;
-        let (password, client) = (truncate_password(password), call.client);
+        let password = truncate_password(password);
+        let client = call.client;
         self.queue.read_index().await?;
         let known = || {
             let auth = self.queue.auth()?;
@@ -68,15 +69,18 @@ impl Api {
             let checked = auth_revision;
             (hash, auth_revision) = known()?;
             if self.queue.auth()?.is_token_valid(&name, checked) {
-                let (issuer, now_ms) =
-                    (Arc::clone(&self.settings.issuer), self.queue.view().now_ms);
+                let issuer = Arc::clone(&self.settings.issuer);
+                let now_ms = self.queue.view().now_ms;
                 let is_slow = issuer.is_slow();
                 let issue = move || issuer.issue(&name, auth_revision, revision.0, now_ms);
-                let (token, credentials) = match is_slow {
-                    true => self.settings.signatures.run(client, issue).await??,
-                    false => issue()?,
+                let (token, credentials) = if is_slow {
+                    self.settings.signatures.run(client, issue).await??
+                } else {
+                    issue()?
                 };
-                credentials.into_iter().for_each(|credentials| self.queue.announce(credentials));
+                if let Some(credentials) = credentials {
+                    self.queue.announce(credentials);
+                }
                 let header = Some(self.queue.header(revision.0));
                 return Ok(pb::AuthenticateResponse { header, token });
             }
@@ -196,8 +200,11 @@ impl Api {
         auth.check_admin(principal).or_else(|denied| if is_own { Ok(()) } else { Err(denied) })?;
         let role = auth.role(&request.role).ok_or(AuthError::RoleNotFound)?;
         let perm = if request.role == ROOT {
-            let (perm_type, range_end) = (Type::Readwrite as i32, Bytes::from_static(b"\0"));
-            vec![Permission { perm_type, key: Bytes::new(), range_end }]
+            vec![Permission {
+                perm_type: Type::Readwrite as i32,
+                key: Bytes::new(),
+                range_end: Bytes::from_static(b"\0"),
+            }]
         } else {
             role.key_permission.clone()
         };

@@ -114,7 +114,8 @@ fn defer_rows(branch: &mut [pb::RequestOp], pin: &mut dyn FnMut(Revision) -> boo
         is_written_later.push(written.overlaps(&keys_of(operation)));
         add_write(&mut written, operation);
     }
-    let (mut written, mut put_keys) = (empty.clone(), empty);
+    let mut written = empty.clone();
+    let mut put_keys = empty;
     for (operation, is_written_later) in
         operations.into_iter().zip(is_written_later.into_iter().rev())
     {
@@ -177,7 +178,8 @@ impl ResponseBuilder<'_> {
     ) -> Result<ResponseBuilder<'_>, Status> {
         let after = Revision(header.map_or(0, |header| header.revision));
         let before = if has_written { after.prev() } else { after };
-        let (before, after) = (Self::pin(api, before)?, Self::pin(api, after)?);
+        let before = Self::pin(api, before)?;
+        let after = Self::pin(api, after)?;
         Ok(ResponseBuilder { api, before, after, written: WriteSet::default(), held })
     }
 
@@ -196,9 +198,10 @@ impl ResponseBuilder<'_> {
     ) -> Result<Parts, Status> {
         let responses = std::mem::take(&mut response.responses);
         let mut parts = Parts::of(encode(&response));
-        let operations = match response.succeeded {
-            true => original.success.iter().zip(&sent.success),
-            false => original.failure.iter().zip(&sent.failure),
+        let operations = if response.succeeded {
+            original.success.iter().zip(&sent.success)
+        } else {
+            original.failure.iter().zip(&sent.failure)
         };
         for ((original, sent), response) in operations.zip(responses) {
             let (Some(original), Some(sent), Some(response)) =
@@ -225,9 +228,10 @@ impl ResponseBuilder<'_> {
                 return Ok((RESPONSE_TXN, self.txn(original, sent, response).await?));
             }
             (Op::RequestRange(range), _, OpResponse::ResponseRange(response)) => {
-                let parts = match original == sent {
-                    true => Parts::of(encode(&response)),
-                    false => self.range(range, &response).await?,
+                let parts = if original == sent {
+                    Parts::of(encode(&response))
+                } else {
+                    self.range(range, &response).await?
                 };
                 return Ok((RESPONSE_RANGE, parts));
             }
@@ -236,9 +240,10 @@ impl ResponseBuilder<'_> {
             _ => unreachable!("response type does not match the operation"),
         };
         let keys = keys_of(original);
-        let parts = match original == sent {
-            true => Parts::of(head),
-            false => self.with_previous(head, rows_key, &keys).await?,
+        let parts = if original == sent {
+            Parts::of(head)
+        } else {
+            self.with_previous(head, rows_key, &keys).await?
         };
         add_write(&mut self.written, original);
         Ok((variant, parts))
@@ -270,8 +275,11 @@ impl ResponseBuilder<'_> {
     ) -> Result<Parts, Status> {
         let mut parts = Parts::of(head);
         for KeyRange { start, end } in self.written.outside(keys).collect::<Vec<_>>() {
-            let (key, range_end) = (start.into(), end.unwrap_or_else(|| vec![0]).into());
-            let request = Arc::new(pb::RangeRequest { key, range_end, ..Default::default() });
+            let request = Arc::new(pb::RangeRequest {
+                key: start.into(),
+                range_end: end.unwrap_or_else(|| vec![0]).into(),
+                ..Default::default()
+            });
             let rows = LargeRange { request, pin: Arc::clone(&self.before), count: None };
             parts.add_rows(&self.api.queue, rows_key, rows, &mut self.held).await?;
         }

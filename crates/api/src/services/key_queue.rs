@@ -118,6 +118,16 @@ fn read_at(response: &pb::TxnResponse, index: usize) -> Option<&KeyValue> {
     }
 }
 
+/// The result of [`Api::read_one`].
+pub(crate) struct FirstKey {
+    /// The revision at which the range was read.
+    pub(crate) revision: Revision,
+    /// `None` if the range is empty.
+    pub(crate) kv: Option<KeyValue>,
+    /// The memory reserved for `kv`.
+    pub(crate) held: Reservation,
+}
+
 impl Api {
     /// Returns the caller's lease, granting a new one if it has none.
     pub(crate) async fn session(&self, caller: &Caller, lease: LeaseId) -> Result<LeaseId, Status> {
@@ -134,7 +144,8 @@ impl Api {
         caller: &Caller,
         txn: pb::TxnRequest,
     ) -> Result<pb::TxnResponse, Status> {
-        let (who, len_bytes) = (self.identify(caller), txn.encoded_len());
+        let who = self.identify(caller);
+        let len_bytes = txn.encoded_len();
         if !self.has_space(cost::txn(&txn)) {
             return Err(self.out_of_space(&who, &Request::Txn(txn), len_bytes).await);
         }
@@ -157,12 +168,12 @@ impl Api {
         }
     }
 
-    /// Returns the first key of a range, the revision at which it was read, and its memory.
+    /// Reads the first key of a range.
     pub(crate) async fn read_one(
         &self,
         caller: &Caller,
         range: pb::RangeRequest,
-    ) -> Result<(Revision, Option<KeyValue>, Reservation), Status> {
+    ) -> Result<FirstKey, Status> {
         // Only a key that the caller names is known to be covered by its request.
         let is_own = range.keys_only && range.range_end.is_empty();
         let limits = if is_own { ReadLimits::KEY } else { ReadLimits::RANGE };
@@ -172,7 +183,7 @@ impl Api {
         let permit = self.permit(&who, |auth, by| auth.check_range(by, &range))?;
         let (revision, reply) = self.call_range(permit, range).await?;
         let response = pb::RangeResponse::decode(reply.kvs).expect("a valid message");
-        Ok((revision, response.kvs.into_iter().next(), held))
+        Ok(FirstKey { revision, kv: response.kvs.into_iter().next(), held })
     }
 
     /// Puts the key of `lease` into the queue, where it keeps its place if it exists, and waits until
@@ -211,13 +222,16 @@ impl Api {
         let mut on_disconnect =
             UndoOnDrop { queue: &self.queue, key: Some(key.clone()), written: entered };
         self.wait_for_older_keys(caller, keys, created).await?;
-        let (seen, own, _) = self.read_one(caller, get).await?;
+        let FirstKey { revision: seen, kv: own, .. } = self.read_one(caller, get).await?;
         // Another call with the same lease may have recreated the key further back in the queue.
         let is_head = match own.filter(|own| own.create_revision == created.0) {
             Some(own) if own.mod_revision != entered.0 => {
                 let touch = Op::RequestPut(pb::PutRequest { ignore_value: true, ..put });
-                let (compare, success) = (vec![created_at(&key, created.0)], vec![op(touch)]);
-                let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
+                let txn = pb::TxnRequest {
+                    compare: vec![created_at(&key, created.0)],
+                    success: vec![op(touch)],
+                    failure: Vec::new(),
+                };
                 self.checked_txn(caller, txn).await?.succeeded
             }
             own => own.is_some(),
@@ -234,10 +248,11 @@ impl Api {
         mine: Revision,
     ) -> Result<(), Status> {
         loop {
-            let (revision, predecessor, _) = self.read_one(caller, keys.last(mine.prev())).await?;
+            let FirstKey { revision, kv: predecessor, .. } =
+                self.read_one(caller, keys.last(mine.prev())).await?;
             let Some(predecessor) = predecessor else { return Ok(()) };
-            let (key, next) = (predecessor.key, revision.next());
-            let mut changes = self.changes(caller, key, Bytes::new(), next, true)?;
+            let mut changes =
+                self.changes(caller, predecessor.key, Bytes::new(), revision.next(), true)?;
             // If the watch is cancelled by a compaction, read again.
             while let Some((_, events)) = changes.next().await? {
                 if events.iter().any(|event| event.r#type() == EventType::Delete) {

@@ -107,7 +107,8 @@ impl Api {
         loop {
             let Some(first) = requests.next().await else { return Ok(()) };
             let messages = iter::once(first?).chain(iter::from_fn(|| requests.pop()));
-            let (mut ids, mut end) = (Vec::new(), Ok(()));
+            let mut ids = Vec::new();
+            let mut end = Ok(());
             for message in messages.take(KEEP_ALIVE_BATCH_MAX) {
                 match decode_streamed::<pb::LeaseKeepAliveRequest>(message) {
                     Ok(keep) => ids.push(LeaseId(keep.id)),
@@ -195,8 +196,8 @@ impl Api {
                 return Err(rejected.map_or(status, Status::from));
             }
         };
-        let id =
-            Some(LeaseId(request.id)).filter(|id| id.is_some()).unwrap_or_else(random_lease_id);
+        let requested = LeaseId(request.id);
+        let id = if requested.is_some() { requested } else { random_lease_id() };
         let grant = request::LeaseGrant { id, ttl_s, user: who.user().cloned() };
         let reply = match self.call_checked(caller, permit, Store::check_authenticated, grant).await
         {

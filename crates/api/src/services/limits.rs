@@ -46,7 +46,9 @@ struct Debt {
 
 impl Drop for Debt {
     fn drop(&mut self) {
-        if let Some((tenant, max)) = self.limit.as_ref().filter(|_| self.bytes > 0) {
+        if let Some((tenant, max)) = &self.limit
+            && self.bytes > 0
+        {
             tenant.meters[Kind::WriteBytes].pace(self.bytes, *max, now_ns(), u64::MAX);
         }
     }
@@ -190,16 +192,17 @@ impl Api {
         is_retry: bool,
     ) -> Result<Replied, Status> {
         let (bytes, kept) = match &write {
-            Request::Put(put) => {
-                (cost::put_bytes(put), Vec::from_iter(put.ignore_value.then_some(put)))
-            }
+            Request::Put(put) if put.ignore_value => (cost::put_bytes(put), vec![put]),
+            Request::Put(put) => (cost::put_bytes(put), Vec::new()),
             Request::Txn(txn) => (cost::txn_bytes(txn), cost::kept_puts(txn)),
             _ => (0, Vec::new()),
         };
         // A key is written once, however many branches put it.
         let kept = BTreeSet::from_iter(kept.into_iter().map(|put| put.key.clone()));
         let mut turn = None;
-        if let Some(share) = held.share().filter(|_| !kept.is_empty()) {
+        if let Some(share) = held.share()
+            && !kept.is_empty()
+        {
             turn = share.keep_values().await;
         }
         if bytes > 0 && !is_retry {

@@ -74,7 +74,8 @@ impl Api {
         request: pb::MoveLeaderRequest,
     ) -> Result<pb::MoveLeaderResponse, Status> {
         // Like etcd, send no header.
-        let (to, done) = (request.target_id, pb::MoveLeaderResponse { header: None });
+        let to = request.target_id;
+        let done = pb::MoveLeaderResponse { header: None };
         let leader = &self.settings.leader;
         let own_id = self.queue.identity().member_id;
         if leader.id() != Some(own_id) {
@@ -126,20 +127,19 @@ impl Api {
         }
         let revision = self.call_as_root(call, Request::ReadIndex).await?.revision;
         let ClusterVersion { mut release, downgrade } = self.queue.view().version;
-        let change = if action == DowngradeAction::Cancel {
-            (downgrade != Downgrade::No).then_some(Request::Downgrade { to: None })
+        if action == DowngradeAction::Cancel {
+            if downgrade != Downgrade::No {
+                self.call_as_root(call, Request::Downgrade { to: None }).await?;
+            }
         } else if downgrade != Downgrade::No {
             return Err(Status::DOWNGRADE_IN_PROCESS);
         } else {
             let is_named = |it: &Release| [it.to_string(), format!("{it}.0")].contains(text);
             let to = release.previous().filter(is_named).ok_or(Status::INVALID_DOWNGRADE_TARGET)?;
-            (action == DowngradeAction::Enable).then(|| {
+            if action == DowngradeAction::Enable {
+                self.call_as_root(call, Request::Downgrade { to: Some(to) }).await?;
                 release = to;
-                Request::Downgrade { to: Some(to) }
-            })
-        };
-        if let Some(change) = change {
-            self.call_as_root(call, change).await?;
+            }
         }
         let header = Some(self.queue.header(revision.0));
         Ok(pb::DowngradeResponse { header, version: release.to_string() })
@@ -281,9 +281,14 @@ fn status_error(finding: &Finding) -> Option<String> {
 
 /// Formats an alarm as Go does, omitting a member ID or type of 0.
 fn format_alarm(alarm: &pb::AlarmMember) -> String {
-    let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
-    let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));
-    member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")
+    let mut fields = Vec::new();
+    if alarm.member_id != 0 {
+        fields.push(format!("memberID:{}", alarm.member_id));
+    }
+    if alarm.alarm != 0 {
+        fields.push(format!("alarm:{}", alarm_name(alarm.alarm)));
+    }
+    fields.join(" ")
 }
 
 /// The name of an alarm type, or its number if etcd has no name for it.

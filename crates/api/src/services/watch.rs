@@ -60,7 +60,7 @@ impl Api {
         let permitted = self
             .permit(&who, |auth, by| auth.check(by, Access::Read, key, &create.range_end))
             .map(drop);
-        self.audit_keys("Watch", caller, &who, (key, &create.range_end), &permitted);
+        self.audit_keys("Watch", caller, &who, key, &create.range_end, &permitted);
         permitted?;
         Ok(who.principal()?.cloned())
     }

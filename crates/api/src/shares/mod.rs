@@ -284,7 +284,8 @@ impl Share {
 
     /// Records that the connection has `open` streams. Returns those of its owner, on all cores.
     pub fn set_streams(&self, open: usize) -> usize {
-        let (before, owner) = (self.streams.replace(open), self.owner.borrow());
+        let before = self.streams.replace(open);
+        let owner = self.owner.borrow();
         if before != open {
             // Wraps around for a decrease.
             owner.streams.fetch_add(open.wrapping_sub(before), Relaxed);

@@ -56,7 +56,7 @@ pub(super) enum Others {
 
 #[derive(Debug, Default)]
 pub(super) struct Contention {
-    /// The IDs of the two owners that have reported last, the latest first.
+    /// The owner IDs and times of the last reports of two owners, the latest first.
     latest: Mutex<[Option<(u64, i64)>; 2]>,
     /// [`Others`], as of the last report.
     others: AtomicU8,
@@ -65,9 +65,9 @@ pub(super) struct Contention {
 impl Contention {
     pub(super) fn report(&self, owner: u64, is_throttled: bool, now_ns: i64) {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let others = latest.iter().flatten().filter(|(id, _)| *id != owner).copied();
-        let mut active = (!is_throttled).then_some((owner, now_ns)).into_iter().chain(others);
-        *latest = [active.next(), active.next()];
+        let mut earlier = latest.iter().flatten().filter(|(id, _)| *id != owner).copied();
+        let first = if is_throttled { earlier.next() } else { Some((owner, now_ns)) };
+        *latest = [first, earlier.next()];
         let others = match latest[1].map(|(_, at_ns)| now_ns - at_ns) {
             Some(..ACTIVE_NS) => Others::Active,
             Some(ACTIVE_NS..IDLE_NS) => Others::Idle,
@@ -212,10 +212,12 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let key = self.leave_queue();
         let PacedTask { share, task, place } = &mut *self;
-        let (owner, shares) = (share.owner(), &share.shares);
+        let owner = share.owner();
+        let shares = &share.shares;
         // The coarse clock suffices for long turns.
         let is_precise = shares.others(&owner) == Others::Active;
-        let (credit, now_ns) = (&owner.credit, monotonic_ns(is_precise));
+        let credit = &owner.credit;
+        let now_ns = monotonic_ns(is_precise);
         let paused_ns = now_ns - credit.ran_ns.replace(now_ns);
         if now_ns >= credit.report_due_ns.get() {
             credit.report_due_ns.set(now_ns + REPORT_INTERVAL_NS);
@@ -229,7 +231,9 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
             credit.waiting.borrow_mut().add(&[share.number], key, cx.waker().clone());
             if !credit.is_in_rounds.replace(true) {
                 shares.rounds.owners.borrow_mut().push(Rc::clone(&owner));
-                shares.rounds.waker.take().into_iter().for_each(Waker::wake);
+                if let Some(waker) = shares.rounds.waker.take() {
+                    waker.wake();
+                }
             }
             *place = Some((owner, key));
             return Poll::Pending;

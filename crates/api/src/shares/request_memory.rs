@@ -35,8 +35,10 @@ pub(crate) struct PartialRequests {
 struct Entry {
     charge: Charge,
     received_bytes: usize,
-    /// When the request last grew by [`PROGRESS_BYTES`], and its size at that point.
-    progress: (Instant, usize),
+    /// When the request last grew by [`PROGRESS_BYTES`].
+    progressed_at: Instant,
+    /// `received_bytes` at that time.
+    progressed_bytes: usize,
     /// Wakes the task that waits for the rest of the request.
     waker: Option<Waker>,
 }
@@ -54,9 +56,13 @@ impl PartialRequests {
         charge.resize(0);
         while !charge.resize(bytes) {
             let mut entries = self.entries.borrow_mut();
-            let oldest = entries.first_entry();
-            let stalled = oldest.filter(|it| it.get().progress.0.elapsed() >= self.pause_max);
-            stalled.ok_or(EXHAUSTED)?.remove().waker.into_iter().for_each(Waker::wake);
+            let oldest = entries.first_entry().ok_or(EXHAUSTED)?;
+            if oldest.get().progressed_at.elapsed() < self.pause_max {
+                return Err(EXHAUSTED);
+            }
+            if let Some(waker) = oldest.remove().waker {
+                waker.wake();
+            }
         }
         Ok(())
     }
@@ -65,14 +71,14 @@ impl PartialRequests {
 /// The charge for a request that is being received, released on drop. The default is unlimited.
 #[derive(Default)]
 pub struct PartialRequest {
-    of: Option<(Rc<PartialRequests>, Rc<Share>)>,
+    charged_to: Option<(Rc<PartialRequests>, Rc<Share>)>,
     /// Key in `entries`; `None` while nothing is charged.
     number: Option<u64>,
 }
 
 impl PartialRequest {
     pub(crate) fn new(all: &Rc<PartialRequests>, share: &Rc<Share>) -> PartialRequest {
-        PartialRequest { of: Some((Rc::clone(all), Rc::clone(share))), number: None }
+        PartialRequest { charged_to: Some((Rc::clone(all), Rc::clone(share))), number: None }
     }
 
     /// Charges `bytes` more. Fails if that exceeds the share, or this request was evicted.
@@ -82,14 +88,18 @@ impl PartialRequest {
 
     /// Like [`PartialRequest::add`], for `len` received bytes that made a buffer grow by `bytes`.
     pub fn add_buffered(&mut self, len: usize, bytes: usize) -> Result<(), Status> {
-        let Some((all, share)) = self.of.as_ref().filter(|_| len > 0) else { return Ok(()) };
+        let Some((all, share)) = &self.charged_to else { return Ok(()) };
+        if len == 0 {
+            return Ok(());
+        }
         let own = self.number.take();
         let mut entry = match own {
             Some(number) => all.entries.borrow_mut().remove(&number).ok_or(EXHAUSTED)?,
             None => Entry {
                 charge: share.accounts.requests.charge(),
                 received_bytes: 0,
-                progress: (Instant::now(), 0),
+                progressed_at: Instant::now(),
+                progressed_bytes: 0,
                 waker: None,
             },
         };
@@ -98,11 +108,15 @@ impl PartialRequest {
         }
         entry.received_bytes += len;
         // Keep the position in the eviction order unless the request has made progress.
-        let own = own.filter(|_| entry.received_bytes < entry.progress.1 + PROGRESS_BYTES);
-        let number = own.unwrap_or_else(|| {
-            entry.progress = (Instant::now(), entry.received_bytes);
-            all.next.replace(all.next.get() + 1)
-        });
+        let has_progressed = entry.received_bytes >= entry.progressed_bytes + PROGRESS_BYTES;
+        let number = match own {
+            Some(number) if !has_progressed => number,
+            _ => {
+                entry.progressed_at = Instant::now();
+                entry.progressed_bytes = entry.received_bytes;
+                all.next.replace(all.next.get() + 1)
+            }
+        };
         all.entries.borrow_mut().insert(number, entry);
         self.number = Some(number);
         Ok(())
@@ -110,9 +124,10 @@ impl PartialRequest {
 
     /// Charges a buffer that stays while its call does something else, and so cannot be evicted.
     pub fn hold(&self, bytes: usize) -> Result<Option<Charge>, Status> {
-        let Some((all, share)) = self.of.as_ref().filter(|_| bytes > UNCHARGED_BYTES) else {
+        let Some((all, share)) = &self.charged_to else { return Ok(None) };
+        if bytes <= UNCHARGED_BYTES {
             return Ok(None);
-        };
+        }
         let mut charge = share.accounts.requests.charge();
         all.grow(&mut charge, bytes).map(|()| Some(charge))
     }
@@ -124,7 +139,7 @@ impl PartialRequest {
             if let Poll::Ready(more) = more.as_mut().poll(cx) {
                 return Poll::Ready(Ok(more));
             }
-            let (Some((all, _)), Some(number)) = (&self.of, self.number) else {
+            let (Some((all, _)), Some(number)) = (&self.charged_to, self.number) else {
                 return Poll::Pending;
             };
             match all.entries.borrow_mut().get_mut(&number) {
@@ -138,7 +153,9 @@ impl PartialRequest {
 
     /// Releases the charge of a complete message, which admission then charges to its call.
     pub fn release(&mut self) {
-        if let (Some((all, _)), Some(number)) = (&self.of, self.number.take()) {
+        if let Some(number) = self.number.take()
+            && let Some((all, _)) = &self.charged_to
+        {
             all.entries.borrow_mut().remove(&number);
         }
     }

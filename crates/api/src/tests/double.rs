@@ -111,12 +111,12 @@ impl World {
         World::make(settings, None)
     }
 
-    /// A member with a backup source.
-    pub fn with_source(source: Option<Rc<dyn BackupProvider>>) -> World {
-        World::make(settings(), source)
+    /// A member with a backup provider.
+    pub fn with_backups(backups: Option<Rc<dyn BackupProvider>>) -> World {
+        World::make(settings(), backups)
     }
 
-    fn make(settings: Settings, source: Option<Rc<dyn BackupProvider>>) -> World {
+    fn make(settings: Settings, backups: Option<Rc<dyn BackupProvider>>) -> World {
         let queue = RequestQueue::new(IDENTITY);
         queue.publish(|view| {
             view.term = TERM;
@@ -125,7 +125,7 @@ impl World {
         queue.open();
         settings.leader.set(Some(IDENTITY.member_id));
         let metrics = settings.cores.first().cloned().unwrap_or_default();
-        let api = Api::new(settings, Rc::clone(&queue), source, metrics);
+        let api = Api::new(settings, Rc::clone(&queue), backups, metrics);
         World { api, queue, model: Model::new(), tasks: Vec::new() }
     }
 

@@ -171,7 +171,7 @@ fn updating_an_unknown_member_fails() {
 }
 
 #[test]
-fn snapshot_is_unimplemented_without_a_backup_source() {
+fn snapshot_is_unimplemented_without_a_backup_provider() {
     let mut world = World::new();
     let mut stream = world.open("etcdserverpb.Maintenance/Snapshot", Caller::default());
     world.send(&stream, &pb::SnapshotRequest::default());

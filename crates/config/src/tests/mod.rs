@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::*;
 
-mod docs;
 mod etcd;
 mod file;
 mod ignored;

@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 use super::changes::Writer;
 use super::directory::{Directory, remove_all};
 use super::merge;
-use super::restore_point::{RestorePoint, RestoreTarget};
+use super::restore_point::RestorePoint;
+use super::target::RestoreTarget;
 use super::users::{Moment, Users, UsersChange};
 use crate::bucket::PART_BYTES;
 use crate::client::Client;
@@ -200,8 +201,10 @@ impl Archiver {
                 None => self.begin().await?,
             };
             // An earlier run has polled the users before it began its last file.
-            let (revision, time_ms) = (chain.writer.first - 1, chain.writer.extent.earliest_ms);
-            self.users_confirmed.get_or_insert(Moment { revision, time_ms });
+            self.users_confirmed.get_or_insert(Moment {
+                revision: chain.writer.first - 1,
+                time_ms: chain.writer.extent.earliest_ms,
+            });
             let revisions = Revisions::after(Rc::clone(&self.client), last);
             let revisions = revisions.of_cluster(chain.cluster);
             let follow = async { self.follow(&mut chain, revisions).await.map(Some) };
@@ -323,8 +326,7 @@ impl Archiver {
     ) -> Result<Infallible, StopReason> {
         let mut tick = Instant::now();
         loop {
-            let due = (&mut tick, TICK);
-            match revisions.next_ticking(due, async || self.tick(chain).await).await? {
+            match revisions.next_ticking(&mut tick, TICK, async || self.tick(chain).await).await? {
                 Ok(Step::Opened { latest }) => {
                     self.verify(chain).await?;
                     if !self.is_connected {
@@ -403,7 +405,8 @@ impl Archiver {
             self.record_lease_ttls(chain).await?;
             self.poll_users(chain).await?;
             if chain.written.elapsed() >= IDLE_RECORD_INTERVAL {
-                let (time_ms, last) = (now_ms(), chain.writer.extent.last);
+                let time_ms = now_ms();
+                let last = chain.writer.extent.last;
                 if latest_revision(&self.client).await.is_ok_and(|header| header.revision == last) {
                     chain.writer.latest(last, time_ms)?;
                 }
@@ -424,8 +427,9 @@ impl Archiver {
     /// Tells the source's metrics that the archive is alive, provided that it has advanced to `last`
     /// since the previous time or has everything.
     fn report(&mut self, last: i64) {
-        let (client, has_advanced) =
-            (Rc::clone(&self.client), std::mem::replace(&mut self.reported, last) < last);
+        let client = Rc::clone(&self.client);
+        let has_advanced = self.reported < last;
+        self.reported = last;
         tokio::task::spawn_local(async move {
             if has_advanced || latest_revision(&client).await.is_ok_and(|it| it.revision == last) {
                 save::report_backup(&client, 0).await;

@@ -138,8 +138,9 @@ impl ChangeFile {
             let why = format!("it has version {version}; this release reads up to {VERSION}");
             return Err(Failure::Newer { path: path.to_owned(), why });
         }
-        let (cluster, first, time_ms) =
-            (number(&map, 16).cast_unsigned(), number(&map, 24), number(&map, 32));
+        let cluster = number(&map, 16).cast_unsigned();
+        let first = number(&map, 24);
+        let time_ms = number(&map, 32);
         let extent = Extent { last: first - 1, earliest_ms: time_ms, latest_ms: time_ms };
         let valid_bytes = map.len() as u64;
         let path = path.to_owned();
@@ -196,7 +197,8 @@ impl ChangeFile {
 
     pub fn last_changes(&self) -> Option<Changes> {
         let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
-        let (mut content, mut events) = (record.content, Vec::new());
+        let mut content = record.content;
+        let mut events = Vec::new();
         while !content.is_empty() {
             let kv = KeyValue::decode_length_delimited(&mut content).ok()?;
             let kind = if kv.version == 0 { EventType::Delete } else { EventType::Put };
@@ -240,7 +242,8 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
     if number_32(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
         return None;
     }
-    let (time_ms, revision) = (number(bytes, 16), number(bytes, 24));
+    let time_ms = number(bytes, 16);
+    let revision = number(bytes, 24);
     Some((Record { kind, time_ms, revision, content: &bytes[RECORD_BYTES..] }, len))
 }
 

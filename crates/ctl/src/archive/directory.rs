@@ -232,7 +232,8 @@ impl Directory {
     /// Renames the new snapshot after its revision. If that file already exists, the new one is
     /// discarded, because archive files are immutable.
     pub fn name_snapshot(&self, revision: i64) -> Result<(), Failure> {
-        let (new, path) = (self.new_snapshot(), self.files()?.snapshot(revision));
+        let new = self.new_snapshot();
+        let path = self.files()?.snapshot(revision);
         let done = if path.exists() { fs::remove_file(&new) } else { fs::rename(&new, &path) };
         done.map_err(Failure::file(&path))?;
         sync_parent(&path)
@@ -269,7 +270,8 @@ impl Directory {
 
     /// Completes a change file, or removes it if it has no revisions.
     pub fn end(&self, writer: &mut Writer) -> Result<(), Failure> {
-        let (first, is_empty) = (writer.first, writer.extent.last < writer.first);
+        let first = writer.first;
+        let is_empty = writer.extent.last < writer.first;
         let path = writer.end()?;
         let complete = self.files()?.complete(first);
         let done = if is_empty { fs::remove_file(path) } else { fs::rename(path, &complete) };

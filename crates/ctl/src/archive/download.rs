@@ -7,7 +7,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::changes::{ChangeFile, Extent};
 use super::directory::Files;
-use super::restore_point::{RestorePoint, RestoreTarget};
+use super::restore_point::RestorePoint;
+use super::target::RestoreTarget;
 use crate::bucket::Bucket;
 use crate::failure::Failure;
 use crate::print::Outcome;

@@ -7,7 +7,8 @@ use cored_os::timestamp;
 
 use super::directory::Files;
 use super::download;
-use super::restore_point::{RestorePoint, RestoreTarget};
+use super::restore_point::RestorePoint;
+use super::target::RestoreTarget;
 use super::users::UsersChange;
 use crate::bucket::{BucketFlags, Cache};
 use crate::failure::Failure;
@@ -123,7 +124,8 @@ fn list(files: &Files, out: &Printer) -> Outcome {
     for &number in &files.users {
         let UsersChange { before, users, .. } = UsersChange::read(&files.users_file(number))?;
         let state = if users.is_enabled() { "enabled" } else { "disabled" };
-        let (revision, time) = (before.revision, before.time());
+        let revision = before.revision;
+        let time = before.time();
         out.line(format_args!("users     revision {revision}, at {time}, authentication {state}"))?;
     }
     Ok(())

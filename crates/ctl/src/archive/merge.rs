@@ -64,7 +64,8 @@ impl<'a> MergedKeys<'a> {
         if self.ahead.is_empty() {
             (self.read)(&mut self.ahead)?;
         }
-        let (saved, changed) = (self.ahead.first().map(|version| version.key), self.later.key());
+        let saved = self.ahead.first().map(|version| version.key);
+        let changed = self.later.key();
         let first = saved.into_iter().chain(changed).min();
         self.versions.clear();
         if saved == first {
@@ -84,7 +85,8 @@ pub async fn compare(
     point: &RestorePoint,
     revision: i64,
 ) -> Result<Result<(), Error>, Failure> {
-    let (file, later) = (BackupFile::open(&point.snapshot)?, point.later()?);
+    let file = BackupFile::open(&point.snapshot)?;
+    let later = point.later()?;
     let own;
     let mut keys = match file.kind {
         Kind::Etcd => MergedKeys::of_etcd(&file, &file.etcd()?, later)?,
@@ -95,11 +97,14 @@ pub async fn compare(
     };
     let mut first = Some(ALL.into());
     while let Some(key) = first.take() {
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while first.is_none()
             && let [.., latest] = keys.next_key()?
         {
-            page.extend((!latest.is_tombstone()).then(|| latest.to_kv()));
+            if !latest.is_tombstone() {
+                page.push(latest.to_kv());
+            }
             bytes += latest.key.len() + latest.value.len();
             if page.len() >= PAGE_KEYS || bytes >= PAGE_BYTES {
                 first = Some([latest.key, &[0]].concat().into());

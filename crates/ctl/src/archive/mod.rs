@@ -8,7 +8,8 @@
 //! - `inspect`: `archive list` and `archive verify`
 //! - `merge`: the keys that a restore would have
 //! - `restore_point`: finds the files needed for a restore
-//! - `users`: users, roles and limits
+//! - `target`: the revision or time to restore
+//! - `users`, `restored_users`: the history of users, roles and limits, and which ones to restore
 //! - `session`, `upload`, `download`: an archive in a bucket
 
 mod archiver;
@@ -18,7 +19,9 @@ mod download;
 mod inspect;
 mod merge;
 mod restore_point;
+mod restored_users;
 mod session;
+mod target;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -39,8 +42,9 @@ use crate::{go, process};
 use archiver::{Archiver, Schedule, Storage};
 use directory::Directory;
 pub use merge::MergedKeys;
-pub use restore_point::{LaterChanges, RestorePoint, RestoreTarget};
+pub use restore_point::{LaterChanges, RestorePoint};
 use session::Sessions;
+pub use target::RestoreTarget;
 
 /// Archives a cluster's snapshots and all changes, for `snapshot restore --archive`.
 ///

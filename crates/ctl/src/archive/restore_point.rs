@@ -4,37 +4,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use cored_disk::backup::{Backup, key_value};
-use cored_os::timestamp;
 use cored_store::lease::Table;
 use cored_store::mvcc::VersionRef;
 use cored_store::types::Revision;
 
-use super::changes::{ChangeFile, Extent, Kind, Record};
+use super::changes::{ChangeFile, Kind, Record};
 use super::directory::Files;
-use super::users::{self, RestoredUsers};
+use super::restored_users::{self, RestoredUsers};
+use super::target::RestoreTarget;
 use crate::failure::Failure;
 
 /// The TTL for a lease that expired before the archiver could look it up.
 const FALLBACK_TTL_S: i64 = 60;
-
-/// A restore target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestoreTarget {
-    End,
-    /// Milliseconds since the Unix epoch.
-    Time(i64),
-    Revision(i64),
-}
-
-impl RestoreTarget {
-    pub(super) fn revision(self, files: &Files) -> Result<i64, Failure> {
-        match self {
-            RestoreTarget::Revision(revision) => Ok(revision),
-            RestoreTarget::End => files.end(),
-            RestoreTarget::Time(time_ms) => revision_at(files.changes_from(0), time_ms),
-        }
-    }
-}
 
 /// The files needed to restore one revision.
 #[derive(Debug)]
@@ -66,7 +47,8 @@ impl RestorePoint {
             let text = format!("the archive begins with revision {oldest}, after {revision}");
             return Err(Failure::Rejected(text));
         };
-        let (mut changes, mut last) = (Vec::new(), snapshot_revision);
+        let mut changes = Vec::new();
+        let mut last = snapshot_revision;
         for file in files.changes_from(snapshot_revision + 1) {
             let file = file?;
             if last >= revision || file.first > last + 1 {
@@ -87,7 +69,7 @@ impl RestorePoint {
 
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
     pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
-        users::find(&self.files, self.target, snapshot)
+        restored_users::find(&self.files, self.target, snapshot)
     }
 
     /// Fails if this point is the archive's end only because a later record is corrupt.
@@ -120,7 +102,10 @@ impl RestorePoint {
             file.check()?;
             for record in file.records() {
                 match record.kind {
-                    Kind::Lease => drop(leases.insert(record.numbers().0, record.numbers().1)),
+                    Kind::Lease => {
+                        let (id, ttl_s) = record.numbers();
+                        leases.insert(id, ttl_s);
+                    }
                     Kind::Changes
                         if record.revision > self.snapshot_revision
                             && record.revision <= self.revision =>
@@ -144,83 +129,6 @@ impl RestorePoint {
             }
         }
         Ok(later)
-    }
-}
-
-/// Returns the latest revision at `time_ms`.
-///
-/// The archiver's clock can jump, so times are not monotonic. Fails if the clock passed `time_ms`
-/// more than once, or if the archiver was disconnected then and the source changed in the meantime.
-fn revision_at(
-    files: impl Iterator<Item = Result<ChangeFile, Failure>>,
-    time_ms: i64,
-) -> Result<i64, Failure> {
-    let rejected = |text: String| Err(Failure::Rejected(text));
-    let shown = |ms: i64| timestamp(ms.max(0).cast_unsigned() * 1000);
-    let time = shown(time_ms);
-    let (mut begin_ms, mut end_ms) = (None, i64::MIN);
-    // `first` is the current revision when the clock first passed `time_ms`. `last` is the revision
-    // when the clock was last at or before `time_ms`. They differ if the clock was set back.
-    let (mut first, mut last) = (None, None);
-    let mut revision = 0;
-    for file in files {
-        let file = file?;
-        let Extent { last: last_of_file, earliest_ms, latest_ms } = file.extent;
-        begin_ms.get_or_insert(earliest_ms);
-        end_ms = end_ms.max(latest_ms);
-        if last.is_some() && first.is_none() && file.first > revision + 1 && earliest_ms > time_ms {
-            let (from, through) = (revision + 1, file.first - 1);
-            return rejected(format!(
-                "the archive has no revision {from} to {through}, from around {time}"
-            ));
-        }
-        revision = file.first - 1;
-        if latest_ms <= time_ms {
-            (revision, last) = (last_of_file, Some(last_of_file));
-            continue;
-        }
-        if earliest_ms > time_ms {
-            first.get_or_insert(revision);
-            revision = last_of_file;
-            continue;
-        }
-        last = Some(revision);
-        let mut is_before = true;
-        for Record { kind, time_ms: at_ms, revision: record_revision, .. } in file.records() {
-            if at_ms > time_ms {
-                if is_before && kind == Kind::Latest && record_revision > revision {
-                    return rejected(format!(
-                        "the archiver was not connected at {time}. Revisions {} to {record_revision} came before {}. Choose a \
-                         --revision from {revision} to {record_revision}",
-                        revision + 1,
-                        shown(at_ms)
-                    ));
-                }
-                first.get_or_insert(revision);
-            }
-            is_before = at_ms <= time_ms;
-            if kind == Kind::Changes {
-                revision = record_revision;
-            }
-            if is_before {
-                last = Some(revision);
-            }
-        }
-    }
-    match (first, last) {
-        (Some(first), Some(last)) if first == last => Ok(first),
-        (Some(first), Some(last)) => rejected(format!(
-            "the clock of the archiver was set back, so it was {time} more than once: at revision {first} and at {last}. \
-             Choose with --revision"
-        )),
-        (None, Some(last)) => rejected(format!(
-            "the archive ends at {} with revision {last}, before {time}",
-            shown(end_ms)
-        )),
-        (_, None) => match begin_ms {
-            Some(ms) => rejected(format!("the archive begins at {}, after {time}", shown(ms))),
-            None => rejected("the archive has no times yet; choose a --revision".into()),
-        },
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::archiver::{Archiver, REPORT_INTERVAL, Schedule, Storage};
 use super::directory::{Directory, Files, remove_all};
 use super::download;
-use super::restore_point::RestoreTarget;
+use super::target::RestoreTarget;
 use super::upload::{Stop, UploadStatus, Uploader, retry};
 use crate::bucket::{Bucket, Cache};
 use crate::client::Client;

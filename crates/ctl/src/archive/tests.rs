@@ -12,7 +12,8 @@ use tempfile::TempDir;
 use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
 use super::inspect::restorable;
-use super::restore_point::{RestorePoint, RestoreTarget};
+use super::restore_point::RestorePoint;
+use super::target::RestoreTarget;
 use super::users::{Moment, Users, UsersChange};
 use crate::failure::Failure;
 
@@ -42,9 +43,10 @@ fn archive(revisions: &str) -> TempDir {
         let (time_ms, revision) = (number(time) * 1000, number(revision));
         let writer =
             writer.get_or_insert_with(|| files.begin(9, revision, time_ms).expect("a file"));
-        match word.contains('=') {
-            true => writer.changes(&changes(revision, "a"), time_ms).expect("written"),
-            false => writer.latest(revision, time_ms).expect("written"),
+        if word.contains('=') {
+            writer.changes(&changes(revision, "a"), time_ms).expect("written");
+        } else {
+            writer.latest(revision, time_ms).expect("written");
         }
     }
     writer.expect("an open file").sync().expect("written");

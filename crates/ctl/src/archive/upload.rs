@@ -88,7 +88,7 @@ impl<'a> Uploader<'a> {
         can_restore_end: bool,
     ) -> Result<Uploader<'a>, Failure> {
         let next = objects.next_name()?;
-        let snapshot = objects.snapshots.last().filter(|_| can_restore_end);
+        let snapshot = if can_restore_end { objects.snapshots.last() } else { None };
         Ok(Uploader {
             bucket,
             status,

@@ -28,9 +28,9 @@ use cored_follow::{Error as FollowError, RECHECKED_AT_TAKEOVER, Remote as _, fen
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{
-    AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
-    HashKvResponse, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    RequestOp, StatusRequest, TxnRequest,
 };
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::types::Revision;
@@ -38,15 +38,15 @@ use futures_lite::future::or;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::leases::Leases;
+use super::remote::{RETRY_DELAY, Remote, retry};
 use crate::client::{Call, Client};
+use crate::event::is_delete;
 use crate::failure::{Code, Failure};
 use crate::print::{Outcome, Printer};
 use crate::process;
-use crate::watch::is_delete;
 
 /// Interval for syncing leases and compactions.
 const TICK: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time the source stays fenced during a takeover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The page size when keys are compared.
@@ -86,7 +86,8 @@ impl ExactMirror {
     /// A copy from which the source once took over is fenced. It accepts writes only while this runs,
     /// unless it takes over again.
     pub async fn run(self) -> Outcome {
-        let (copy, mut lifted) = (Rc::clone(&self.copy), Vec::new());
+        let copy = Rc::clone(&self.copy);
+        let mut lifted = Vec::new();
         let outcome = self.mirror(&mut lifted).await;
         for id in lifted {
             if let Err(error) = fence::raise(&Remote::Once(&copy), id).await {
@@ -143,8 +144,15 @@ impl Mirror {
             return Err(Failure::Rejected(text.into()));
         }
         let attempt = getrandom::u32().expect("the operating system has random numbers") as u16;
-        let (revision, fence) = (header.revision, fence::id(header.cluster_id, attempt));
-        let mut mirror = Mirror { options, leases, revision, fence, is_copy: false, compacted: 0 };
+        let revision = header.revision;
+        let mut mirror = Mirror {
+            options,
+            leases,
+            revision,
+            fence: fence::id(header.cluster_id, attempt),
+            is_copy: false,
+            compacted: 0,
+        };
         let latest = latest_revision(&mirror.options.source).await?.revision;
         if latest < revision {
             return Err(Failure::Rejected(format!(
@@ -181,10 +189,10 @@ impl Mirror {
     async fn follow(&mut self) -> Outcome {
         let source = Rc::clone(&self.options.source);
         let mut revisions = Revisions::after(source, KnownRevision::number(self.revision));
-        let (mut tick, mut latest) = (Instant::now() + TICK, i64::MAX);
+        let mut tick = Instant::now() + TICK;
+        let mut latest = i64::MAX;
         while !self.options.takes_over || self.revision < latest {
-            let due = (&mut tick, TICK);
-            match revisions.next_ticking(due, async || self.tick().await).await? {
+            match revisions.next_ticking(&mut tick, TICK, async || self.tick().await).await? {
                 Ok(Step::Opened { latest: now }) => {
                     // After a reconnection, the source may be a restored one.
                     if std::mem::replace(&mut latest, now) != i64::MAX {
@@ -223,8 +231,12 @@ impl Mirror {
         let source = Rc::clone(&self.options.source);
         fence::raise(&Remote::Retrying(&source), self.fence).await?;
         // Get the final revision. Counting all keys waits for writes accepted before the fence.
-        let (key, range_end) = (ALL.into(), ALL.into());
-        let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
+        let count = RangeRequest {
+            key: ALL.into(),
+            range_end: ALL.into(),
+            count_only: true,
+            ..<_>::default()
+        };
         let last = retry(&source, &count).await?.header.unwrap_or_default().revision;
         let mut revisions = Revisions::after(source, KnownRevision::number(self.revision));
         while self.revision < last {
@@ -284,8 +296,11 @@ impl Mirror {
         loop {
             let header = match write {
                 Write::Txn(operations) => {
-                    let (compare, success) = (older(operations, revision), operations.clone());
-                    let request = TxnRequest { compare, success, ..<_>::default() };
+                    let request = TxnRequest {
+                        compare: older(operations, revision),
+                        success: operations.clone(),
+                        ..<_>::default()
+                    };
                     copy.call(&request).await.map(|response| response.header)
                 }
                 Write::Revoke(id) => {
@@ -309,7 +324,8 @@ impl Mirror {
     /// source, such a revision must have deleted key ranges or revoked a lease, so the write does
     /// the same.
     async fn deletion(&self, changes: &Changes) -> Result<Write, Failure> {
-        let (copy, events) = (&self.options.copy, &changes.events);
+        let copy = &self.options.copy;
+        let events = &changes.events;
         if let Some(operations) = self.with_ranges(events, 1).await? {
             return Ok(Write::Txn(operations));
         }
@@ -365,13 +381,16 @@ impl Mirror {
     /// Counts the leading keys of `run` (sorted) that are consecutive in the copy. At least 1.
     async fn count_adjacent(&self, run: &[Event]) -> Result<usize, Failure> {
         // A binary search that tries the whole run first.
-        let (mut low, mut high, mut tried) = (1, run.len(), run.len());
+        let mut low = 1;
+        let mut high = run.len();
+        let mut tried = run.len();
         while low < high {
             let DeleteRangeRequest { key, range_end, .. } = span(&run[..tried]);
             let count = RangeRequest { key, range_end, count_only: true, ..<_>::default() };
-            match retry(&self.options.copy, &count).await?.count == tried as i64 {
-                true => low = tried,
-                false => high = tried - 1,
+            if retry(&self.options.copy, &count).await?.count == tried as i64 {
+                low = tried;
+            } else {
+                high = tried - 1;
             }
             tried = (low + high).div_ceil(2);
         }
@@ -413,7 +432,8 @@ impl Mirror {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let response = retry(&self.options.source, &request).await?;
         if self.leases.has(id) {
-            let (copy, with_keys) = (&self.options.copy, LeaseTimeToLiveRequest { id, keys: true });
+            let copy = &self.options.copy;
+            let with_keys = LeaseTimeToLiveRequest { id, keys: true };
             let is_current =
                 [0, retry(copy, &request).await?.granted_ttl].contains(&response.granted_ttl);
             if is_current || !retry(copy, &with_keys).await?.keys.is_empty() {
@@ -430,7 +450,8 @@ impl Mirror {
 
     /// Fails unless both clusters have the same data at the copy's revision.
     async fn verify(&mut self) -> Outcome {
-        let (source, revision) = (Rc::clone(&self.options.source), Revision(self.revision));
+        let source = Rc::clone(&self.options.source);
+        let revision = Revision(self.revision);
         Ok(verify(&Remote::Retrying(&source), self, revision).await?)
     }
 
@@ -456,7 +477,9 @@ impl Replica for Mirror {
         let request = CompactionRequest { revision, physical: true };
         match Remote::Retrying(&self.options.copy).call(&request).await {
             Err(FollowError::Source(error)) if error.is_compacted() => {}
-            response => drop(response?),
+            response => {
+                response?;
+            }
         }
         Ok(())
     }
@@ -477,37 +500,6 @@ impl Replica for Mirror {
         let next = if page.more { page.kvs.pop() } else { None };
         Ok((page.kvs, next.map(|kv| kv.key)))
     }
-}
-
-/// A cluster, for the code that this shares with a standby.
-pub enum Remote<'a> {
-    Once(&'a Client),
-    /// Repeats a call until it succeeds or is rejected, so only for idempotent ones.
-    Retrying(&'a Client),
-}
-
-impl cored_follow::Remote for Remote<'_> {
-    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, FollowError> {
-        let (Remote::Once(client) | Remote::Retrying(client)) = self;
-        loop {
-            match client.call(request).await {
-                Err(error) if matches!(self, Remote::Retrying(_)) && !error.is_rejection() => {
-                    sleep(RETRY_DELAY).await
-                }
-                response => return Ok(response?),
-            }
-        }
-    }
-
-    async fn hash(&self, Revision(revision): Revision) -> Result<HashKvResponse, FollowError> {
-        let (Remote::Once(client) | Remote::Retrying(client)) = self;
-        Ok(client.call_without_deadline(&HashKvRequest { revision }).await?)
-    }
-}
-
-/// Retries an idempotent request until it succeeds or is rejected.
-pub async fn retry<C: Call>(client: &Client, request: &C) -> Result<C::Response, Failure> {
-    Ok(Remote::Retrying(client).call(request).await?)
 }
 
 /// Like [`retry`], but treats an error ending in `text` as already done.
@@ -554,9 +546,10 @@ fn older(operations: &[RequestOp], revision: i64) -> Vec<Compare> {
 /// The operation that replays a change.
 pub fn operation(event: &Event) -> RequestOp {
     let KeyValue { key, value, lease, .. } = event.kv.clone().unwrap_or_default();
-    let request = match is_delete(event) {
-        true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() }),
-        false => Request::RequestPut(PutRequest { key, value, lease, ..<_>::default() }),
+    let request = if is_delete(event) {
+        Request::RequestDeleteRange(DeleteRangeRequest { key, ..<_>::default() })
+    } else {
+        Request::RequestPut(PutRequest { key, value, lease, ..<_>::default() })
     };
     RequestOp { request: Some(request) }
 }

@@ -10,7 +10,7 @@ use cored_proto::etcdserverpb::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::exact::retry;
+use super::remote::retry;
 use crate::client::{Call as _, Client, Error};
 use crate::failure::Failure;
 
@@ -35,7 +35,9 @@ impl Leases {
     /// is denied or leases have already expired.
     pub async fn start(self: &Rc<Leases>) -> Result<(), Failure> {
         let found = retry(&self.client, &LeaseLeasesRequest {}).await?.leases;
-        found.iter().for_each(|lease| self.add(lease.id));
+        for lease in found {
+            self.add(lease.id);
+        }
         if !self.renew().await? {
             let text = "the other cluster's leases have expired. Make a new copy, and start this command before starting the copy";
             return Err(Failure::Rejected(text.into()));
@@ -55,7 +57,9 @@ impl Leases {
 
     /// Renews every lease, giving clients a full TTL to switch to this cluster.
     pub async fn renew_all(&self) -> Result<(), Error> {
-        self.due.borrow_mut().values_mut().for_each(|due| *due = Instant::now());
+        for due in self.due.borrow_mut().values_mut() {
+            *due = Instant::now();
+        }
         self.renew().await.map(drop)
     }
 
@@ -73,14 +77,15 @@ impl Leases {
             stream.send(&LeaseKeepAliveRequest { id: *last }, true);
             while let Some(LeaseKeepAliveResponse { id, ttl, .. }) = stream.next().await? {
                 let mut due = self.due.borrow_mut();
-                match u64::try_from(ttl).ok().filter(|ttl| *ttl > 0) {
-                    Some(ttl) => drop(due.insert(id, now + Duration::from_secs(ttl) / 3)),
-                    None => drop(due.remove(&id)),
+                if ttl > 0 {
+                    due.insert(id, now + Duration::from_secs(ttl.cast_unsigned()) / 3);
+                } else {
+                    due.remove(&id);
                 }
             }
-            Ok(())
+            Ok(true)
         };
-        timeout(RENEWAL_TIMEOUT, renew).await.map_or(Ok(false), |done| done.map(|()| true))
+        timeout(RENEWAL_TIMEOUT, renew).await.unwrap_or(Ok(false))
     }
 
     pub fn has(&self, id: i64) -> bool {

@@ -3,6 +3,7 @@
 
 mod exact;
 mod leases;
+mod remote;
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ use crate::print::Outcome;
 use crate::watch::Feed;
 use crate::{go, kv};
 use exact::ExactMirror;
-pub use exact::Remote;
+pub use remote::Remote;
 
 /// Copies keys and all later changes to another cluster.
 ///
@@ -107,15 +108,21 @@ impl MakeMirror {
             ..source.settings().clone()
         });
         if self.exact {
-            let (copy, max_txn_ops) = (Rc::new(destination), self.max_txn_ops);
-            let (takes_over, out) = (self.take_over, context.out);
-            return ExactMirror { source, copy, max_txn_ops, takes_over, out }.run().await;
+            let mirror = ExactMirror {
+                source,
+                copy: Rc::new(destination),
+                max_txn_ops: self.max_txn_ops,
+                takes_over: self.take_over,
+                out: context.out,
+            };
+            return mirror.run().await;
         }
         if self.dest_prefix.is_empty() && !self.no_dest_prefix {
             self.dest_prefix.clone_from(&self.prefix);
         }
         let total = Rc::new(Cell::new(0_u64));
-        let (counted, out) = (Rc::clone(&total), context.out);
+        let counted = Rc::clone(&total);
+        let out = context.out;
         let report = async {
             loop {
                 tokio::time::sleep(Duration::from_secs(30)).await;
@@ -131,7 +138,8 @@ impl MakeMirror {
         if self.rev <= 1 {
             let mut keys = Pages::new(&source, span.clone(), 0, false);
             while let Some(pair) = keys.next().await? {
-                let (key, value) = (self.key(&pair.key), pair.value);
+                let key = self.key(&pair.key);
+                let value = pair.value;
                 destination.call(&PutRequest { key, value, ..<_>::default() }).await?;
                 total.set(total.get() + 1);
             }

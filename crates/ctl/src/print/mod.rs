@@ -101,9 +101,10 @@ impl Printer {
 
     /// Prints text, escaping control characters on a terminal.
     pub fn text(&self, text: &[u8]) -> Outcome {
-        match self.escapes_controls {
-            true => self.bytes(readable::plain(&String::from_utf8_lossy(text)).as_bytes()),
-            false => self.bytes(text),
+        if self.escapes_controls {
+            self.bytes(readable::plain(&String::from_utf8_lossy(text)).as_bytes())
+        } else {
+            self.bytes(text)
         }
     }
 

@@ -100,7 +100,7 @@ fn log_of(process: &Path, pid: &str, words: &[&str]) -> Option<String> {
     found.next().or_else(|| {
         let pid = format!("_PID={pid}");
         let lines = output("journalctl", &[&pid, "-n", LOG_LINES, "-o", "cat", "--no-pager"]);
-        Some(lines).filter(|lines| !lines.is_empty())
+        if lines.is_empty() { None } else { Some(lines) }
     })
 }
 

@@ -87,13 +87,21 @@ impl Report {
     }
 }
 
+/// A member to query.
+struct Target {
+    name: String,
+    endpoint: String,
+    member: Member,
+}
+
 /// Queries all members that any endpoint knows, concurrently. Prefers `--endpoints`, because a
 /// member's advertised URLs may be unreachable from here.
 async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
     let request = MemberListRequest::default();
     let list = async |endpoint: &String| client.only(endpoint).call(&request).await;
     let endpoints = &client.settings().endpoints;
-    let (mut members, mut given) = (Vec::<Member>::new(), Vec::new());
+    let mut members = Vec::<Member>::new();
+    let mut given = Vec::new();
     for (endpoint, listed) in endpoints.iter().zip(all(endpoints.iter().map(&list)).await) {
         let Ok(listed) = listed else { continue };
         given.push((listed.header.unwrap_or_default().member_id, endpoint));
@@ -107,19 +115,27 @@ async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
         let reached = given.iter().find(|(id, _)| *id == member.id).map(|(_, endpoint)| *endpoint);
         // A member that was added but has not started has no URL.
         let endpoint = reached.or(member.client_ur_ls.first()).cloned().unwrap_or_default();
-        (label(member), endpoint, member.clone())
+        Target { name: label(member), endpoint, member: member.clone() }
     };
     let mut targets: Vec<_> = members.iter().map(target).collect();
     if targets.is_empty() {
-        targets.extend(endpoints.iter().map(|it| (it.clone(), it.clone(), Member::default())));
+        for endpoint in endpoints {
+            targets.push(Target {
+                name: endpoint.clone(),
+                endpoint: endpoint.clone(),
+                member: Member::default(),
+            });
+        }
     }
-    targets.sort_by(|a, b| (&a.0, &a.1).cmp(&(&b.0, &b.1)));
-    let query = async |(name, endpoint, member): (String, String, Member)| {
-        let (client, id) = (client.only(&endpoint), format!("{:x}", member.id));
+    targets.sort_by(|a, b| (&a.name, &a.endpoint).cmp(&(&b.name, &b.endpoint)));
+    let query = async |Target { name, endpoint, member }| {
+        let client = client.only(&endpoint);
+        let id = format!("{:x}", member.id);
         let facts = Facts { name, endpoint, id, ..Facts::default() };
-        let (mut found, down) =
+        let (mut found, (down, responds_to_peers)) =
             zip(MemberReport::collect(&client, facts), probe(&client, &member)).await;
-        (found.facts.down, found.facts.responds_to_peers) = down;
+        found.facts.down = down;
+        found.facts.responds_to_peers = responds_to_peers;
         found
     };
     let found = all(targets.into_iter().map(&query)).await;
@@ -128,7 +144,8 @@ async fn collect(client: &Client) -> (Vec<Member>, Vec<MemberReport>) {
 
 /// Why the member cannot be asked, if so, and whether it then responds at a peer URL.
 async fn probe(client: &Client, member: &Member) -> (Option<Down>, bool) {
-    let (prober, url) = (Prober::Members(client), &client.settings().endpoints[0]);
+    let prober = Prober::Members(client);
+    let url = &client.settings().endpoints[0];
     let down = match url.as_str() {
         "" => Down::Silent { why: "it has not started yet".to_owned(), is_closed: false },
         url => match prober.probe(url).await {
@@ -183,7 +200,9 @@ impl MemberReport {
         for (name, path) in
             [("health.json", "/health?serializable=true"), ("version.json", "/version")]
         {
-            found.pages.extend(page(client, path).await.map(|page| (name, page)));
+            if let Some(page) = page(client, path).await {
+                found.pages.push((name, page));
+            }
         }
         if let Ok(variables) = client.json("/debug/vars").await {
             let words = variables["cmdline"].as_array().into_iter().flatten();

@@ -144,7 +144,8 @@ fn silent(members: &[Facts]) -> Vec<String> {
     let witnesses: Vec<_> =
         members.iter().filter_map(|it| Some((&it.name, it.sample()?))).collect();
     let has_leader = members.iter().any(|it| it.get("etcd_server_has_leader") > 0.0);
-    let (mut found, mut lost) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut lost = 0;
     // A member that is starting serves no calls, but says so itself.
     let is_starting = |member: &&Facts| member.conditions.iter().any(|it| it.is(Kind::Starting));
     for member in members.iter().filter(|it| !is_starting(it)) {
@@ -211,12 +212,10 @@ fn backup(members: &[&Facts], now: u64) -> Option<(bool, String)> {
     let latest = all("cored_backup_last_timestamp_seconds").reduce(f64::max)?;
     let started = all("process_start_time_seconds").reduce(f64::max)?;
     let age_s = now as f64 - if latest > 0.0 { latest } else { started };
-    let line = match latest > 0.0 {
-        true => format!("The latest backup or archive is {} old.", age(age_s)),
-        false => format!(
-            "There has been no backup or archive in the {} since the last start.",
-            age(age_s)
-        ),
+    let line = if latest > 0.0 {
+        format!("The latest backup or archive is {} old.", age(age_s))
+    } else {
+        format!("There has been no backup or archive in the {} since the last start.", age(age_s))
     };
     // The member that made the latest backup may have restarted since.
     Some((age_s.min(now as f64 - started) < BACKUP_AGE_S, line))
@@ -240,8 +239,10 @@ fn releases(members: &[&Facts]) -> Option<String> {
     let mut members = members.iter().filter(|member| !member.release.is_empty());
     let first = members.next()?;
     let other = members.find(|member| member.release != first.release)?;
-    let (a, b) = ((&first.name, &first.release), (&other.name, &other.release));
-    Some(format!("Members run different releases: {} {}, {} {}.", a.0, a.1, b.0, b.1))
+    Some(format!(
+        "Members run different releases: {} {}, {} {}.",
+        first.name, first.release, other.name, other.release
+    ))
 }
 
 /// Summarizes where slow requests spent most of their time.

@@ -14,9 +14,15 @@ pub fn key(mut message: &[u8]) -> &[u8] {
 
 /// Decodes a message, or returns `None` if it is malformed. `sub` is not encoded and is left at 0.
 pub fn decode(mut message: &[u8]) -> Option<VersionRef<'_>> {
-    let (create, modified, lease) = (Revision::ZERO, Revision::ZERO, LeaseId::NONE);
-    let mut found =
-        VersionRef { key: &[], value: Value::EMPTY, create, modified, sub: 0, version: 0, lease };
+    let mut found = VersionRef {
+        key: &[],
+        value: Value::EMPTY,
+        create: Revision::ZERO,
+        modified: Revision::ZERO,
+        sub: 0,
+        version: 0,
+        lease: LeaseId::NONE,
+    };
     while !message.is_empty() {
         match take_varint(&mut message)? {
             KEY => found.key = take_bytes(&mut message)?,

@@ -84,10 +84,10 @@ impl Snapshot {
         }
         let Manifest { control, at, compacted, contents, .. } = manifest;
         let backup = Backup::of_control(&control, at, compacted)?;
-        let source: Arc<dyn CheckpointFile> = Arc::new(MappedFile(file.clone()));
+        let mapped: Arc<dyn CheckpointFile> = Arc::new(MappedFile(file.clone()));
         let settings = ValueSettings::default();
         let checkpoint =
-            CheckpointLoader::new(at, contents, (&settings, None), &|_| Ok(source.clone()))?
+            CheckpointLoader::new(at, contents, (&settings, None), &|_| Ok(mapped.clone()))?
                 .finish()?;
         Ok(Snapshot { backup, checkpoint, file })
     }
@@ -141,7 +141,8 @@ impl Snapshot {
 
     /// Computes the HashKV that the member would have returned at the backup's revision.
     pub fn hash_kv(&self) -> Result<u32, Corruption> {
-        let (revision, compacted) = (self.backup.revision, self.backup.control.compacted);
+        let revision = self.backup.revision;
+        let compacted = self.backup.control.compacted;
         // Decide which compacted versions count in the same way as `Store::hash_records`, which
         // imitates a quirk of etcd.
         let kept_at = if self.checkpoint.live() == 0 { compacted } else { revision };

@@ -23,7 +23,7 @@ impl Checkpoints {
     }
 
     fn convert_as(&self, number: u64, inline: &Manifest) -> Result<StoredCheckpoint, BuildError> {
-        let mut writer = CheckpointWriter::new(&*self.fs, (&self.path, number), self.pace(), 0);
+        let mut writer = CheckpointWriter::new(&*self.fs, &self.path, number, self.pace(), 0);
         let mut build = BulkBuild::new(&mut writer, inline.compacted, &self.settings);
         // All blocks may not fit in memory. Those that share a key are loaded together.
         for blocks in inline.contents.blocks.split_inclusive(|row| row.keys > 0) {

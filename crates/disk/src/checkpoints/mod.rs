@@ -30,7 +30,7 @@ use cored_store::probe::{probe, probe_if};
 use cored_store::redo::DecodeError;
 use cored_wal::disk::is_full;
 
-use super::data_dir::{self, Identity};
+use super::data_dir::identity::{self, Identity};
 use super::file_system::{Access, File, FileSystem};
 use crate::Error;
 
@@ -317,7 +317,8 @@ impl Checkpoints {
             ReadError::Io { file, source } => Error::Directory { path: self.file(file), source },
         };
         let loader = self.loader(&manifest, None).map_err(failed)?;
-        let (blocks, next) = (loader.unloaded().len(), AtomicUsize::new(0));
+        let blocks = loader.unloaded().len();
+        let next = AtomicUsize::new(0);
         thread::scope(|scope| {
             // `finish` loads what these leave, and reports the errors.
             let load = || {
@@ -394,9 +395,10 @@ impl Checkpoints {
             built => built,
         }?;
         if let Some(before) = self.latest.replace(found.clone()) {
-            let (old, new) = (before.checkpoint.files(), found.checkpoint.files());
-            let unused = old.iter().filter(|(file, _)| !new.contains_key(file));
-            self.retired.extend(unused.map(|(file, source)| (*file, Arc::downgrade(source))));
+            let old = before.checkpoint.files();
+            let new = found.checkpoint.files();
+            let unused = old.iter().filter(|(id, _)| !new.contains_key(id));
+            self.retired.extend(unused.map(|(id, file)| (*id, Arc::downgrade(file))));
         }
         // The checkpoint is published even if this fails, so cleanup must already know it.
         self.record_in_identity()?;
@@ -444,9 +446,10 @@ impl Checkpoints {
     /// Fails if an operator has moved the `member` directory. Its path may now hold another
     /// directory, intended for the next startup.
     fn check_in_place(&self) -> io::Result<()> {
-        match self.opened.id()? == self.fs.open(&self.data_dir, Access::Read)?.id()? {
-            true => Ok(()),
-            false => Err(io::Error::other("it was replaced while this member was running")),
+        if self.opened.id()? == self.fs.open(&self.data_dir, Access::Read)?.id()? {
+            Ok(())
+        } else {
+            Err(io::Error::other("it was replaced while this member was running"))
         }
     }
 
@@ -461,7 +464,7 @@ impl Checkpoints {
     fn record_in_identity(&mut self) -> Result<(), BuildError> {
         if !self.identity.checkpoint {
             let noted = Identity { checkpoint: true, ..self.identity.clone() };
-            data_dir::write(&*self.fs, &self.data_dir, &noted)
+            identity::write(&*self.fs, &self.data_dir, &noted)
                 .map_err(failed_in(&self.data_dir))?;
             self.identity = noted;
         }
@@ -479,7 +482,7 @@ impl Checkpoints {
         let previous = build.checkpoint.as_deref();
         let expected_bytes = previous.map_or(0, Checkpoint::block_bytes) + new_bytes as u64;
         let mut writer =
-            CheckpointWriter::new(&*self.fs, (&self.path, number), self.pace(), expected_bytes);
+            CheckpointWriter::new(&*self.fs, &self.path, number, self.pace(), expected_bytes);
         let contents = build.contents(&mut writer, &self.settings, space_bytes)?;
         writer.finish()?;
         let Identity { cluster, member, .. } = self.identity;
@@ -540,7 +543,8 @@ impl Checkpoints {
     fn publish(&self, manifest: &Manifest) -> Result<(), BuildError> {
         // Syncing a file has not made its name durable.
         self.fs.sync_directory(&self.path).map_err(failed_in(&self.path))?;
-        let (new, path) = (self.name(manifest.number, NEW), self.name(manifest.number, MANIFEST));
+        let new = self.name(manifest.number, NEW);
+        let path = self.name(manifest.number, MANIFEST);
         self.fs.replace(&path, &new, &manifest.encode()).map_err(failed_in(&path))
     }
 

@@ -61,19 +61,27 @@ impl Part {
     /// chunk can fail the checksum. A corrupt file is reported to `checkpoint`.
     pub fn next(&mut self, checkpoint: &Checkpoint) -> Result<Option<Bytes>, ReadError> {
         let start = self.bytes.start + self.read_bytes;
-        let end =
-            self.file.segment.map_or(self.bytes.end, |_| self.bytes.end.min(start + CHUNK_BYTES));
+        let end = match self.file.segment {
+            Some(_) => self.bytes.end.min(start + CHUNK_BYTES),
+            None => self.bytes.end,
+        };
         if start == end {
             return Ok(None);
         }
         let chunk = checkpoint.read_file(self.file, start..end).and_then(|chunk| {
-            (self.read_bytes, self.crc) =
-                (end - self.bytes.start, crc32c::crc32c_append(self.crc, &chunk));
-            let (file, offset, why) = (self.file, self.bytes.start, CorruptionKind::Checksum);
+            self.read_bytes = end - self.bytes.start;
+            self.crc = crc32c::crc32c_append(self.crc, &chunk);
             let has_hash = self.expected_hash.is_none_or(|it| it == BlockRef::hash_of(&chunk));
-            match end < self.bytes.end || self.crc == self.expected_crc && has_hash {
-                true => Ok(Some(chunk)),
-                false => Err(Corruption { file, offset, why }.into()),
+            let is_last = end >= self.bytes.end;
+            if !is_last || (self.crc == self.expected_crc && has_hash) {
+                Ok(Some(chunk))
+            } else {
+                Err(Corruption {
+                    file: self.file,
+                    offset: self.bytes.start,
+                    why: CorruptionKind::Checksum,
+                }
+                .into())
             }
         });
         if let Err(ReadError::Corrupt(_)) = chunk {

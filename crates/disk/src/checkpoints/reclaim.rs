@@ -30,7 +30,7 @@ impl Checkpoints {
         self.check_in_place()?;
         let mut pace = self.pace();
         let latest = self.latest.as_ref().map(|found| &found.manifest);
-        self.retired.retain(|_, source| source.strong_count() > 0);
+        self.retired.retain(|_, file| file.strong_count() > 0);
         // Startup would choose the manifest of a failed attempt, so it must go before its files.
         for number in published(&*self.fs, &self.path)? {
             if latest.is_none_or(|latest| latest.number < number) {

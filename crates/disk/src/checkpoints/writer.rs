@@ -122,7 +122,8 @@ impl Drop for WaiterGuard {
 impl<'a> CheckpointWriter<'a> {
     pub(crate) fn new(
         fs: &'a dyn FileSystem,
-        (directory, number): (&'a Path, u64),
+        directory: &'a Path,
+        number: u64,
         pace: Throttle,
         expected_bytes: u64,
     ) -> CheckpointWriter<'a> {

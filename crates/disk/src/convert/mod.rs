@@ -1,4 +1,4 @@
-//! Converts an etcd data directory in place, at startup. The `source` module decides whether that
+//! Converts an etcd data directory in place, at startup. `etcd_directory` decides whether that
 //! is safe. The *placeholder* is a file that takes the place of etcd's database, so that etcd
 //! cannot start on the converted directory. There are three steps:
 //!
@@ -13,7 +13,7 @@
 //! commit etcd cannot start, and after a crash only the last step is redone. No existing directory
 //! is renamed, because any of them may be a mount point or a symbolic link.
 
-mod source;
+mod etcd_directory;
 #[cfg(test)]
 mod tests;
 mod wal;
@@ -29,7 +29,7 @@ use super::restore::{InitialState, restore_as};
 use super::{checkpoints, files, sizing};
 use crate::Error;
 use crate::backup::etcd::Snapshot;
-use source::EtcdDirectory;
+use etcd_directory::EtcdDirectory;
 
 /// The staging directory inside `member`, where the new files are built.
 const STAGING: &str = "converting";
@@ -47,8 +47,8 @@ pub fn convert(config: &Config) -> Result<(), Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
     let staging = member.join(STAGING);
     if data_dir::has_etcd_db(&member) {
-        let source = EtcdDirectory::lock(config)?;
-        prepare(config, &source).inspect_err(|_| {
+        let etcd = EtcdDirectory::lock(config)?;
+        prepare(config, &etcd).inspect_err(|_| {
             // Ignore a failed cleanup, so that the error from `prepare` is reported.
             let _ = fs::remove_dir_all(&staging);
         })?;
@@ -70,11 +70,12 @@ pub fn convert(config: &Config) -> Result<(), Error> {
     }
 }
 
-fn prepare(config: &Config, source: &EtcdDirectory) -> Result<(), Error> {
+fn prepare(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
     let corrupt = |error| rejected(config, format!("{DB}: {error}"));
-    let snapshot = Snapshot::open(source.db()).map_err(corrupt)?;
-    let members = source.members(&snapshot, config)?;
-    let (member, backup) = (config.member_dir(), &snapshot.backup);
+    let snapshot = Snapshot::open(etcd.db()).map_err(corrupt)?;
+    let members = etcd.members(&snapshot, config)?;
+    let member = config.member_dir();
+    let backup = &snapshot.backup;
     tracing::info!(revision = backup.revision.0, "converting the etcd data directory");
     let by_key = snapshot.by_key().map_err(corrupt)?;
 
@@ -109,8 +110,10 @@ fn keep_db(db: &Path, original: &Path) -> io::Result<()> {
 
 /// Runs the steps after the commit. Idempotent.
 fn finish(config: &Config) -> Result<(), Error> {
-    let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
-    let (snap, staging) = (member.join(SNAP), member.join(STAGING));
+    let member = config.member_dir();
+    let wal_dir = &config.wal_dir;
+    let snap = member.join(SNAP);
+    let staging = member.join(STAGING);
     let steps = || {
         set_aside(&snap, |name| name != "db" && name != ORIGINAL)?;
         set_aside(wal_dir, wal::is_etcd_file)?;
@@ -169,7 +172,8 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 /// Shell commands that undo a conversion, even if cored has not created its logs yet. The database
 /// is moved last, so etcd cannot start on a partly restored directory.
 fn rollback_commands(config: &Config) -> String {
-    let (member, wal) = (quoted(config.member_dir()), quoted(&config.wal_dir));
+    let member = quoted(config.member_dir());
+    let wal = quoted(&config.wal_dir);
     let checkpoint = checkpoints::DIRECTORY;
     // Find an unused name for the directory that receives cored's files. An earlier rollback may
     // have left one.
@@ -187,7 +191,8 @@ fn rollback_commands(config: &Config) -> String {
 /// Builds the error for a directory that cannot be converted, with commands that migrate its data
 /// through a snapshot.
 fn rejected(config: &Config, why: String) -> Error {
-    let (data, wal) = (quoted(&config.data_dir), quoted(&config.wal_dir));
+    let data = quoted(&config.data_dir);
+    let wal = quoted(&config.wal_dir);
     let mut commands = format!(
         "coredctl snapshot restore etcd.snap --data-dir {data}/restored --name {} --initial-cluster {} \
          --initial-advertise-peer-urls {} && mv {data}/member {data}/member.etcd && mv {data}/restored/member {data}",
@@ -204,8 +209,9 @@ fn rejected(config: &Config, why: String) -> Error {
 /// Quotes a word for the shell, if needed.
 fn quoted(word: impl Into<PathBuf>) -> String {
     let word = word.into().display().to_string();
-    match word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-=:,".contains(it)) {
-        true => word,
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+    if word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-=:,".contains(it)) {
+        word
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }

@@ -93,7 +93,8 @@ pub(super) fn read(segments: &[Segment], applied: u64) -> io::Result<Log> {
         let mut rest = Bytes::from(fs::read(&segment.path)?);
         let len = rest.len();
         while !is_zeros(&rest) {
-            let (path, at) = (segment.path.display(), len - rest.len());
+            let path = segment.path.display();
+            let at = len - rest.len();
             next_record(&mut rest, &mut crc)
                 .and_then(|record| log.add(record, applied))
                 .ok_or_else(|| invalid(format!("{path} is torn or corrupt at byte {at}")))?;
@@ -112,7 +113,9 @@ pub(super) fn possible_members(segments: &[Segment], snap: &Path) -> Option<Vec<
     let metadata = match names.iter().rfind(|name| name.ends_with(".snap")) {
         Some(name) => {
             let file = SnapshotFile::decode(&fs::read(snap.join(name)).ok()?[..]).ok()?;
-            (crc32c::crc32c(&file.data) == file.crc).then_some(())?;
+            if crc32c::crc32c(&file.data) != file.crc {
+                return None;
+            }
             RaftSnapshot::decode(file.data).ok()?.metadata?
         }
         None => SnapshotMetadata::default(),
@@ -130,8 +133,12 @@ fn is_zeros(bytes: &[u8]) -> bool {
 /// with a `CRC` record, which holds the checksum of everything before it.
 fn next_record(rest: &mut Bytes, crc: &mut Option<u32>) -> Option<Record> {
     let frame = rest.try_get_u64_le().ok()?;
-    let (len, padding) = (((frame << 8) >> 8) as usize, ((frame >> 56) & 7) as usize);
-    let padded = (len + padding <= rest.len()).then(|| rest.split_to(len + padding))?;
+    let len = ((frame << 8) >> 8) as usize;
+    let padding = ((frame >> 56) & 7) as usize;
+    if len + padding > rest.len() {
+        return None;
+    }
+    let padded = rest.split_to(len + padding);
     let record = Record::decode(padded.slice(..len)).ok()?;
     let expected = match record.kind {
         CRC => crc.unwrap_or(record.crc),
@@ -156,7 +163,8 @@ impl Log {
         match record.kind {
             METADATA => {
                 let metadata = Metadata::decode(record.data).ok()?;
-                (self.member, self.cluster) = (metadata.member, metadata.cluster);
+                self.member = metadata.member;
+                self.cluster = metadata.cluster;
             }
             ENTRY => self.add_entry(Entry::decode(record.data).ok()?, applied)?,
             SNAPSHOT => {
@@ -175,7 +183,9 @@ impl Log {
     fn add_entry(&mut self, entry: Entry, applied: u64) -> Option<()> {
         // An entry overwrites those with the same or a higher index.
         self.last_index = entry.index;
-        self.first_unapplied.take_if(|first| *first >= entry.index);
+        if self.first_unapplied.is_some_and(|first| first >= entry.index) {
+            self.first_unapplied = None;
+        }
         // etcd 3.4 saves its consistent index only when it writes data, so even after a clean
         // shutdown the WAL may have later entries that change nothing.
         let has_no_effect = if entry.kind == NORMAL {

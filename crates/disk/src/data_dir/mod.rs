@@ -1,36 +1,14 @@
-//! Creates and locks the data directory, and reads and writes the member's identity file.
+//! Creates and locks the data directory, and holds the member's [`Identity`].
 //!
 //! As in etcd, all state lives in the `member` subdirectory, which operators may move, archive or
 //! remove. Other files in the data directory are ignored. `docs/formats.md` lists the contents of
 //! `member`.
-//!
-//! The `identity` file consists of `key: value` lines. The last is the crc32c of those before it:
-//!
-//! ```text
-//! cored: member
-//! format: 5                     see `release::IDENTITIES`
-//! release: 0.5                  of the binary that wrote the file; omitted before 0.5
-//! cluster: cdf818194e3a8c32     16 hexadecimal digits
-//! member: 8e9e05c52164694d      16 hexadecimal digits, never 0
-//! mark: 5be1f0c98d21a743        the random directory ID
-//! lanes: 2                      never changes
-//! logs: 0..2                    logs 0 and 1 are in use; startup fails if one is missing
-//! checkpoint: made              a checkpoint exists; startup fails if it is missing
-//! name: default                 --name at first startup
-//! members: [{"id":…}, …]        JSON; omitted if created as a single member
-//! configuration: 3              membership version, after joining or --force-new-cluster
-//! birth: 77aa12e00c3b94d1       the new incarnation ID, after --force-new-cluster
-//! check: 1a2b3c4d
-//! ```
-//!
-//! The file is replaced atomically: write and sync a new file, rename it, and sync the directory.
-//! `members` is the membership at first startup, or just this member after `--force-new-cluster`.
-//! Later changes are stored in the logs and the checkpoint.
+
+pub(crate) mod identity;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _};
-use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,10 +17,8 @@ use cored_config::{Config, MEMBER_DIR, Url};
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
-use cored_store::format_version::{IDENTITIES, Release};
+use cored_store::format_version::Release;
 use cored_store::mvcc::checkpoint::Checkpoint;
-use cored_store::redo::Configuration;
-use cored_wal::Owner;
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
@@ -50,21 +26,15 @@ use super::checkpoints::Checkpoints;
 use super::logs::{self, Startup, WalDirectory};
 use super::{checkpoints, files};
 use crate::Error;
-use crate::file_system::{FileSystem, OsFileSystem};
+use crate::file_system::{FileSystem as _, OsFileSystem};
+use identity::IDENTITY_NEW;
 
-/// The format that this release writes, and the latest that it reads.
-const FORMAT: u8 = Release::OLDEST.latest(IDENTITIES);
-const FORMAT_MAX: u32 = Release::OWN.latest(IDENTITIES) as u32;
-
-/// The oldest format that this release reads.
-const FORMAT_MIN: u32 = 5;
+pub use identity::{IDENTITY, Identity, read_identity, write};
 
 /// The default lane count. It is the same on all members and never changes, so it cannot depend on
 /// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.
 const LANES_DEFAULT: u16 = 32;
 
-pub const IDENTITY: &str = "identity";
-const IDENTITY_NEW: &str = "identity.new";
 const LOCK: &str = "lock";
 
 /// etcd's database directory and database file.
@@ -79,34 +49,6 @@ const DB_NEW: &str = "snap/db.new";
 /// The text is part of the format: any other content is treated as an etcd database.
 pub const DB_PLACEHOLDER: &str = "This member's data is in cored's format, which etcd cannot read. This file is no \
     backup: use `etcdctl snapshot save`, or archive the whole directory `member` of a stopped member.\n";
-
-/// The contents of the identity file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
-    pub cluster: u64,
-    /// The member ID, never 0.
-    pub member: u64,
-    /// The directory ID, which distinguishes this directory from all others, even those of the same
-    /// member.
-    pub directory_id: u64,
-    pub lanes: u16,
-    /// The IDs of the logs in use; see [`logs`]. Empty until the first startup has created them.
-    pub logs: Range<u16>,
-    /// Whether a checkpoint exists, in which case the logs alone are incomplete.
-    pub checkpoint: bool,
-    /// `--name` when the directory was created.
-    pub name: String,
-    /// The membership when the directory was created; empty for a single member. After
-    /// `--force-new-cluster` it contains only this member, with a version higher than any before.
-    pub configuration: Configuration,
-}
-
-impl Identity {
-    /// The owner that this member's logs are tagged with.
-    pub(crate) fn owner(&self) -> Owner {
-        Owner { cluster: self.cluster, member: self.member }
-    }
-}
 
 /// A data directory that this process has locked.
 #[derive(Debug)]
@@ -127,7 +69,9 @@ impl DataDirectory {
         check_release(config)?;
         let (path, locks) = make(config)?;
         if let Some(identity) = read_identity(&OsFileSystem, &path)? {
-            if let Some(requested) = config.lanes.filter(|requested| *requested != identity.lanes) {
+            if let Some(requested) = config.lanes
+                && requested != identity.lanes
+            {
                 return Err(Error::Lanes { path, requested, found: identity.lanes }.into());
             }
             if identity.configuration.members.is_empty() && config.initial_cluster.len() > 1 {
@@ -140,8 +84,9 @@ impl DataDirectory {
             }
             return Ok(DataDirectory { path, identity, _locks: locks });
         }
-        let found = bootstrap()?;
-        let data_dir = DataDirectory { path, identity: identity(config, found)?, _locks: locks };
+        let (members, joined) = bootstrap()?;
+        let data_dir =
+            DataDirectory { path, identity: new_identity(config, members, joined)?, _locks: locks };
         data_dir.write()?;
         Ok(data_dir)
     }
@@ -159,7 +104,7 @@ impl DataDirectory {
     /// Creates and locks a data directory. It has no identity file until [`DataDirectory::write`]
     /// is called.
     pub fn create(config: &Config, members: Members) -> Result<DataDirectory, Error> {
-        let identity = identity(config, (members, None))?;
+        let identity = new_identity(config, members, None)?;
         let (path, locks) = make(config)?;
         Ok(DataDirectory { path, identity, _locks: locks })
     }
@@ -208,7 +153,8 @@ impl DataDirectory {
         let own = own.ok_or_else(|| Error::Removed { path: self.path.clone() })?;
         let advertised = strings(&config.advertise_peer_urls);
         if own.peer_ur_ls.iter().any(|url| !advertised.contains(url)) {
-            let (id, urls) = (format!("{own_id:x}"), advertised.join(","));
+            let id = format!("{own_id:x}");
+            let urls = advertised.join(",");
             let known = own.peer_ur_ls.join(",");
             tracing::warn!(
                 known,
@@ -276,12 +222,6 @@ pub fn random() -> u64 {
     logs::salt().max(1)
 }
 
-/// Writes the identity file in the `member` directory `path`, which this process must have locked.
-pub fn write(fs: &dyn FileSystem, path: &Path, identity: &Identity) -> io::Result<()> {
-    let content = encode(identity);
-    fs.replace(&path.join(IDENTITY), &path.join(IDENTITY_NEW), content.as_bytes())
-}
-
 /// Returns the path of the `member` directory, which need not exist.
 ///
 /// Fails with [`Error::Preview`] for a format that is too old, including the layout of 0.1 and 0.2,
@@ -297,9 +237,10 @@ pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
         return Ok(member);
     }
     let path = data_dir.to_owned();
-    Err(match data_dir.join(DB).exists() {
-        true => Error::NotOurs { path, why: "it is the `member` subdirectory of one".into() },
-        false => Error::Preview { path },
+    Err(if data_dir.join(DB).exists() {
+        Error::NotOurs { path, why: "it is the `member` subdirectory of one".into() }
+    } else {
+        Error::Preview { path }
     })
 }
 
@@ -349,13 +290,15 @@ pub(super) fn write_placeholder(member: &Path) -> io::Result<()> {
 
 /// Creates the `member` directory and its [`DB`] file if they are missing, and locks both.
 fn make(config: &Config) -> Result<(PathBuf, Vec<FileLock>), Error> {
-    let (data_dir, path) = (&config.data_dir, member_dir(&config.data_dir)?);
+    let data_dir = &config.data_dir;
+    let path = member_dir(&config.data_dir)?;
     if path.join(checkpoints::DIRECTORY).exists() && !path.join(IDENTITY).exists() {
         return Err(Error::NotOurs { path, why: "it has a checkpoint and no identity".into() });
     }
     let mode = fs::metadata(data_dir).map_or(0, |found| found.permissions().mode() & 0o777);
     if mode & 0o077 != 0 {
-        let (path, mode) = (data_dir.display(), format!("{mode:o}"));
+        let path = data_dir.display();
+        let mode = format!("{mode:o}");
         tracing::warn!(%path, mode, "the data directory is accessible to other users; mode 700 is recommended");
     }
     let failed = |source| Error::Directory { path: path.clone(), source };
@@ -406,96 +349,17 @@ pub fn lock(path: &Path) -> Result<FileLock, Error> {
     }
 }
 
-fn encode(identity: &Identity) -> String {
-    let Identity { cluster, member, directory_id, lanes, logs, checkpoint, name, configuration } =
-        identity;
-    let members = match configuration.members.as_slice() {
-        [] => String::new(),
-        _ => format!("members: {}\n", encode_members(configuration)),
-    };
-    let joined = match configuration.version {
-        0 => String::new(),
-        version => format!("configuration: {version}\n"),
-    };
-    let incarnation = match configuration.incarnation {
-        0 => String::new(),
-        incarnation => format!("birth: {incarnation:016x}\n"),
-    };
-    let checkpoint = if *checkpoint { "checkpoint: made\n" } else { "" };
-    let release = Release::OWN;
-    let text = format!(
-        "cored: member\nformat: {FORMAT}\nrelease: {release}\ncluster: {cluster:016x}\nmember: {member:016x}\n\
-         mark: {directory_id:016x}\nlanes: {lanes}\nlogs: {logs:?}\n{checkpoint}name: {}\n{members}{joined}{incarnation}",
-        name.escape_default()
-    );
-    let check = crc32c::crc32c(text.as_bytes());
-    format!("{text}check: {check:08x}\n")
-}
-
-pub fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Option<Identity>, Error> {
-    let file = path.join(IDENTITY);
-    let text = match fs.read(&file) {
-        Ok(bytes) => String::from_utf8(bytes).unwrap_or_default(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(Error::Directory { path: file, source }),
-    };
-    let not_ours = |why: &str| Error::NotOurs { path: path.to_owned(), why: why.to_owned() };
-    let line = |key: &str| {
-        text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": ")).map(str::to_owned)
-    };
-    if line("cored").as_deref() != Some("member") {
-        return Err(not_ours("its identity file is not a member's"));
-    }
-    let format = line("format").and_then(|format| format.parse().ok());
-    match format {
-        // Only the `cored` and `format` lines are common to all formats.
-        Some(found) if found > FORMAT_MAX => {
-            return Err(Error::NewerFormat { path: file, found, supported: FORMAT_MAX });
-        }
-        Some(FORMAT_MIN..=FORMAT_MAX) => {}
-        Some(1..) => return Err(Error::Preview { path: path.to_owned() }),
-        _ => return Err(not_ours("its identity has no format")),
-    }
-    decode(&text, line).map(Some).ok_or_else(|| not_ours("its identity is corrupt"))
-}
-
-fn decode(text: &str, line: impl Fn(&str) -> Option<String>) -> Option<Identity> {
-    let checked = text.rfind("check: ")?;
-    // Compare as text: a bit flip can turn a hex digit to upper case without changing its value.
-    if line("check")? != format!("{:08x}", crc32c::crc32c(&text.as_bytes()[..checked])) {
-        return None;
-    }
-    let hex = |key: &str| u64::from_str_radix(&line(key)?, 16).ok();
-    let members = line("members").map_or(Some(Default::default()), |text| decode_members(&text))?;
-    let (members, joining) = members;
-    let version = line("configuration").map_or(Some(0), |version| version.parse().ok())?;
-    let (member, directory_id) = (hex("member").filter(|member| *member != 0)?, hex("mark")?);
-    let incarnation = if line("birth").is_some() { hex("birth")? } else { 0 };
-    let directory_ids =
-        if incarnation == 0 { BTreeMap::new() } else { [(member, directory_id)].into() };
-    let logs = line("logs")?;
-    let (first_log, end_log) = logs.split_once("..")?;
-    Some(Identity {
-        cluster: hex("cluster")?,
-        member,
-        directory_id,
-        lanes: line("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
-        logs: first_log.parse().ok()?..end_log.parse().ok()?,
-        checkpoint: line("checkpoint").is_some(),
-        name: line("name")?,
-        configuration: Configuration { version, members, joining, directory_ids, incarnation },
-    })
-}
-
 /// Builds a new member's identity. If the member joins an existing cluster, `joined` is that
 /// cluster's lane count. A directory ID of 0 stands for a random one.
-fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Result<Identity, Error> {
+fn new_identity(config: &Config, members: Members, joined: Option<u16>) -> Result<Identity, Error> {
     let Members { cluster_id, own_id, directory_id, mut configuration } = members;
     // This member has no cluster data yet. The directory IDs arrive with the next membership in its
     // log.
-    (configuration.directory_ids, configuration.incarnation) = (BTreeMap::new(), 0);
-    if let Some((requested, found)) =
-        config.lanes.zip(joined).filter(|(requested, found)| requested != found)
+    configuration.directory_ids = BTreeMap::new();
+    configuration.incarnation = 0;
+    if let Some(requested) = config.lanes
+        && let Some(found) = joined
+        && requested != found
     {
         return Err(Error::Lanes { path: config.data_dir.clone(), requested, found });
     }
@@ -512,44 +376,6 @@ fn identity(config: &Config, (members, joined): (Members, Option<u16>)) -> Resul
         name: config.name.clone(),
         configuration,
     })
-}
-
-/// Encodes the membership for the identity file. It uses JSON because names may contain any
-/// character.
-fn encode_members(Configuration { members, joining, .. }: &Configuration) -> String {
-    let member = |member: &pb::Member| {
-        let id = format!("{:016x}", member.id);
-        let mut fields =
-            serde_json::json!({ "id": id, "name": member.name, "peer_urls": member.peer_ur_ls });
-        if member.is_learner {
-            fields["learner"] = true.into();
-        }
-        if joining.contains(&member.id) {
-            fields["joining"] = true.into();
-        }
-        fields
-    };
-    serde_json::Value::from(members.iter().map(member).collect::<Vec<_>>()).to_string()
-}
-
-/// Returns all members, and the IDs of those still joining.
-fn decode_members(text: &str) -> Option<(Vec<pb::Member>, Vec<u64>)> {
-    let members: serde_json::Value = serde_json::from_str(text).ok()?;
-    let members = members.as_array()?;
-    let member = |member: &serde_json::Value| {
-        let urls = member["peer_urls"].as_array()?.iter();
-        Some(pb::Member {
-            id: u64::from_str_radix(member["id"].as_str()?, 16).ok()?,
-            name: member["name"].as_str()?.to_owned(),
-            peer_ur_ls: urls.map(|url| url.as_str().map(str::to_owned)).collect::<Option<_>>()?,
-            client_ur_ls: Vec::new(),
-            is_learner: member["learner"] == true,
-        })
-    };
-    let found: Vec<pb::Member> = members.iter().map(member).collect::<Option<_>>()?;
-    let joining = found.iter().zip(members).filter(|(_, fields)| fields["joining"] == true);
-    let joining = joining.map(|(member, _)| member.id).collect();
-    Some((found, joining))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use super::identity::FORMAT_MAX;
 use super::*;
 
 fn config(path: &Path, arguments: &[&str]) -> Config {

@@ -38,14 +38,13 @@ pub struct LogReserve {
 
 impl LogReserve {
     pub fn new(reserve: DiskReserve, yield_descriptors: Box<dyn Fn()>) -> LogReserve {
-        let (space_generation, rejected, segments) = (0, 0, 0);
         LogReserve {
             reserve,
             yield_descriptors,
             is_full: false,
-            space_generation,
-            rejected,
-            segments,
+            space_generation: 0,
+            rejected: 0,
+            segments: 0,
             store_bytes: 0,
             new_recovery_bytes: 0,
             has_checkpointed: false,

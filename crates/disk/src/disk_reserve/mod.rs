@@ -165,8 +165,11 @@ impl DiskReserve {
 
     fn of(reserves: Vec<Reserve>, wal_dir: &Path) -> (DiskReserve, ReserveThread) {
         let (full, received) = mpsc::sync_channel(1);
-        let (reserves, wal_dir) = (Mutex::new(reserves), wal_dir.to_owned());
-        let state = Arc::new(State { reserves, wal_dir, ..State::default() });
+        let state = Arc::new(State {
+            reserves: Mutex::new(reserves),
+            wal_dir: wal_dir.to_owned(),
+            ..State::default()
+        });
         (DiskReserve { state: Arc::clone(&state), full }, ReserveThread { state, full: received })
     }
 
@@ -340,7 +343,8 @@ impl State {
     }
 
     fn allocate_all(&self, reserves: &[Reserve]) -> bool {
-        let (mut missing, mut is_rejected) = (false, false);
+        let mut missing = false;
+        let mut is_rejected = false;
         let used = self.used();
         for reserve in reserves {
             let path = reserve.path();
@@ -413,7 +417,8 @@ impl Reserve {
     /// Creates or grows the reserve, if that leaves room for the next segments.
     fn make(&self, used: DiskUsage) -> io::Result<Allocation> {
         let space = space(&self.directory)?;
-        let (has, bytes) = (self.bytes(), self.wanted(used, space.size));
+        let has = self.bytes();
+        let bytes = self.wanted(used, space.size);
         if has >= bytes {
             return Ok(Allocation::Unchanged);
         }
@@ -436,7 +441,8 @@ impl Reserve {
 
     /// Truncates the reserve if it is more than twice its target size.
     fn shrink(&self, used: DiskUsage) -> io::Result<()> {
-        let (mut bytes, wanted) = (self.bytes(), self.wanted(used, space(&self.directory)?.size));
+        let mut bytes = self.bytes();
+        let wanted = self.wanted(used, space(&self.directory)?.size);
         if bytes > 2 * wanted {
             let file = OpenOptions::new().write(true).open(self.path())?;
             while bytes > wanted {

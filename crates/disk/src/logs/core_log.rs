@@ -63,9 +63,11 @@ impl<D: Disk> CoreLog<D> {
     /// Processes completed writes. Returns the engine's input if more turns are durable now.
     pub fn take_durable(&mut self, now_ms: u64) -> Result<Option<Input>, Error> {
         self.log.complete()?;
-        let (durable, mut latest) = (self.log.durable(), None);
+        let durable = self.log.durable();
+        let mut latest = None;
         while let Some(logged) = self.unpersisted.pop_front_if(|logged| logged.last <= durable) {
-            (latest, self.durable_ms) = (Some(logged.turn), now_ms);
+            latest = Some(logged.turn);
+            self.durable_ms = now_ms;
         }
         Ok(latest.map(Input::Persisted))
     }

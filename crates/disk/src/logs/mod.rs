@@ -41,7 +41,7 @@ pub use core_log::CoreLog;
 pub use directory::{LogDirectory, WalDirectory};
 pub use startup::{Logs, Startup};
 
-use super::data_dir::{DataDirectory, Identity};
+use super::data_dir::Identity;
 use crate::Error;
 
 const _: () = assert!(2 * cored_proto::sizes::REQUEST_BYTES_MAX <= cored_wal::PAYLOAD_BYTES_MAX);
@@ -78,8 +78,9 @@ pub fn segment_bytes(cores: u16, checkpoint_wal_bytes: u64) -> u64 {
 
 /// Reads the current generation without modifying it. Returns the number of records and their
 /// total size.
-pub fn verify(data_dir: &DataDirectory, path: &Path) -> Result<(u64, u64), Error> {
-    let (identity, mut records, mut bytes) = (data_dir.identity(), 0, 0);
+pub fn verify(identity: &Identity, path: &Path) -> Result<(u64, u64), Error> {
+    let mut records = 0;
+    let mut bytes = 0;
     if identity.logs.is_empty() && !path.exists() {
         return Ok((records, bytes));
     }

@@ -16,9 +16,16 @@ pub(super) struct SegmentRetention {
     /// 0.
     segments: BTreeMap<u64, Vec<u64>>,
     latest: Vec<u64>,
-    /// The log sequence number of the latest record that overwrote entries, and the oldest segment
-    /// with overwritten entries, which must be kept until that record is durable.
-    overwritten: Option<(u64, u64)>,
+    overwritten: Option<Overwrite>,
+}
+
+/// Overwritten entries, which must be kept until the record that overwrote them is durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Overwrite {
+    /// The log sequence number of the latest record that overwrote entries.
+    sequence: u64,
+    /// The oldest segment with overwritten entries.
+    segment: u64,
 }
 
 impl SegmentRetention {
@@ -32,14 +39,21 @@ impl SegmentRetention {
         if self.latest.len() <= lane {
             self.latest.resize(lane + 1, 0);
         }
-        if index <= std::mem::replace(&mut self.latest[lane], index) {
+        let overwrites = index <= self.latest[lane];
+        self.latest[lane] = index;
+        if overwrites {
             // The entry overwrites everything from its index on, so lower the recorded indexes.
             // Otherwise an idle lane, whose cut may never reach them, would block recycling.
             for (&segment, lanes) in &mut self.segments {
-                if let Some(highest) = lanes.get_mut(lane).filter(|highest| **highest >= index) {
+                if let Some(highest) = lanes.get_mut(lane)
+                    && *highest >= index
+                {
                     *highest = index - 1;
-                    let oldest = self.overwritten.map_or(segment, |(_, it)| it.min(segment));
-                    self.overwritten = Some((sequence, oldest));
+                    let oldest = match self.overwritten {
+                        Some(earlier) => earlier.segment.min(segment),
+                        None => segment,
+                    };
+                    self.overwritten = Some(Overwrite { sequence, segment: oldest });
                 }
             }
         }
@@ -57,7 +71,9 @@ impl SegmentRetention {
     /// Entries overwritten by a record after sequence number `durable` are kept too: a crash would
     /// make them valid again, and recycling some of them would leave a gap.
     pub(super) fn first_needed(&mut self, cuts: &[Cut], durable: u64) -> Option<u64> {
-        self.overwritten.take_if(|(sequence, _)| *sequence <= durable);
+        if self.overwritten.is_some_and(|overwrite| overwrite.sequence <= durable) {
+            self.overwritten = None;
+        }
         let needed = |lanes: &[u64]| {
             let mut lanes = lanes.iter().enumerate();
             lanes.any(|(lane, &highest)| highest > cuts.get(lane).map_or(0, |cut| cut.index))
@@ -66,9 +82,9 @@ impl SegmentRetention {
         let first = first.or(self.segments.last_key_value()).map(|(&segment, _)| segment)?;
         probe_if(
             "a segment is kept until its overwrite is durable",
-            self.overwritten.is_some_and(|(_, it)| it < first),
+            self.overwritten.is_some_and(|overwrite| overwrite.segment < first),
         );
-        Some(self.overwritten.map_or(first, |(_, oldest)| oldest.min(first)))
+        Some(self.overwritten.map_or(first, |overwrite| overwrite.segment.min(first)))
     }
 
     pub(super) fn recycled_below(&mut self, segment: u64) {

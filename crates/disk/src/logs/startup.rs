@@ -20,7 +20,7 @@ use super::core_log::CoreLog;
 use super::directory::LogDirectory;
 use super::retention::SegmentRetention;
 use crate::Error;
-use crate::data_dir::{self, IDENTITY, Identity};
+use crate::data_dir::identity::{self, IDENTITY, Identity};
 use crate::file_system::FileSystem;
 
 /// Memory that recovery needs on top of the versions, capped at the size of the versions
@@ -171,7 +171,7 @@ impl<L: LogDirectory> Startup<'_, L> {
     }
 
     fn switch(&mut self, identity: Identity) -> Result<(), Error> {
-        let written = data_dir::write(self.fs, self.path, &identity);
+        let written = identity::write(self.fs, self.path, &identity);
         written.map_err(|source| Error::Directory { path: self.path.join(IDENTITY), source })?;
         *self.identity = identity;
         Ok(())
@@ -211,7 +211,9 @@ impl<L: LogDirectory> Startup<'_, L> {
             let corrupt = |source| Error::from(RecoverError::Lane { lane, source });
             let record = LogRecord::decode(kind, payload).map_err(corrupt)?;
             let index = record.entry_index();
-            index.into_iter().for_each(|index| retained.append(segment, LaneId(lane), index, 0));
+            if let Some(index) = index {
+                retained.append(segment, LaneId(lane), index, 0);
+            }
             let is_replayed = index > Some(past.cut().index);
             let fits =
                 memory.add(if is_replayed { mvcc::version_bytes(&record.body) as u64 } else { 0 });
@@ -258,7 +260,8 @@ impl<D: cored_wal::Disk> Logs<D> {
         checkpoint: Option<Arc<Checkpoint>>,
     ) -> Logs<D> {
         let sum = |of: fn(&RecoverySummary) -> u64| read.iter().map(|it| of(&it.summary)).sum();
-        let (records, bytes) = (sum(|it| it.records), sum(|it| it.bytes));
+        let records = sum(|it| it.records);
+        let bytes = sum(|it| it.bytes);
         let has_entries =
             recovery.lanes.iter().flat_map(RecoveredLane::entries).any(|it| !it.2.is_empty());
         let used_bytes = if has_entries { sum(|it| it.used_bytes) } else { 0 };
@@ -283,7 +286,8 @@ impl<D: cored_wal::Disk> Logs<D> {
     pub fn into_cores(self, settings: &EngineSettings) -> Vec<(Setup, CoreLog<D>)> {
         let Logs { open, checkpoint, recovery: Recovery { start, lanes, .. }, used_bytes, .. } =
             self;
-        let (cores, lane_count) = (open.len() as u16, lanes.len() as u16);
+        let cores = open.len() as u16;
+        let lane_count = lanes.len() as u16;
         let mut lanes: Vec<_> = (0..).map(LaneId).zip(lanes).collect();
         let setup = |core| Setup {
             core: CoreId(core),
@@ -308,7 +312,8 @@ pub(super) fn check_generation(
     directory: &impl LogDirectory,
     identity: &Identity,
 ) -> Result<(), Error> {
-    let (found, path) = (directory.logs()?, directory.path().to_owned());
+    let found = directory.logs()?;
+    let path = directory.path().to_owned();
     if let Some(log) = identity.logs.clone().find(|log| !found.contains(log)) {
         return Err(Error::LogMissing { path, log });
     }

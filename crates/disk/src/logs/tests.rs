@@ -14,7 +14,7 @@ use cored_store::types::LaneId;
 use cored_wal::disk::direct::DirectDisk;
 
 use super::*;
-use crate::data_dir;
+use crate::data_dir::{self, DataDirectory};
 use crate::file_system::OsFileSystem;
 use crate::files::steps::{self, Fault};
 

@@ -237,8 +237,12 @@ impl<'a> LogPacer<'a> {
 
     /// Call at the start of each turn of the core.
     pub fn advance(&mut self, now: Instant) {
-        self.next_write.take_if(|next| now >= *next);
-        self.next_job_step.take_if(|next| now >= *next);
+        if self.next_write.is_some_and(|next| now >= next) {
+            self.next_write = None;
+        }
+        if self.next_job_step.is_some_and(|next| now >= next) {
+            self.next_job_step = None;
+        }
     }
 
     /// Whether the log should start no write, unless it has a full one.

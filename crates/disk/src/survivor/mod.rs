@@ -83,7 +83,8 @@ impl Survivor {
         assert_eq!(self.members.members.len(), 1, "other members would have the old revisions");
         self.logs.close(self.data_dir.identity())?;
         drop(self.checkpoints);
-        let (data_dir, path) = (&mut self.data_dir, self.config.member_dir());
+        let data_dir = &mut self.data_dir;
+        let path = self.config.member_dir();
         let settings = ValueSettings::default();
         let mut checkpoints =
             Checkpoints::open(Arc::new(OsFileSystem), &path, data_dir.identity(), &settings)?;

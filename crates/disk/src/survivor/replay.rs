@@ -48,7 +48,7 @@ pub(super) fn freeze<D: Disk>(
     settle(&mut engine, &mut log, Vec::new())?;
     assert!(engine.is_serving(), "the only member elects itself");
     let mut build = None;
-    if !engine.follows() {
+    if !engine.is_standby() {
         let request = Input::Request(RequestId::new(1, Permit::MEMBER), Request::Checkpoint);
         build = settle(&mut engine, &mut log, vec![request])?;
         assert!(build.as_ref().is_some_and(|it| it.at >= end), "it has all that clients have seen");

@@ -9,14 +9,16 @@ use bytes::Bytes;
 use cored_api::shares::Charge;
 use cored_api::status::Status;
 use cored_http2::{End, Head, NewRequest, Reason, StreamReset, TIMEOUT_HEADER};
-use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
+use http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, Uri, Version};
 use http_body::{Body as HttpBody, Frame};
 
 use super::Wire;
-use crate::body::{Body, Chunk};
+use crate::body::Body;
+use crate::chunk::Chunk;
 use crate::clock::Sleep;
 use crate::deadline;
+use crate::grpc::with_headers;
 
 /// A handle to one stream of a connection. Clones refer to the same stream.
 #[derive(Clone)]
@@ -109,7 +111,7 @@ impl Exchange {
                     Ok(chunk) => (Some(chunk), End::Open),
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        (None, End::Trailers(Rc::new(fields(Head::default(), &trailers))))
+                        (None, End::Trailers(Rc::new(with_headers(Head::default(), &trailers))))
                     }
                 },
             };
@@ -134,18 +136,15 @@ impl Exchange {
         let reply = async { Ok(reply(request).await) };
         let Some(Ok(response)) = self.wait(&mut None, pin!(reply)).await else { return };
         let (mut parts, body) = response.into_parts();
-        if let Some(len) = body.size_hint().exact().filter(|len| *len > 0) {
+        if let Some(len) = body.size_hint().exact()
+            && len > 0
+        {
             parts.headers.entry(CONTENT_LENGTH).or_insert(len.into());
         }
         let head = Head::default().with(":status", parts.status.as_str());
         let body = if is_head { Body::Nothing } else { body };
-        self.send(&Rc::new(fields(head, &parts.headers)), body).await;
+        self.send(&Rc::new(with_headers(head, &parts.headers)), body).await;
     }
-}
-
-pub(crate) fn fields(mut head: Head, headers: &HeaderMap) -> Head {
-    headers.iter().for_each(|(name, value)| head.add(name.as_str().as_bytes(), value.as_bytes()));
-    head
 }
 
 /// Builds an `http::Request` for the endpoints and the JSON gateway. Returns `None` if it contains

@@ -1,6 +1,7 @@
 //! Serves an HTTP/2 connection: moves bytes between the socket and [`cored_http2`], and starts the
 //! requests. Responses that are ready together are sent in one write.
 
+mod calls;
 mod exchange;
 mod moving;
 mod streams;
@@ -17,9 +18,10 @@ use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest, PeerLimits};
 
-use super::body::Chunk;
+use super::chunk::Chunk;
 use super::clock::{Alarm, Clock, TICK};
-use super::connection::{CloseReason, HEAD_BYTES_MAX};
+use super::close_reason::CloseReason;
+use super::footprint::HEAD_BYTES_MAX;
 use super::grpc::{self, CallHeaders};
 use super::placement::PERIOD;
 use super::shutdown::{Stage, Ticket};
@@ -28,10 +30,9 @@ use super::{CallMeter, ConnectionInfo, Front, FrontLimits, Service, route, share
 use moving::StreamingCalls;
 use unary::ParkedCalls;
 
-pub(super) use exchange::{Exchange, RequestBody, fields};
-pub(super) use moving::{CallOptions, MovedConnection, SuspendedCall};
+pub(super) use exchange::Exchange;
+pub(super) use moving::MovedConnection;
 pub(super) use streams::Streams;
-pub(super) use unary::GrpcCall;
 
 /// One poll starts or finishes at most this many small calls, in about 0.2 ms. Its owner's credit is
 /// checked between polls.
@@ -159,7 +160,8 @@ pub(super) async fn serve<C: Service>(
     resumed: Option<Box<MovedConnection>>,
     ticket: &mut Ticket,
 ) -> Result<Outcome, CloseReason> {
-    let (wire, now) = (Wire::new(front, origin, resumed), Instant::now());
+    let wire = Wire::new(front, origin, resumed);
+    let now = Instant::now();
     let mut driver = Driver {
         front,
         origin,
@@ -409,10 +411,11 @@ impl<C: Service> Driver<'_, C> {
     #[cold]
     fn resume_calls(&self) {
         for call in self.wire.streaming.suspended.take() {
-            // Like its headers, which are gone. Another core has admitted them, so a failure is ignored.
+            // Charge the call's metadata in place of its headers, which are gone. The call was
+            // already admitted, so it continues even if the charge fails.
             let held = self.origin.memory.hold_request(call.state.metadata_bytes());
             let exchange = Exchange::new(self.wire, call.stream, held.ok().flatten());
-            grpc::resume(self.front, self.origin, call, exchange);
+            calls::resume(self.front, self.origin, call, exchange);
         }
     }
 
@@ -456,7 +459,9 @@ impl<C: Service> Driver<'_, C> {
             Poll::Ready(Some(received)) => received.map_err(CloseReason::Http2)?,
         }
         if !inbox.reset.is_empty() {
-            inbox.reset.drain(..).for_each(|stream| drop(self.wire.parked.take(stream)));
+            for stream in inbox.reset.drain(..) {
+                drop(self.wire.parked.take(stream));
+            }
             // A call that is cancelled already must not use up the connection's streams.
             let connection = self.wire.connection.borrow();
             inbox.opened.retain(|request| connection.is_open(request.stream));
@@ -483,9 +488,11 @@ impl<C: Service> Driver<'_, C> {
         while self.calls_left > 0
             && let Some((request, exchange)) = self.unstarted.pop_front()
         {
-            let decoded_bytes = self.call_headers(&request, &exchange).map_or(0, |headers| {
-                grpc::call(self.front, headers, request.timeout.as_deref(), self.arrived, exchange)
-            });
+            let mut decoded_bytes = 0;
+            if let Some(headers) = self.call_headers(&request, &exchange) {
+                let timeout = request.timeout.as_deref();
+                decoded_bytes = calls::start(self.front, headers, timeout, self.arrived, exchange);
+            }
             let timeout_bytes = request.timeout.map_or(0, |timeout| timeout.len());
             self.spend(decoded_bytes + request.head.len_bytes() + timeout_bytes);
         }
@@ -524,9 +531,10 @@ impl<C: Service> Driver<'_, C> {
                 "rejecting requests on a connection: its open streams have used up its share of memory"
             );
         }
-        let response = match request.get("content-type").is_some_and(grpc::is_grpc) {
-            true => grpc::rejected("200", &TOO_MANY_STREAMS),
-            false => Head::default().with(":status", "429"),
+        let response = if request.get("content-type").is_some_and(grpc::is_grpc) {
+            grpc::rejected("200", &TOO_MANY_STREAMS)
+        } else {
+            Head::default().with(":status", "429")
         };
         exchange.reply(&response.into(), None, End::Last);
     }
@@ -541,9 +549,10 @@ struct Keepalive {
 impl Keepalive {
     /// Returns `None` if keepalive pings are disabled.
     fn new(limits: &FrontLimits, now: Instant) -> Option<Keepalive> {
-        let keepalive =
-            Keepalive { due: now + limits.keepalive_interval, is_ping_outstanding: false };
-        (!limits.keepalive_interval.is_zero()).then_some(keepalive)
+        if limits.keepalive_interval.is_zero() {
+            return None;
+        }
+        Some(Keepalive { due: now + limits.keepalive_interval, is_ping_outstanding: false })
     }
 
     fn check(

@@ -58,16 +58,21 @@ impl StreamingCalls {
     /// The number of running calls, unless one of them cannot move.
     pub(super) fn movable(&self) -> Option<usize> {
         let running = self.running.borrow();
-        (running.len() <= STREAMS_MAX && running.values().all(|call| call.is_possible()))
-            .then_some(running.len())
+        let can_move =
+            running.len() <= STREAMS_MAX && running.values().all(|call| call.is_possible());
+        can_move.then_some(running.len())
     }
 
     pub(super) fn request_handovers(&self) {
-        self.running.borrow().values().for_each(|call| call.request());
+        for call in self.running.borrow().values() {
+            call.request();
+        }
     }
 
     pub(super) fn withdraw_handovers(&self) {
-        self.running.borrow().values().for_each(|call| call.withdraw());
+        for call in self.running.borrow().values() {
+            call.withdraw();
+        }
     }
 
     /// Whether the stream's input has ended only for the call's current task.

@@ -14,7 +14,8 @@ use cored_api::{ParkedCall, Progress, Response};
 use cored_http2::{End, StreamTable};
 
 use super::Exchange;
-use crate::body::{Body, Chunk};
+use crate::body::Body;
+use crate::chunk::Chunk;
 use crate::chunked::ChunkedBody;
 use crate::grpc::{self, CallHeaders};
 use crate::{CallMeter, deadline, gzip, spawn};
@@ -79,7 +80,8 @@ impl GrpcCall {
 
     #[inline]
     fn park(self, parked: ParkedCall) {
-        let (wire, stream) = (Rc::clone(&self.exchange.wire), self.exchange.id);
+        let wire = Rc::clone(&self.exchange.wire);
+        let stream = self.exchange.id;
         if !wire.connection.borrow().is_open(stream) {
             // The client has cancelled the call while it had a task.
             return;
@@ -89,7 +91,9 @@ impl GrpcCall {
             && wire.parked.first_due.get().is_none_or(|first| due < first)
         {
             wire.parked.first_due.set(Some(due));
-            wire.sender.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = wire.sender.take() {
+                waker.wake();
+            }
         }
         wire.parked.calls.borrow_mut().insert(stream, (self, parked));
     }

@@ -53,17 +53,17 @@ impl ChunkedJson {
         let mut content = *rest;
         let mut number = || decode_varint(&mut content).map_err(|_| Failure::Malformed);
         let key = number()?;
-        if let Some(at) = write::field_index(object.shape, key)
-            && let Kind::Message(shape) = object.shape.fields[at].kind
+        if let Some(index) = write::field_index(object.shape, key)
+            && let Kind::Message(shape) = object.shape.fields[index].kind
             && let len = number()?
             && len > content.len() as u64
         {
-            object.begin_value(at, text);
+            object.begin_value(index, text);
             let end = (self.offset - content.len() as u64).saturating_add(len);
             self.open.push((Object::begin(shape, text), end));
             *rest = content;
-        } else if let Some((at, value)) = write::next_value(rest, object.shape)? {
-            object.write(at, value, self.encoding, text)?;
+        } else if let Some((index, value)) = write::next_value(rest, object.shape)? {
+            object.write(index, value, self.encoding, text)?;
         }
         Ok(())
     }

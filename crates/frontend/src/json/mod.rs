@@ -26,7 +26,8 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 
-use super::body::{Body, Chunk};
+use super::body::Body;
+use super::chunk::Chunk;
 use super::chunked::{ChunkedBody, Format};
 use super::clock::Sleep;
 use super::receiving::{self, IncomingBody, RequestBuffer, UNEXPECTED_EOF};

@@ -88,7 +88,12 @@ impl Transcoder<'_> {
     fn scalar(&mut self, field: &Field, json: &str) -> Option<()> {
         // Zero is the default and is omitted, except in a list or a oneof.
         let keep_zero = field.repeated || field.oneof.is_some();
-        let string = || json.starts_with('"').then(|| serde_json::from_str::<String>(json).ok())?;
+        let string = || {
+            if !json.starts_with('"') {
+                return None;
+            }
+            serde_json::from_str::<String>(json).ok()
+        };
         let number = match field.kind {
             Kind::Bool => u64::from(json.parse::<bool>().ok()?),
             Kind::Int64 => integer::<i64>(json)?.cast_unsigned(),
@@ -136,7 +141,8 @@ impl<'de> DeserializeSeed<'de> for Transcoder<'_> {
             if self.depth == DEPTH_MAX {
                 return Err(Error::custom("exceeded max recursion depth"));
             }
-            let (target, mut inner) = (Target::Object(shape), Vec::new());
+            let target = Target::Object(shape);
+            let mut inner = Vec::new();
             Transcoder { target, encoding: self.encoding, depth: self.depth + 1, out: &mut inner }
                 .deserialize(parser)?;
             put_bytes(field, &inner, self.out);
@@ -145,7 +151,8 @@ impl<'de> DeserializeSeed<'de> for Transcoder<'_> {
         // Taken as text because the parser would round `9007199254740993.0` to an `f64`.
         let json = <&RawValue>::deserialize(parser)?.get();
         self.scalar(field, json).map(|()| true).ok_or_else(|| {
-            let (kind, name) = (field.kind.name(), field.json_name);
+            let kind = field.kind.name();
+            let name = field.json_name;
             Error::custom(format_args!("invalid value for {kind} field {name}: {json:.100}"))
         })
     }
@@ -185,7 +192,8 @@ impl<'de> Visitor<'de> for Transcoder<'_> {
         let Target::Object(shape) = self.target else {
             return Err(Error::invalid_type(Unexpected::Other("object"), &self));
         };
-        let (mut seen_fields, mut seen_oneofs) = (0_u32, 0_u32);
+        let mut seen_fields = 0_u32;
+        let mut seen_oneofs = 0_u32;
         while let Some(name) = entries.next_key::<String>()? {
             let is_named = |field: &Field| field.json_name == name || field.name == name;
             let Some(at) = shape.fields.iter().position(is_named) else {
@@ -220,7 +228,10 @@ fn integer<T: TryFrom<i128>>(json: &str) -> Option<T> {
     if json.starts_with('"') {
         let content = serde_json::from_str::<String>(json).ok()?;
         let number = serde_json::from_str::<&RawValue>(&content).ok()?.get();
-        return (number == content && !number.starts_with('"')).then(|| integer(number))?;
+        if number != content || number.starts_with('"') {
+            return None;
+        }
+        return integer(number);
     }
     let (mantissa, exponent) = json.split_once(['e', 'E']).unwrap_or((json, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));

@@ -216,8 +216,10 @@ impl Registry {
 
     fn wake_deferred(&self) {
         for entry in self.entries.borrow().values() {
-            if entry.is_deferred.take() {
-                entry.waker.take().into_iter().for_each(Waker::wake);
+            if entry.is_deferred.take()
+                && let Some(waker) = entry.waker.take()
+            {
+                waker.wake();
             }
         }
     }
@@ -252,7 +254,9 @@ impl Entry {
     fn set(&self, verdict: Verdict) {
         if self.verdict.get() != verdict && self.verdict.get() != Verdict::Close {
             self.verdict.set(verdict);
-            self.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = self.waker.take() {
+                waker.wake();
+            }
         }
     }
 }

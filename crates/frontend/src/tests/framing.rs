@@ -13,7 +13,7 @@ use cored_api::status::Status;
 use futures_lite::future::block_on;
 use http_body::{Body, Frame};
 
-use crate::body::Chunk;
+use crate::chunk::Chunk;
 use crate::grpc::{Messages, is_grpc};
 use crate::receiving::RequestBuffer;
 

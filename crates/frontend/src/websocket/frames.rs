@@ -57,10 +57,13 @@ impl Decoder {
             let mut cursor = Cursor::new(&input[..]);
             let header = FrameHeader::parse(&mut cursor).map_err(|_| Violation)?;
             let Some((header, len)) = header else { return Ok(None) };
-            let (header_len, is_final) = (cursor.position() as usize, header.is_final);
+            let header_len = cursor.position() as usize;
+            let is_final = header.is_final;
             // Clients must mask, and no extension that uses the reserved bits is negotiated.
-            let is_extended = header.rsv1 || header.rsv2 || header.rsv3;
-            let mut mask = header.mask.filter(|_| !is_extended).ok_or(Violation)?;
+            if header.rsv1 || header.rsv2 || header.rsv3 {
+                return Err(Violation);
+            }
+            let mut mask = header.mask.ok_or(Violation)?;
             match header.opcode {
                 OpCode::Data(data) if (data == Data::Continue) == self.in_message => {
                     input.advance(header_len);

@@ -36,7 +36,8 @@ use sha1::{Digest as _, Sha1};
 use tungstenite::protocol::frame::coding::{CloseCode, Control};
 
 use super::body::{Body, with_reservation};
-use super::connection::{CloseReason, HYPER_BYTES};
+use super::close_reason::CloseReason;
+use super::footprint::HYPER_BYTES;
 use super::shutdown::{Stage, Ticket};
 use super::socket::{BUFFERED_MAX, Socket};
 use super::{ConnectionInfo, Front, Service, endpoints, json};
@@ -195,8 +196,8 @@ async fn keep_alive<C>(
     inbox: &Inbox<Front<C>>,
     socket: &Socket<Front<C>>,
 ) -> io::Result<CloseCode> {
-    let (interval, timeout) =
-        (front.config.limits.keepalive_interval, front.config.limits.keepalive_timeout);
+    let interval = front.config.limits.keepalive_interval;
+    let timeout = front.config.limits.keepalive_timeout;
     if interval.is_zero() {
         return std::future::pending().await;
     }

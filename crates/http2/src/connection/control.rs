@@ -239,7 +239,8 @@ impl<D: Buf> Connection<D> {
             acknowledge_ping(payload, &mut self.out);
         }
         if self.side == Side::Server {
-            let (is_idle, interval_min) = (self.streams.is_empty(), self.limits.ping_interval_min);
+            let is_idle = self.streams.is_empty();
+            let interval_min = self.limits.ping_interval_min;
             self.flood_limit.ping(interval_min, is_idle).map_err(|_| Fault::TooManyPings)?;
         }
         Ok(())
@@ -343,7 +344,8 @@ impl<D: Buf> Connection<D> {
         self.next += 2;
         let stream = Stream::new(self.limits.stream_bytes_max, None);
         self.streams.insert(id, stream);
-        let (chunk, end) = (chunk.take(), std::mem::take(end));
+        let chunk = chunk.take();
+        let end = std::mem::take(end);
         let is_last = chunk.is_none() && matches!(end, End::Last);
         match head {
             RequestHead::Fields(head) => self.put_head(id, head, is_last),

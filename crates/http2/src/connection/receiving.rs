@@ -91,9 +91,10 @@ impl<D: Buf> Connection<D> {
             return Err(fault);
         }
         let Some(stream) = self.streams.get_mut(&id) else {
-            return match self.side == Side::Client || self.ended.contains(&id) {
-                true => self.spend(1),
-                false => Err(Fault::Connection(Reason::STREAM_CLOSED)),
+            return if self.side == Side::Client || self.ended.contains(&id) {
+                self.spend(1)
+            } else {
+                Err(Fault::Connection(Reason::STREAM_CLOSED))
             };
         };
         if stream.is_received {
@@ -103,7 +104,7 @@ impl<D: Buf> Connection<D> {
         if awaits_response {
             let is_informational = head.get(":status").is_some_and(|status| status[0] == b'1');
             if !is_informational {
-                stream.missing = head.content_length.filter(|_| !is_last);
+                stream.missing = if is_last { None } else { head.content_length };
                 stream.is_responded = true;
                 stream.head = Some(head);
                 stream.wake_reader();
@@ -153,7 +154,8 @@ impl<D: Buf> Connection<D> {
         if let Some(head) = self.received_heads.by_block(place, block) {
             return Ok(NewRequest { stream, head: Rc::clone(head), timeout: None });
         }
-        let (decoded, size_max) = (&mut inbox.head, self.limits.head_bytes_max);
+        let decoded = &mut inbox.head;
+        let size_max = self.limits.head_bytes_max;
         decoded.clear();
         let is_stable = self.decoder.decode(block, decoded, size_max);
         let is_stable = is_stable.map_err(|_| Fault::Connection(Reason::COMPRESSION_ERROR))?;

@@ -31,9 +31,10 @@ impl<D: Buf> Connection<D> {
     /// Sends `chunk` as flow control allows, followed by `end`. The previous chunk must have been
     /// sent.
     pub fn send(&mut self, id: u32, chunk: Option<D>, end: End) {
-        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_sent) else {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        if stream.is_sent {
             return;
-        };
+        }
         debug_assert!(stream.chunk.is_none(), "see `poll_sent`");
         stream.chunk = chunk;
         stream.end = end;
@@ -157,14 +158,16 @@ impl<D: Buf> Connection<D> {
         let block = self.out.split_off(start + HEAD_BYTES);
         self.out.truncate(start);
         let mut parts = block.chunks(PAYLOAD_MAX).peekable();
-        let (mut kind, mut flags) = (frame::HEADERS, end);
+        let mut kind = frame::HEADERS;
+        let mut flags = end;
         while let Some(part) = parts.next() {
             if parts.peek().is_none() {
                 flags |= frame::END_HEADERS;
             }
             frame::begin(&mut self.out, part.len(), kind, flags, id);
             self.out.extend_from_slice(part);
-            (kind, flags) = (frame::CONTINUATION, 0);
+            kind = frame::CONTINUATION;
+            flags = 0;
         }
     }
 }

@@ -54,13 +54,16 @@ impl<D: Buf> Connection<D> {
     /// all in the middle of a response. Afterwards, only its output may be used. That must be sent
     /// before the output of the resumed connection.
     pub fn suspend(&mut self) -> Option<Suspended> {
-        let goes_on =
+        let is_responding =
             |it: &Stream<D>| it.is_responded && !it.is_ignored && matches!(it.end, End::Open);
         let chunks = self.streams.values().filter_map(|stream| stream.chunk.as_ref());
-        let can_move = self.streams.values().all(goes_on)
+        let can_move = self.streams.values().all(is_responding)
             && chunks.map(Buf::remaining).sum::<usize>() <= COPIED_BYTES_MAX;
         let is_serving = self.expecting == Expecting::Anything && self.goaway_acked.is_none();
-        (can_move && is_serving).then(|| Suspended {
+        if !can_move || !is_serving {
+            return None;
+        }
+        Some(Suspended {
             limits: self.limits.clone(),
             partial: take(&mut self.partial),
             block: self.block.take(),

@@ -37,7 +37,9 @@ impl HeadCache {
 
     /// Call this when the HPACK table has changed, because blocks then have another meaning.
     pub(crate) fn forget_blocks(&mut self) {
-        self.entries.iter_mut().for_each(|entry| entry.block = None);
+        for entry in &mut self.entries {
+            entry.block = None;
+        }
     }
 
     /// Returns the shared copy of a header list, if there is one.

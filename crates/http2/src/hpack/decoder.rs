@@ -36,7 +36,9 @@ impl Decoder {
         head: &mut Head,
         size_max: usize,
     ) -> Result<bool, DecodeError> {
-        let (mut is_stable, mut may_resize, mut copied) = (true, true, 0);
+        let mut is_stable = true;
+        let mut may_resize = true;
+        let mut copied = 0;
         while let Some(&first) = block.first() {
             if first & 0xe0 == 0x20 {
                 let size_max = integer(&mut block, 5)?;

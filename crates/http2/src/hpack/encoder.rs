@@ -54,7 +54,8 @@ impl Encoder {
         if let Some((_, block)) = known.iter().find(|(own, _)| Rc::ptr_eq(own, head)) {
             return out.extend_from_slice(block);
         }
-        let (start, table_len) = (out.len(), self.fields.len());
+        let start = out.len();
+        let table_len = self.fields.len();
         let mut is_stable = head.is_repeated;
         for (name, value) in head.iter() {
             is_stable &= self.field(name, value, head.is_repeated, out);

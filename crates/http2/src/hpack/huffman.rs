@@ -25,7 +25,9 @@ static CODES: Codes = codes();
 const fn codes() -> Codes {
     let short = [(0, 0); 1 << SHORT_BITS];
     let mut codes = Codes { short, symbols: [0; END + 1], first: [(0, 0); LONGEST_BITS + 2] };
-    let (mut code, mut place, mut bits) = (0, 0, 1);
+    let mut code = 0;
+    let mut place = 0;
+    let mut bits = 1;
     while bits <= LONGEST_BITS {
         codes.first[bits] = (code, place as u32);
         let mut symbol = 0;
@@ -33,8 +35,8 @@ const fn codes() -> Codes {
             if LENGTHS[symbol] as usize == bits {
                 codes.symbols[place] = symbol as u16;
                 if bits <= SHORT_BITS {
-                    let (mut at, spare) =
-                        ((code as usize) << (SHORT_BITS - bits), SHORT_BITS - bits);
+                    let spare = SHORT_BITS - bits;
+                    let mut at = (code as usize) << spare;
                     while at >> spare == code as usize {
                         codes.short[at] = (symbol as u8, bits as u8);
                         at += 1;
@@ -55,7 +57,8 @@ const fn codes() -> Codes {
 pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let mut coded = coded.iter();
     // A left-aligned bit buffer and the number of valid bits in it.
-    let (mut bits, mut count) = (0_u64, 0);
+    let mut bits = 0_u64;
+    let mut count = 0;
     loop {
         while count <= 56
             && let Some(&byte) = coded.next()
@@ -83,7 +86,8 @@ pub(super) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Result<(), DecodeError>
 fn long(bits: u64) -> Result<(u8, usize), DecodeError> {
     for len in SHORT_BITS + 1..=LONGEST_BITS {
         let code = (bits >> (64 - len)) as u32;
-        let ((first, place), (_, next_place)) = (CODES.first[len], CODES.first[len + 1]);
+        let (first, place) = CODES.first[len];
+        let (_, next_place) = CODES.first[len + 1];
         if code >= first && code - first < next_place - place {
             let symbol = CODES.symbols[(place + code - first) as usize];
             // EOS is reported as longer than any input, so that it is accepted only as padding.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// A connection's origin: an IPv4 address or an IPv6 /64 prefix. The prefix is used because a
-/// client can usually pick any address in its /64. All Unix socket clients count as one source.
+/// client can usually pick any address in its /64. All Unix socket clients count as one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientAddress(Option<IpAddr>);
 
@@ -39,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ipv6_64_prefix_is_one_source() {
-        for (address, source) in [
+    fn an_ipv6_64_prefix_is_one_client() {
+        for (address, client) in [
             ("10.0.0.1:1", "10.0.0.1"),
             ("10.0.0.2:1", "10.0.0.2"),
             ("[::ffff:10.0.0.1]:1", "10.0.0.1"),
@@ -49,7 +49,7 @@ mod tests {
             ("[2001:db8:0:2::7]:1", "2001:db8:0:2::/64"),
         ] {
             let address: SocketAddr = address.parse().expect("an address");
-            assert_eq!(ClientAddress::from(Some(address)).to_string(), source);
+            assert_eq!(ClientAddress::from(Some(address)).to_string(), client);
         }
         assert_eq!(ClientAddress::from(None).to_string(), "unix");
     }

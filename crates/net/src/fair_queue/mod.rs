@@ -40,8 +40,13 @@ type Weight<K> = (usize, Option<K>);
 
 impl<O, K, T> Default for FairQueue<O, K, T> {
     fn default() -> Self {
-        let (owners, items) = (BTreeMap::new(), BTreeMap::new());
-        FairQueue { owners, by_weight: BTreeSet::new(), last: None, items, len: 0 }
+        FairQueue {
+            owners: BTreeMap::new(),
+            by_weight: BTreeSet::new(),
+            last: None,
+            items: BTreeMap::new(),
+            len: 0,
+        }
     }
 }
 

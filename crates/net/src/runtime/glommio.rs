@@ -144,7 +144,8 @@ pub(super) async fn pause() {
 }
 
 pub(super) async fn sleep(duration: Duration) {
-    let (mut timer, deadline) = (Timer::new(), Instant::now() + duration.min(NEVER));
+    let mut timer = Timer::new();
+    let deadline = Instant::now() + duration.min(NEVER);
     poll_fn(|cx| {
         if Instant::now() >= deadline {
             return Poll::Ready(());
@@ -258,10 +259,12 @@ impl Wake for TaskWaker {
     }
 
     fn wake_by_ref(self: &Arc<TaskWaker>) {
-        let is_local = EXECUTOR.try_with(|executor| {
-            let executor = executor.borrow();
-            let own = executor.as_ref().filter(|it| Arc::ptr_eq(&it.inbox, &self.inbox));
-            own.inspect(|executor| executor.wake(self.task)).is_some()
+        let is_local = EXECUTOR.try_with(|executor| match &*executor.borrow() {
+            Some(executor) if Arc::ptr_eq(&executor.inbox, &self.inbox) => {
+                executor.wake(self.task);
+                true
+            }
+            _ => false,
         });
         if is_local == Ok(true) || self.is_queued.swap(true, SeqCst) {
             return;
@@ -299,8 +302,12 @@ impl<F> Task<F> {
         let task = executor.tasks.borrow_mut().insert(None);
         let mut wakers = executor.wakers.borrow_mut();
         if task == wakers.len() {
-            let (is_queued, inbox) = (AtomicBool::new(false), Arc::clone(&executor.inbox));
-            wakers.push(Arc::new(TaskWaker { task, is_queued, inbox }).into());
+            let waker = TaskWaker {
+                task,
+                is_queued: AtomicBool::new(false),
+                inbox: Arc::clone(&executor.inbox),
+            };
+            wakers.push(Arc::new(waker).into());
         }
         let waker = wakers[task].clone();
         drop(wakers);

@@ -62,7 +62,8 @@ impl Ring {
             if completion.user_data() == CANCELLATION {
                 continue;
             }
-            let (mut operations, id) = (self.operations.borrow_mut(), completion.user_data());
+            let mut operations = self.operations.borrow_mut();
+            let id = completion.user_data();
             let completed = State::Completed(completion.result());
             match mem::replace(&mut operations[id as usize].state, completed) {
                 State::Running(waker) => {
@@ -79,7 +80,8 @@ impl Ring {
     fn enter(&self, timeout: Duration) {
         let mut ring = self.ring.borrow_mut();
         let queued = ring.submission().len() as u32;
-        let (wanted, timeout) = (u32::from(!timeout.is_zero()), Timespec::from(timeout));
+        let wanted = u32::from(!timeout.is_zero());
+        let timeout = Timespec::from(timeout);
         let arguments = SubmitArgs::new().timespec(&timeout);
         let flags = (EnterFlags::GETEVENTS | EnterFlags::EXT_ARG).bits();
         // SAFETY: `SubmitArgs` is the argument that `EXT_ARG` announces, and it outlives the call.

@@ -1,5 +1,5 @@
 //! How tests use the real clock. A test must pass on a machine of any speed, so it never sleeps for
-//! an event and never asserts that something was fast. `tests/tidy.rs` enforces this.
+//! an event and never asserts that something was fast. `tests/tidy/main.rs` enforces this.
 //!
 //! | to | use |
 //! |---|---|

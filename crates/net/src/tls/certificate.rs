@@ -11,7 +11,9 @@ use rustls::{CertificateError, DigitallySignedStruct, OtherError};
 use webpki::RawPublicKeyEntity;
 use x509_parser::asn1_rs::Oid;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{BasicConstraints, ExtendedKeyUsage, ParsedExtension, X509Extension};
+use x509_parser::extensions::{
+    BasicConstraints, ExtendedKeyUsage, ParsedExtension, PolicyMapping, X509Extension,
+};
 use x509_parser::oid_registry::{OID_PKIX_AUTHORITY_INFO_ACCESS, OID_SIG_ED25519};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::PublicKey;
@@ -19,7 +21,6 @@ use x509_parser::x509::X509Version;
 
 use super::der;
 use super::names::{Constraints, Name};
-use super::policies::Policies;
 
 /// The RSA key sizes that AWS-LC can verify with. Go also accepts 1,024 bits.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
@@ -37,6 +38,17 @@ pub(super) struct Certificate<'a> {
     pub(super) name_constraints: Option<Constraints<'a>>,
     pub(super) policies: Policies<'a>,
     pub(super) has_unhandled_critical_extension: bool,
+}
+
+/// A certificate's policy extensions. Each `u32` is the number of further certificates that may
+/// follow in the chain before that constraint takes effect.
+#[derive(Debug, Default)]
+pub(super) struct Policies<'a> {
+    pub(super) asserted: Vec<Oid<'a>>,
+    pub(super) mappings: Vec<PolicyMapping<'a>>,
+    pub(super) require_explicit: Option<u32>,
+    pub(super) inhibit_mapping: Option<u32>,
+    pub(super) inhibit_any: Option<u32>,
 }
 
 /// Builds an error that rustls has no variant for. `why` appears in the log.
@@ -77,9 +89,10 @@ impl<'a> Certificate<'a> {
         for extension in &extensions {
             let malformed =
                 || invalid(format!("malformed or duplicate extension {}", extension.oid));
-            let is_new = seen.insert(extension.oid.as_bytes());
-            let is_handled =
-                certificate.read(extension).filter(|_| is_new).ok_or_else(malformed)?;
+            if !seen.insert(extension.oid.as_bytes()) {
+                return Err(malformed());
+            }
+            let is_handled = certificate.read(extension).ok_or_else(malformed)?;
             certificate.has_unhandled_critical_extension |= extension.critical && !is_handled;
         }
         Ok(certificate)
@@ -251,9 +264,10 @@ impl<'a> Certificate<'a> {
     ) -> Result<(), CertificateError> {
         let key = self.key()?;
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        match algorithms.iter().any(|it| key.verify_signature(*it, message, signature).is_ok()) {
-            true => Ok(()),
-            false => Err(CertificateError::BadSignature),
+        if algorithms.iter().any(|it| key.verify_signature(*it, message, signature).is_ok()) {
+            Ok(())
+        } else {
+            Err(CertificateError::BadSignature)
         }
     }
 }

@@ -56,12 +56,19 @@ impl Roots {
         if self.certificates.iter().any(|root| **root == *leaf.x509.as_raw()) {
             return check_chain(&[leaf], purpose);
         }
-        let (candidates, error) = (0, None);
-        let mut search =
-            Search { roots: self, intermediates, purpose, now, algorithms, candidates, error };
-        match search.completes(&[leaf]) {
-            true => Ok(()),
-            false => Err(search.error.unwrap_or(CertificateError::UnknownIssuer)),
+        let mut search = Search {
+            roots: self,
+            intermediates,
+            purpose,
+            now,
+            algorithms,
+            candidates: 0,
+            error: None,
+        };
+        if search.completes(&[leaf]) {
+            Ok(())
+        } else {
+            Err(search.error.unwrap_or(CertificateError::UnknownIssuer))
         }
     }
 }
@@ -133,7 +140,8 @@ fn check_alone(certificate: &Certificate<'_>, time: UnixTime) -> Result<(), Cert
         UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))
     };
     let validity = certificate.x509.validity();
-    let (not_before, not_after) = (unix(validity.not_before), unix(validity.not_after));
+    let not_before = unix(validity.not_before);
+    let not_after = unix(validity.not_after);
     if time < not_before {
         return Err(CertificateError::NotValidYetContext { time, not_before });
     }
@@ -182,8 +190,9 @@ fn check_chain(chain: &[&Certificate<'_>], purpose: Purpose) -> Result<(), Certi
             return Err(invalid(format!("the name constraints of {issuer} do not permit {name}")));
         }
     }
-    match policies::are_valid(chain) {
-        true => Ok(()),
-        false => Err(invalid("the chain lacks a certificate policy that an issuer requires")),
+    if policies::are_valid(chain) {
+        Ok(())
+    } else {
+        Err(invalid("the chain lacks a certificate policy that an issuer requires"))
     }
 }

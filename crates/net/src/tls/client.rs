@@ -16,7 +16,7 @@ use rustls::{
 
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
-use super::{Error, Session, files, names, provider, versions};
+use super::{Error, Session, files, hosts, provider, versions};
 
 /// Which server certificates are accepted.
 #[derive(Clone, Copy, Debug)]
@@ -139,11 +139,11 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let leaf = Certificate::parse(end_entity)?;
-        names::check_allowed(&leaf, &self.allowed)?;
+        hosts::check_allowed(&leaf, &self.allowed)?;
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let intermediates = Certificate::parse_all(intermediates)?;
         roots.verify(&leaf, &intermediates, Purpose::Server, now, &self.algorithms)?;
-        if !names::is_for_host(&leaf, &name.to_str()) {
+        if !hosts::is_for_host(&leaf, &name.to_str()) {
             let expected = name.to_owned();
             let presented = leaf.names.iter().map(ToString::to_string).collect();
             return Err(CertificateError::NotValidForNameContext { expected, presented }.into());

@@ -12,7 +12,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Signatu
 
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
-use super::{Error, files, names, provider};
+use super::{Error, files, hosts, provider};
 
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
@@ -49,13 +49,13 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let (leaf, others) =
-            (Certificate::parse(end_entity)?, Certificate::parse_all(intermediates)?);
+        let leaf = Certificate::parse(end_entity)?;
+        let others = Certificate::parse_all(intermediates)?;
         self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
         if others.iter().chain([&leaf]).any(|it| self.revoked.contains(it.x509.raw_serial())) {
             return Err(CertificateError::Revoked.into());
         }
-        names::check_allowed(&leaf, &self.allowed)?;
+        hosts::check_allowed(&leaf, &self.allowed)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -28,7 +28,11 @@ fn elements(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
             0x81..=0x84 => {
                 let (digits, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
                 let len = digits.iter().fold(0, |len, digit| len << 8 | usize::from(*digit));
-                (digits[0] != 0 && len >= 0x80).then_some((len, rest))?
+                let is_shortest = digits[0] != 0 && len >= 0x80;
+                if !is_shortest {
+                    return None;
+                }
+                (len, rest)
             }
             _ => return None,
         };

@@ -74,9 +74,10 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
         .map_err(|error| invalid_file(path, error))?;
-    match found.is_empty() {
-        true => Err(invalid_file(path, "tls: failed to find any PEM data in certificate input")),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(invalid_file(path, "tls: failed to find any PEM data in certificate input"))
+    } else {
+        Ok(found)
     }
 }
 

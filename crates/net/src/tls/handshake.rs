@@ -7,10 +7,10 @@
 //! accepted ─▶ waiting for the client ◀──▶ waiting for the CPU ─▶ done
 //! ```
 //!
-//! Handshakes are grouped by *source* (the client's IP address), and sources get the CPU
-//! round-robin. When either queue is full, the source with the most handshakes in it has one
+//! Handshakes are grouped by client (that is, by IP address), and clients get the CPU
+//! round-robin. When either queue is full, the client with the most handshakes in it has one
 //! aborted: the oldest if they are waiting for the client, the latest if for the CPU. A client that
-//! starts many handshakes therefore delays only itself. Sources that connect too often go to a
+//! starts many handshakes therefore delays only itself. Clients that connect too often go to a
 //! separate low-priority thread.
 
 use std::cmp::Reverse;
@@ -138,7 +138,7 @@ impl Worker {
                 waiting_max,
                 next: 0,
                 silent: BTreeMap::new(),
-                silent_by_source: FairQueue::default(),
+                silent_by_client: FairQueue::default(),
                 ready: FairQueue::default(),
             };
             work(poll, &received, waiting);
@@ -172,7 +172,7 @@ struct AcceptedConnection {
 
 struct Handshake {
     accepted: AcceptedConnection,
-    source: ClientAddress,
+    client: ClientAddress,
     deadline: Instant,
 }
 
@@ -184,8 +184,8 @@ struct HandshakeQueues<'a> {
     next: usize,
     /// Handshakes waiting for their client.
     silent: BTreeMap<usize, Handshake>,
-    /// The keys of `silent` by source.
-    silent_by_source: FairQueue<ClientAddress, Reverse<usize>, ()>,
+    /// The keys of `silent` by client.
+    silent_by_client: FairQueue<ClientAddress, Reverse<usize>, ()>,
     /// Handshakes waiting for the CPU.
     ready: FairQueue<ClientAddress, usize, Handshake>,
 }
@@ -226,7 +226,8 @@ impl HandshakeQueues<'_> {
 
     /// Registers the socket with epoll, and queues the handshake to wait for the client.
     fn add(&mut self, accepted: AcceptedConnection, registry: &Registry) {
-        let (key, deadline) = (self.next, Instant::now() + self.timeout);
+        let key = self.next;
+        let deadline = Instant::now() + self.timeout;
         self.next += 1;
         let both = Interest::READABLE | Interest::WRITABLE;
         let fd = accepted.stream.as_raw_fd();
@@ -234,18 +235,18 @@ impl HandshakeQueues<'_> {
             .stream
             .set_nonblocking(true)
             .and_then(|()| registry.register(&mut SourceFd(&fd), Token(key), both));
-        let source = accepted.stream.peer_addr().ok().into();
+        let client = accepted.stream.peer_addr().ok().into();
         match watched {
-            Ok(()) => self.wait_for_client(key, Handshake { accepted, source, deadline }),
+            Ok(()) => self.wait_for_client(key, Handshake { accepted, client, deadline }),
             Err(error) => (accepted.done)(accepted.stream, Err(error)),
         }
     }
 
     fn wait_for_client(&mut self, key: usize, handshake: Handshake) {
-        self.silent_by_source.add(&[handshake.source], Reverse(key), ());
+        self.silent_by_client.add(&[handshake.client], Reverse(key), ());
         self.silent.insert(key, handshake);
         if self.silent.len() > self.waiting_max
-            && let Some((Reverse(key), ())) = self.silent_by_source.take_excess()
+            && let Some((Reverse(key), ())) = self.silent_by_client.take_excess()
             && let Some(handshake) = self.silent.remove(&key)
         {
             handshake.accepted.fail(TOO_MANY);
@@ -260,8 +261,8 @@ impl HandshakeQueues<'_> {
             return;
         }
         let handshake = handshake.remove();
-        self.silent_by_source.remove(&[handshake.source], Reverse(key));
-        self.ready.add(&[handshake.source], key, handshake);
+        self.silent_by_client.remove(&[handshake.client], Reverse(key));
+        self.ready.add(&[handshake.client], key, handshake);
         if self.ready.len() > self.waiting_max
             && let Some((_, handshake)) = self.ready.take_excess()
         {
@@ -295,7 +296,7 @@ impl HandshakeQueues<'_> {
             && oldest.get().deadline <= now
         {
             let (key, handshake) = oldest.remove_entry();
-            self.silent_by_source.remove(&[handshake.source], Reverse(key));
+            self.silent_by_client.remove(&[handshake.client], Reverse(key));
             handshake.accepted.fail(TIMED_OUT);
         }
     }

@@ -9,7 +9,8 @@
 //! certificate      parses a certificate, and checks signatures
 //! der              checks a certificate's encoding
 //! chain            validates certificate chains by Go's rules
-//! names            host names and name constraints
+//! names            alternative names and name constraints
+//! hosts            matches a certificate against a host
 //! policies         certificate policies
 //! files            reads certificates, keys and revocation lists
 //! self_signed      generates self-signed certificates
@@ -25,6 +26,7 @@ mod client_verifier;
 mod der;
 mod files;
 mod handshake;
+mod hosts;
 mod names;
 mod policies;
 mod reader;

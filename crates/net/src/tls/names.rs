@@ -1,12 +1,9 @@
-//! Certificate names: the hosts a certificate is valid for, and CA name constraints. Follows Go's
+//! Certificate names: subject alternative names, and CA name constraints. Follows Go's
 //! `crypto/x509`, so the common name never counts as a host.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs as _};
+use std::net::{IpAddr, Ipv6Addr};
 
-use cored_config::tls::CertificateFilter;
-
-use super::certificate::Certificate;
 use super::der::{self, Element};
 
 /// A subject alternative name, or a constraint on such names.
@@ -40,7 +37,7 @@ impl<'a> Name<'a> {
         }
     }
 
-    fn address(&self) -> Option<IpAddr> {
+    pub(super) fn address(&self) -> Option<IpAddr> {
         let Name::Ip(octets) = *self else { return None };
         let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
         v4.or(<[u8; 16]>::try_from(octets).map(IpAddr::from)).ok().map(|it| it.to_canonical())
@@ -54,7 +51,10 @@ impl<'a> Name<'a> {
             Name::Uri(uri) => {
                 let host = host_of(uri)?;
                 let is_address = host.contains(':') || host.parse::<IpAddr>().is_ok();
-                (!host.is_empty() && !is_address).then_some(host)?
+                if host.is_empty() || is_address {
+                    return None;
+                }
+                host
             }
             Name::Ip(_) => return None,
         };
@@ -74,68 +74,6 @@ impl fmt::Display for Name<'_> {
     }
 }
 
-pub(super) fn is_for_host(certificate: &Certificate<'_>, host: &str) -> bool {
-    let mut names = certificate.names.iter();
-    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return names.any(|name| name.address() == Some(address.to_canonical()));
-    }
-    let relative = host.strip_suffix('.').unwrap_or(host);
-    let parent = relative.split_once('.').map(|(_, parent)| parent);
-    names.any(|name| match *name {
-        Name::Dns("" | ".") => false,
-        Name::Dns(name) if name.eq_ignore_ascii_case(host) => true,
-        Name::Dns(name) if is_host_name(relative) => match name.strip_prefix("*.") {
-            Some(domain) => parent.is_some_and(|parent| parent.eq_ignore_ascii_case(domain)),
-            None => name.eq_ignore_ascii_case(relative),
-        },
-        _ => false,
-    })
-}
-
-/// Checks `--peer-cert-allowed-cn` and `--…-allowed-hostname`.
-pub(super) fn check_allowed(
-    certificate: &Certificate<'_>,
-    allowed: &CertificateFilter,
-) -> Result<(), rustls::Error> {
-    let is_allowed = match allowed {
-        CertificateFilter::All => true,
-        CertificateFilter::CommonNames(names) => {
-            certificate.common_name().is_some_and(|it| names.contains(&it))
-        }
-        CertificateFilter::Hostnames(hosts) => {
-            hosts.iter().any(|host| is_for_host(certificate, host))
-        }
-    };
-    match is_allowed {
-        true => Ok(()),
-        false => Err(rustls::Error::General("client certificate authentication failed".into())),
-    }
-}
-
-/// Whether a certificate lists `address`, or a host name that resolves to it. A certificate without
-/// names matches any address. May send DNS queries.
-pub(super) fn is_for_address(certificate: &Certificate<'_>, address: IpAddr) -> bool {
-    let hosts = certificate.names.iter().filter_map(|name| match name {
-        Name::Dns(host) => Some(*host),
-        _ => None,
-    });
-    let hosts: Vec<&str> = hosts.collect();
-    let addresses: Vec<IpAddr> = certificate.names.iter().filter_map(Name::address).collect();
-    if addresses.is_empty() && hosts.is_empty() || addresses.contains(&address) {
-        return true;
-    }
-    let has_address = |host: &&str| {
-        !host.starts_with("*.")
-            && (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == address))
-    };
-    // Matching a wildcard requires a reverse lookup of the address.
-    let suffixes = hosts.iter().filter(|host| host.starts_with("*.")).map(|host| &host[1..]);
-    let suffixes: Vec<&str> = suffixes.collect();
-    let fits = |own: String| suffixes.iter().any(|suffix| own.ends_with(suffix));
-    hosts.iter().any(has_address)
-        || !suffixes.is_empty() && dns_lookup::lookup_addr(&address).is_ok_and(fits)
-}
-
 /// The name constraints of a CA (RFC 5280, 4.2.1.10).
 #[derive(Debug)]
 pub(super) struct Constraints<'a> {
@@ -150,7 +88,9 @@ impl<'a> Constraints<'a> {
     /// `None` if the extension is empty or malformed.
     pub(super) fn of(extension: &'a [u8]) -> Option<Constraints<'a>> {
         let lists = der::sequence(extension)?;
-        let (mut names, mut rest, mut count) = ([Vec::new(), Vec::new()], &lists[..], 0);
+        let mut names = [Vec::new(), Vec::new()];
+        let mut rest = &lists[..];
+        let mut count = 0;
         for (field, names) in (der::FIELD_0..).zip(&mut names) {
             let Some(((_, list), later)) = rest.split_first().filter(|(it, _)| it.0 == field)
             else {
@@ -229,7 +169,8 @@ fn is_mask(mask: &[u8]) -> bool {
 /// Splits an address (RFC 5321, 4.1.2) into its local part, without quoting, and its domain.
 fn mailbox(address: &str) -> Option<(String, &str)> {
     let quoted = address.strip_prefix('"');
-    let (mut characters, mut local) = (quoted.unwrap_or(address).chars(), String::new());
+    let mut characters = quoted.unwrap_or(address).chars();
+    let mut local = String::new();
     loop {
         let next = match (characters.next()?, quoted) {
             ('"', Some(_)) if characters.next()? == '@' => break,
@@ -239,7 +180,10 @@ fn mailbox(address: &str) -> Option<(String, &str)> {
             (next, None) if next.is_ascii_graphic() && !"\"(),:;<>@[]".contains(next) => next,
             _ => return None,
         };
-        local.push(Some(next).filter(|next| !"\0\n\r".contains(*next))?);
+        if "\0\n\r".contains(next) {
+            return None;
+        }
+        local.push(next);
     }
     Some((local, characters.as_str()))
 }
@@ -282,10 +226,4 @@ fn host_of(uri: &str) -> Option<&str> {
 fn is_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|it| it.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)
-}
-
-/// Whether a wildcard can match this name.
-fn is_host_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    name.split('.').all(|it| !it.is_empty() && !it.starts_with('-') && it.bytes().all(is_allowed))
 }

@@ -6,33 +6,22 @@
 use std::collections::HashSet;
 
 use x509_parser::asn1_rs::Oid;
-use x509_parser::extensions::PolicyMapping;
 
-use super::certificate::Certificate;
+use super::certificate::{Certificate, Policies};
 
 /// `anyPolicy`, 2.5.29.32.0.
 const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
-
-/// A certificate's policy extensions. Each `u32` is the number of further certificates that may
-/// follow in the chain before that constraint takes effect.
-#[derive(Debug, Default)]
-pub(super) struct Policies<'a> {
-    pub(super) asserted: Vec<Oid<'a>>,
-    pub(super) mappings: Vec<PolicyMapping<'a>>,
-    pub(super) require_explicit: Option<u32>,
-    pub(super) inhibit_mapping: Option<u32>,
-    pub(super) inhibit_any: Option<u32>,
-}
 
 /// Whether the policies of a leaf-to-root chain are valid. The root's are ignored.
 pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
     let [leaf, intermediates @ .., _root] = chain else { return true };
     let mut expected = HashSet::from([ANY]);
-    let (mut until_explicit, mut until_no_mapping, mut until_no_any) =
-        (u32::MAX, u32::MAX, u32::MAX);
+    let mut until_explicit = u32::MAX;
+    let mut until_no_mapping = u32::MAX;
+    let mut until_no_any = u32::MAX;
     for certificate in intermediates.iter().rev() {
-        let (own, is_self_issued) =
-            (&certificate.policies, certificate.subject() == certificate.issuer());
+        let own = &certificate.policies;
+        let is_self_issued = certificate.subject() == certificate.issuer();
         let valid = own.among(&expected, until_no_any > 0 || is_self_issued);
         expected = valid.clone();
         let mappings = own
@@ -42,11 +31,15 @@ pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
         for (from, _) in mappings.clone() {
             expected.remove(from);
         }
-        for (from, to) in mappings.filter(|_| until_no_mapping > 0) {
-            if from == ANY || to == ANY {
-                return false;
+        if until_no_mapping > 0 {
+            for (from, to) in mappings {
+                if from == ANY || to == ANY {
+                    return false;
+                }
+                if valid.contains(from) {
+                    expected.insert(to);
+                }
             }
-            expected.extend(valid.contains(from).then_some(to));
         }
         let next = |left: u32, own: Option<u32>| {
             left.saturating_sub(u32::from(!is_self_issued)).min(own.unwrap_or(u32::MAX))

@@ -15,7 +15,7 @@ use rustls::{CertificateError, HandshakeKind, ServerConfig, ServerConnection};
 use super::certificate::Certificate;
 use super::client_verifier::ClientVerifier;
 use super::files::{self, FileStamp};
-use super::{Error, names, provider, versions};
+use super::{Error, hosts, provider, versions};
 
 const HTTP1: &[u8] = b"http/1.1";
 
@@ -98,7 +98,7 @@ impl Server {
         }
         let certificate = Certificate::parse(certificate)?;
         if let Some(address) = address.filter(|_| self.tls.check_address)
-            && !names::is_for_address(&certificate, address.to_canonical())
+            && !hosts::is_for_address(&certificate, address.to_canonical())
         {
             return Err(CertificateError::NotValidForName.into());
         }

@@ -47,10 +47,10 @@ impl TestMember {
         listener: Listener,
         tls: Tls,
     ) -> TestMember {
-        let (numbers, tls) = ((cores, LANES), Arc::new(tls));
+        let tls = Arc::new(tls);
         let links_setups = start(
             members,
-            numbers,
+            Layout { cores, lanes: LANES },
             session,
             vec![listener],
             &tls,
@@ -375,7 +375,8 @@ fn a_connection_accepted_just_before_a_removal_is_closed_too() {
         let known = members(1, &[&url_1, &"http://127.0.0.1:1".to_owned()]);
         let listeners = vec![Listener { socket: listener_1, tls: None }];
         let (tls, timeouts, serve) = (Arc::default(), Timeouts::default(), Box::new(|_, _| Ok(())));
-        let setups = start(&known, (1, LANES), 11, listeners, &tls, timeouts, serve);
+        let setups =
+            start(&known, Layout { cores: 1, lanes: LANES }, 11, listeners, &tls, timeouts, serve);
         let setup = setups.expect("threads").remove(0);
         let events = Arc::clone(&setup.events);
         let mut links = Links::new(setup);

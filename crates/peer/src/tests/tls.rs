@@ -200,19 +200,17 @@ fn a_checkpoint_is_copied_with_and_without_tls() {
     let signer = Signer::new();
     let (first, second) = (signer.member("first"), signer.member("second"));
     for is_secure in [false, true] {
-        let (listener, url) = match is_secure {
-            true => secure_listener(&first),
-            false => {
-                let (socket, url) = listener();
-                (Listener { socket, tls: None }, url)
-            }
+        let (listener, url) = if is_secure {
+            secure_listener(&first)
+        } else {
+            let (socket, url) = listener();
+            (Listener { socket, tls: None }, url)
         };
         let all = [&url, &url];
         let tls = Arc::new(first.clone());
-        let numbers = (1, LANES);
         let _contacts = start(
             &members(1, &all),
-            numbers,
+            Layout { cores: 1, lanes: LANES },
             11,
             vec![listener],
             &tls,

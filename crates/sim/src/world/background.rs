@@ -9,16 +9,17 @@ use std::io::ErrorKind::UnexpectedEof;
 use std::path::Path;
 use std::sync::Arc;
 
-use cored_disk::checkpoints::transfer::{CheckpointSender, Purpose, Request, Upload, UploadStep};
+use cored_disk::checkpoints::transfer::{CheckpointSender, Purpose, Request, UploadStep};
 use cored_disk::checkpoints::{BuildError, Checkpoints, Part};
 use cored_disk::file_system::{Access, FileSystem as _};
-use cored_engine::{BackgroundWork, CheckpointBuild, Input, NeedsCheckpoint};
+use cored_engine::{BackgroundWork, Input, NeedsCheckpoint};
 use cored_handshake::CHECKPOINT;
 use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
 use crate::data_directory::MEMBER_DIR;
 use crate::file_system::Fault;
+use crate::job::{Download, Job};
 use crate::member::Member;
 use crate::statistics::Category;
 use crate::trace::{Actor, Trace};
@@ -32,29 +33,6 @@ const IO_TIMEOUT_MS: u64 = 20_000;
 const CALLS_MAX: u64 = 26;
 const SYNCS_MAX: u64 = 8;
 const STEP_CALLS_MAX: u64 = 6;
-
-/// Jobs run one at a time, in order.
-pub(crate) enum Job {
-    Build(Box<CheckpointBuild>),
-    TidyUp,
-    /// Copy the checkpoint of the member with this ID. Becomes a `Download` when its turn comes.
-    Copy(Purpose, u64),
-    Download(Box<Download>),
-}
-
-pub(crate) struct Download {
-    peer: u64,
-    request: Request,
-    /// The sender's side, until the stream ends.
-    upload: Option<Upload>,
-    received: Vec<u8>,
-    /// The longest pause, of which there is one whenever `received` has doubled. A pause after each
-    /// chunk would make a copy of hundreds of tiny segments take minutes.
-    pause_ms: u64,
-    /// When the next chunk can arrive.
-    next_ms: u64,
-    timeout_ms: u64,
-}
 
 /// How a job has ended.
 #[derive(Debug)]
@@ -73,8 +51,10 @@ pub(super) enum JobOutcome {
 impl World {
     /// Queues a job that a core has requested in its turn.
     pub(super) fn queue_job(&mut self, (member, core): CoreIndex, work: BackgroundWork) {
-        let (trace, member) = (self.trace(), &mut self.members[member]);
-        let (who, is_copying) = (member.cores[core].who, member.is_copying());
+        let trace = self.trace();
+        let member = &mut self.members[member];
+        let who = member.cores[core].who;
+        let is_copying = member.is_copying();
         let mut copy = |purpose, peer| {
             member.senders.offer(peer, is_copying).map(|peer| Job::Copy(purpose, peer))
         };
@@ -99,7 +79,8 @@ impl World {
             let has_fault = may_fail && self.is_due(self.settings.job_fault_period);
             let has_fault =
                 has_fault && self.plan_file_fault(at) || may_fail && self.plan_step_fault(at);
-            let (trace, member) = (self.trace(), &mut self.members[at]);
+            let trace = self.trace();
+            let member = &mut self.members[at];
             let job = member.jobs.pop_front().expect("it has a job");
             let result = { member.release }.run(|| member.run_job(job, trace));
             let crash = member.directory.fs.end_plan();
@@ -125,8 +106,8 @@ impl World {
 
     /// Plans a fault in a member's next job. Returns false if this run has no such faults.
     fn plan_file_fault(&mut self, member: usize) -> bool {
-        let (fs, Plan { crashes, disk_faults, .. }) =
-            (&self.members[member].directory.fs, self.plan);
+        let fs = &self.members[member].directory.fs;
+        let Plan { crashes, disk_faults, .. } = self.plan;
         let call = self.random.below(CALLS_MAX);
         match self.random.below(6) {
             0 if disk_faults => fs.plan(call, Fault::Error),
@@ -177,12 +158,14 @@ impl World {
 
     /// Has a new member ask any other for its checkpoint, or exit if it was removed meanwhile.
     fn join(&mut self, at: usize) {
-        let (member, listed) = (&mut self.members[at], &self.configuration.members);
+        let member = &mut self.members[at];
+        let listed = &self.configuration.members;
         member.transport.is_rejected = listed.iter().all(|it| it.id != member.id);
         for peer in listed.iter().filter(|it| it.id != member.id) {
             member.transport.links.entry(peer.id).or_default().urls.clone_from(&peer.peer_ur_ls);
         }
-        let (peer, must_lead) = (listed[self.random.index(listed.len())].id, self.random.coin());
+        let peer = listed[self.random.index(listed.len())].id;
+        let must_lead = self.random.coin();
         member.jobs.push_back(Job::Copy(Purpose::Join { must_lead }, peer));
     }
 
@@ -198,8 +181,9 @@ impl World {
         let request = request.for_peer(common);
         let received =
             Request::read(&mut &request.encode()[..], common).expect("a request round-trips");
-        let source = sender.checkpoints.source(sender.order.clone());
-        let (release, now_ms) = (self.members[at].release, sender.clock.now_ms(self.now_ms));
+        let source = sender.checkpoints.sender(sender.order.clone());
+        let release = self.members[at].release;
+        let now_ms = sender.clock.now_ms(self.now_ms);
         Some(Download {
             peer,
             request,

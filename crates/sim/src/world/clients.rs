@@ -92,8 +92,10 @@ impl World {
     ) -> u64 {
         let id = self.next;
         self.next += 1;
-        let (shown, core) = (Brief(&request), &self.members[place.0].cores[place.1]);
-        let (who, number) = (core.who, core.requests.len() + 1);
+        let shown = Brief(&request);
+        let core = &self.members[place.0].cores[place.1];
+        let who = core.who;
+        let number = core.requests.len() + 1;
         let what = format_args!("asks {who}, request {id} (#{number} there): {shown}");
         self.log(Actor::Client(client), what);
         self.checker.on_request(id, request.clone(), self.now_ms);
@@ -217,7 +219,8 @@ impl World {
         };
         let start = bound(&mut self.random).unwrap_or_default();
         let end = bound(&mut self.random).filter(|end| *end > start);
-        let (range, to) = (KeyRange { start, end }, self.any_lane());
+        let range = KeyRange { start, end };
+        let to = self.any_lane();
         let (member, _) = self.fault_target();
         let who = Actor::Member(self.members[member].id);
         self.log(who, format_args!("is told to move {} to lane {}", Brief(&range), to.0));

@@ -6,8 +6,8 @@ use cored_conditions::{EngineConditions, Finding};
 use cored_engine::request::{Error, Reply};
 
 use super::World;
-use crate::checker::Violation;
 use crate::member::Member;
+use crate::violation::Violation;
 
 /// Writes that fail for this long must have a condition. A single one can take 7 s to time out.
 const REPORTED_WITHIN_MS: u64 = 10_000;

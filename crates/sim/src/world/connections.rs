@@ -88,7 +88,8 @@ impl World {
     /// one-way cut has the same effect whether it started before or after the connection.
     pub(super) fn dial(&mut self, from: usize, peer: u64, core: u16) -> Result<(), DialError> {
         let to = peer as usize - 1;
-        let (dialer, acceptor) = (&self.members[from], self.members.get(to));
+        let dialer = &self.members[from];
+        let acceptor = self.members.get(to);
         let link = dialer.transport.links.get(&peer);
         let acceptor = acceptor.filter(|it| link.is_some_and(|link| it.listens_at(&link.urls)));
         let Some(acceptor) = acceptor.filter(|_| self.network.is_reachable(from, to)) else {
@@ -127,7 +128,8 @@ impl World {
 
     /// Passes the encoded membership that follows the hellos, which is empty if it is withheld.
     fn pass_membership(&mut self, from: usize, to: usize, bytes: &[u8]) -> io::Result<()> {
-        let (sender, receiver) = (self.members[from].id, self.members[to].id);
+        let sender = self.members[from].id;
+        let receiver = self.members[to].id;
         let is_durable = self.may_send_membership(from, receiver, self.members[from].list());
         assert!(
             is_durable || bytes.is_empty() || !self.is_checked(),
@@ -189,7 +191,8 @@ impl Member {
 
     /// Tells the engine what the hellos have revealed.
     fn report(&mut self, greeting: &Greeting) {
-        let (member, inputs) = (greeting.theirs.from, &mut self.cores[0].inputs);
+        let member = greeting.theirs.from;
+        let inputs = &mut self.cores[0].inputs;
         inputs.extend(greeting.release.map(|release| Input::Release { member, release }));
         let directory_id = greeting.directory_id;
         inputs.extend(directory_id.map(|directory_id| Input::DirectoryId { member, directory_id }));

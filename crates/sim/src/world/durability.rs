@@ -7,10 +7,10 @@ use cored_engine::order::Role;
 use cored_store::redo::Configuration;
 
 use super::{CoreIndex, World};
-use crate::checker::Violation;
 use crate::member::Member;
 use crate::statistics::Category;
 use crate::trace::Brief;
+use crate::violation::Violation;
 
 impl World {
     /// Passes what a core's latest step has written, and has found durable, to the model.
@@ -72,7 +72,8 @@ impl World {
         cuts: &[Cut],
     ) -> Result<(), Violation> {
         let Member { cores, wal, .. } = &self.members[member];
-        let (who, oldest) = (cores[at].who, cores[at].log.oldest_segment());
+        let who = cores[at].who;
+        let oldest = cores[at].log.oldest_segment();
         let mut lanes = cuts.iter().enumerate().skip(at).step_by(cores.len());
         match lanes.find(|(lane, cut)| wal.needs_segment_below(*lane, **cut, oldest)) {
             Some((lane, _)) => {

@@ -89,7 +89,8 @@ impl World {
                     ..
                 },
             )) if self.plan.malformed => {
-                (self.members[member].is_removed, self.plan.until_ms) = (true, 0);
+                self.members[member].is_removed = true;
+                self.plan.until_ms = 0;
                 return;
             }
             started => started.expect("logs and checkpoint are valid"),

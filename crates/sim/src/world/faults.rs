@@ -6,8 +6,8 @@ use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
 use crate::Plan;
+use crate::draws::{Draws, log_uniform};
 use crate::network::Behavior;
-use crate::settings::{Draws, log_uniform};
 use crate::statistics::Category;
 use crate::trace::Actor;
 
@@ -161,7 +161,8 @@ impl World {
     /// Injects a fault at a core of a running member. One that lasts is skipped if `active_max` are
     /// active.
     pub(super) fn inject(&mut self, fault: Fault, place: CoreIndex, active_max: usize) {
-        let (member, peer) = (place.0, self.any_peer(place.0));
+        let member = place.0;
+        let peer = self.any_peer(place.0);
         if self.is_down(member) {
             return;
         }
@@ -180,7 +181,8 @@ impl World {
             }
             Fault::TransferLeadership => {
                 let Some(leader) = self.leader() else { return };
-                let (who, to) = (Actor::Member(self.members[leader].id), self.members[peer].id);
+                let who = Actor::Member(self.members[leader].id);
+                let to = self.members[peer].id;
                 self.log(who, format_args!("is told to transfer leadership to member {to}"));
                 self.members[leader].order.leader().hand_to(Some(to));
                 self.members[leader].cores[0].woken = true;
@@ -254,21 +256,25 @@ impl World {
     fn start_temporary_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) {
         // A cluster tolerates one such fault, and can change much while the member is away.
         let may_be_long = self.plan.members > 2 && self.faults.active.is_empty();
-        let (mut ms, mut steps, mut until_epochs) =
-            (self.settings.fault_ms_max, STEPS_MAX, u64::MAX);
+        let mut ms = self.settings.fault_ms_max;
+        let mut steps = STEPS_MAX;
+        let mut until_epochs = u64::MAX;
         match self.random.below(3) {
             _ if may_be_long && self.random.percent(self.settings.long_fault_percent) => {
-                (ms, steps) = (u64::MAX / 2, self.random.below(self.plan.steps));
+                ms = u64::MAX / 2;
+                steps = self.random.below(self.plan.steps);
             }
             0 => ms = log_uniform(&mut self.random, 20, ms),
             1 => steps = log_uniform(&mut self.random, 5, steps),
             // Leave enough time for an election.
             _ if self.plan.changes => {
-                (ms, until_epochs) = (ms.max(4000), self.statistics.epochs + 1)
+                ms = ms.max(4000);
+                until_epochs = self.statistics.epochs + 1;
             }
             _ => steps = log_uniform(&mut self.random, 5, 200),
         }
-        let (until_ms, until_step) = (self.now_ms + ms, self.scheduler.step + steps);
+        let until_ms = self.now_ms + ms;
+        let until_step = self.scheduler.step + steps;
         let permanent = self.permanent_fault(fault, place, peer);
         self.start_fault(ActiveFault { until_ms, until_step, until_epochs, ..permanent });
     }
@@ -280,9 +286,15 @@ impl World {
     }
 
     fn permanent_fault(&mut self, fault: Fault, place: CoreIndex, peer: usize) -> ActiveFault {
-        let (until_ms, until_step, until_epochs) = (u64::MAX, u64::MAX, u64::MAX);
-        let lane = self.any_lane();
-        ActiveFault { fault, place, peer, lane, until_ms, until_step, until_epochs }
+        ActiveFault {
+            fault,
+            place,
+            peer,
+            lane: self.any_lane(),
+            until_ms: u64::MAX,
+            until_step: u64::MAX,
+            until_epochs: u64::MAX,
+        }
     }
 
     fn start_fault(&mut self, active: ActiveFault) {
@@ -304,7 +316,8 @@ impl World {
 
     fn log_fault(&self, ActiveFault { fault, place, peer, lane, .. }: ActiveFault, what: &str) {
         let who = Actor::Core(self.members[place.0].id, place.1);
-        let (peer, lane) = (self.members[peer].id, lane.0);
+        let peer = self.members[peer].id;
+        let lane = lane.0;
         self.log(who, format_args!("fault {fault:?} {what} (peer {peer}, lane {lane})"));
     }
 
@@ -336,7 +349,8 @@ impl World {
     }
 
     fn end_fault(&mut self, at: usize) {
-        let (active, trace) = (self.faults.active.remove(at), self.trace());
+        let active = self.faults.active.remove(at);
+        let trace = self.trace();
         self.log_fault(active, "expires");
         if active.fault == Fault::FillDisks {
             self.members[active.place.0].free_disks(trace);
@@ -354,10 +368,12 @@ impl World {
         self.faults.stalled_disks.clear();
         self.network.repair();
         for member in &mut self.members {
-            (member.disks_stalled, member.builds_stalled) = (false, false);
+            member.disks_stalled = false;
+            member.builds_stalled = false;
         }
         for &ActiveFault { fault, place, peer, lane, .. } in &self.faults.active {
-            let (member, network) = (place.0, &mut self.network);
+            let member = place.0;
+            let network = &mut self.network;
             for other in (0..self.members.len()).filter(|other| *other != member) {
                 if matches!(fault, Fault::Down | Fault::Isolate | Fault::DropIncoming) {
                     network.interrupt(other, member);
@@ -385,7 +401,7 @@ impl World {
                     network.interrupt(member, peer);
                     network.interrupt(peer, member);
                 }
-                Fault::CutCore => network.interrupt_core(place, peer),
+                Fault::CutCore => network.interrupt_core(member, place.1, peer),
                 Fault::StallConnection => network.stall(member, Some(place.1), peer),
                 Fault::StallLane => network.stall_lane(member, lane),
                 Fault::StallBulk => network.stall_bulk(member),

@@ -10,9 +10,9 @@ use cored_store::types::{LeaseId, Position};
 use cored_wal::testing::{Crash, FaultRates};
 
 use super::{CoreIndex, World};
-use crate::checker::Violation;
 use crate::client;
 use crate::member::Member;
+use crate::violation::Violation;
 
 /// Without failures, the cluster must become idle within this time.
 const IDLE_WITHIN_MS: u64 = 120_000;

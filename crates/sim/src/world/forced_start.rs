@@ -7,11 +7,12 @@ use cored_wal::testing::Crash;
 
 use super::World;
 use super::finish::EarlyStop;
-use crate::checker::{Checker, Violation};
+use crate::checker::Checker;
 use crate::history::LoggedEntry;
 use crate::leases::Leases;
 use crate::trace::Actor;
 use crate::users::Users;
+use crate::violation::Violation;
 
 /// Requests that the new cluster serves before its next restart.
 const REQUESTS: usize = 20;
@@ -58,7 +59,8 @@ impl World {
 
         // Clients may have seen more at other members, so they start afresh.
         let latest = self.invariants.history.states().latest();
-        (self.checker, self.users) = (Checker::resuming(latest), Users::default());
+        self.checker = Checker::resuming(latest);
+        self.users = Users::default();
         for _ in 0..REQUESTS {
             self.client_acts();
             self.run_until_idle()?;

@@ -20,13 +20,14 @@ use cored_store::types::{KeyRange, LaneId, Position, Revision};
 
 use super::finish::EarlyStop;
 use super::{CoreIndex, World};
-use crate::checker::{Rows, Violation, expect_equal};
 use crate::confirmations::{self, Confirmations};
 use crate::history::{History, LoggedEntry, Point};
 use crate::member::{Core, Member, Phase};
 use crate::model::ControlModel;
+use crate::states::Rows;
 use crate::trace::Brief;
 use crate::verdicts::{Window, needs_leader};
+use crate::violation::{Violation, expect_equal};
 
 /// The end of a run waits for the expiry of leases with at most this TTL.
 const AWAITED_TTL_MAX_S: i64 = 10;
@@ -155,11 +156,13 @@ impl World {
             self.check_behind_leader((member, core))?;
         }
         let Invariants { history, compared, early_compactions, .. } = &mut self.invariants;
-        let (engine, last) = (&stepped.engine, compared.entry((member, core)).or_default());
+        let engine = &stepped.engine;
+        let last = compared.entry((member, core)).or_default();
         if last.order.as_ptr() != Arc::as_ptr(order) {
             *last = Comparison { order: Arc::downgrade(order), ..Comparison::default() };
         }
-        let (at, control) = (engine.position(), engine.control());
+        let at = engine.position();
+        let control = engine.control();
         if last.at != at {
             last.at = at;
             last.lanes.clear();
@@ -207,13 +210,14 @@ impl World {
 
     /// Records that a request is sent to the core at `place`.
     pub(super) fn record_request(&mut self, place: CoreIndex, id: RequestId, request: &Request) {
-        let at = match needs_leader(request) {
-            true => self.invariants.published.unwrap_or(Position::START),
-            false => self.members[place.0].cores[place.1].engine.position(),
+        let at = if needs_leader(request) {
+            self.invariants.published.unwrap_or(Position::START)
+        } else {
+            self.members[place.0].cores[place.1].engine.position()
         };
         let epoch = if needs_leader(request) { self.invariants.served_epoch } else { 0 };
-        let (membership, permit) = (self.configuration.clone(), id.permit);
-        let start = RequestStart { at, epoch, membership, permit };
+        let start =
+            RequestStart { at, epoch, membership: self.configuration.clone(), permit: id.permit };
         self.invariants.requests.insert(id.number, start);
     }
 
@@ -229,7 +233,8 @@ impl World {
             requests.remove(&id).expect("it was sent");
         let request = self.checker.request(id).expect("it was sent");
         let later = history.memberships().iter().filter(|it| it.version > membership.version);
-        let (mut points, memberships) = (history.since(at)?, later.chain([&membership]).collect());
+        let mut points = history.since(at)?;
+        let memberships = later.chain([&membership]).collect();
         // The client's next request at this member must see the effect, even if it is serializable.
         // A renewal or a confirmation waits for no entries, and a removed member gets no more.
         let is_waiting = !matches!(
@@ -240,10 +245,13 @@ impl World {
             let reached = self.members[place.0].order.position();
             points = &points[..points.partition_point(|point| point.at <= reached).max(1)];
         }
-        let (states, lanes) = (history.states(), self.lanes.into());
-        let window = Window { request, permit, points, states, memberships, lanes };
+        let states = history.states();
+        let window =
+            Window { request, permit, points, states, memberships, lanes: self.lanes.into() };
         if !window.allows(reply) {
-            let (request, reply, last) = (Brief(request), Brief(reply), &points[points.len() - 1]);
+            let request = Brief(request);
+            let reply = Brief(reply);
+            let last = &points[points.len() - 1];
             return Err(Violation::new(format!(
                 "no state allows \"{reply}\" for request {id}, {request}, with {permit:?}: \
                  from {at} {:?} to {} {:?}",
@@ -321,7 +329,8 @@ impl World {
 
     /// Called when a member exits because a peer has told it to.
     pub(super) fn check_removal(&self, member: usize) -> Result<(), Violation> {
-        let (id, first) = (self.members[member].id, self.members[member].first_version());
+        let id = self.members[member].id;
+        let first = self.members[member].first_version();
         let removes =
             |it: &Configuration| it.version > first && it.members.iter().all(|it| it.id != id);
         if !self.is_checked() || self.invariants.history.memberships().iter().any(removes) {
@@ -351,7 +360,8 @@ impl World {
         if fx.replies.is_empty() && fx.watch.is_empty() {
             return Ok(());
         }
-        let (replies, events) = (&fx.replies, fx.watch.len());
+        let replies = &fx.replies;
+        let events = fx.watch.len();
         let text = format!("{replies:?} and {events} responses to watches");
         Err(Violation::new(format!("{who} sleeps, although it has {text}")))
     }
@@ -359,11 +369,14 @@ impl World {
     /// Lets time pass without requests. Each lease must expire within its TTL, counted from the
     /// start of the last epoch. A revocation in batches sets the TTL to 0, which counts from then.
     pub(super) fn check_leases_expire(&mut self) -> Result<(), EarlyStop> {
-        let (mut epoch, mut since_ms, mut revoking) = (0, 0, BTreeMap::new());
+        let mut epoch = 0;
+        let mut since_ms = 0;
+        let mut revoking = BTreeMap::new();
         loop {
             let leader = &self.members[self.leader().expect("there is a leader after all work")];
             if leader.order.epoch() != epoch {
-                (epoch, since_ms) = (leader.order.epoch(), self.now_ms);
+                epoch = leader.order.epoch();
+                since_ms = self.now_ms;
             }
             let control = leader.cores[0].engine.control();
             let short = control.leases.iter().filter(|(_, it)| it.ttl_s <= AWAITED_TTL_MAX_S);
@@ -426,7 +439,8 @@ impl World {
             self.restarts.authorizes(member, &core.engine)?;
         }
         if core.is_open {
-            let (at, recovered) = (core.engine.position(), self.members[member].recovered);
+            let at = core.engine.position();
+            let recovered = self.members[member].recovered;
             self.restarts.opened_at(member, at)?;
             // It cannot know how much of its log clients have seen (R15).
             if (core.engine.control().epoch.number, at) < recovered {
@@ -457,7 +471,8 @@ fn compare_manifest(
     history: &History,
     early_compactions: &mut BTreeSet<Revision>,
 ) -> Result<(), Violation> {
-    let (at, manifest) = (build.at, build.manifest(0, 0, 0, Default::default()));
+    let at = build.at;
+    let manifest = build.manifest(0, 0, 0, Default::default());
     let CheckpointState { control, members, .. } =
         CheckpointState::of(&manifest).expect("just encoded");
     if members.map(|it| it.version) < history.membership_version_at(manifest.cuts[0]) {
@@ -491,7 +506,8 @@ fn compare_control(
     history: &History,
     early_compactions: &BTreeSet<Revision>,
 ) -> Result<(), Violation> {
-    let (mut found, expected) = (ControlModel::of(found), history.control_at(at)?);
+    let mut found = ControlModel::of(found);
+    let expected = history.control_at(at)?;
     if early_compactions.contains(&found.compacted) {
         found.compacted = found.compacted.min(expected.compacted);
     }
@@ -544,7 +560,7 @@ fn compare_keys<'a>(
     let show = |(key, modified, ..): (&[u8], Revision, _, _, _, _)| {
         format!("{}@{modified}", key.escape_ascii())
     };
-    let (found, expected): (Vec<_>, Vec<_>) =
-        (found.map(show).collect(), expected.map(show).collect());
+    let found: Vec<_> = found.map(show).collect();
+    let expected: Vec<_> = expected.map(show).collect();
     Err(Violation::new(format!("{what} has the keys {found:?}, which differ from {expected:?}")))
 }

@@ -62,7 +62,8 @@ impl World {
         }
         let latest = configuration.members.last().map_or(0, |latest| latest.id);
         while (self.members.len() as u64) < latest {
-            let (id, lanes) = (self.members.len() as u64 + 1, self.lanes);
+            let id = self.members.len() as u64 + 1;
+            let lanes = self.lanes;
             let sizes = self.settings.sizes.vary(&mut self.random);
             let binary = self.present().map(|at| self.members[at].intended_binary()).max();
             self.members.push(Member::new(id, configuration, lanes, sizes, &mut self.random));

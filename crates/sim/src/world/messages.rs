@@ -30,7 +30,8 @@ impl World {
             corrupt_message(&mut message, &mut self.random);
         }
         let to = peer as usize - 1;
-        let (sender, receiver) = (&self.members[from], &self.members[to]);
+        let sender = &self.members[from];
+        let receiver = &self.members[to];
         let version = sender.cores[core].engine.version().release;
         self.frame.clear();
         sender.release.run(|| codec::encode(&mut self.frame, &message, version));
@@ -60,7 +61,8 @@ impl World {
 
     /// Delivers a message to a random core of its recipient.
     pub(super) fn arrive(&mut self, Packet { from, to, message, .. }: Packet) {
-        let (trace, from) = (self.trace(), self.members[from].id);
+        let trace = self.trace();
+        let from = self.members[from].id;
         let core = self.random.index(self.members[to].cores.len());
         let core = &mut self.members[to].cores[core];
         trace.line(core.who, format_args!("gets from member {from}: {}", Brief(&message)));

@@ -110,13 +110,16 @@ impl World {
         self.network.behavior = Behavior::RELIABLE;
         let settings = &mut self.settings;
         settings.step_us = settings.step_us.min(100);
-        (settings.skew, settings.background_period) = (0, 5);
-        (settings.deschedule_period, settings.late_kinds_percent) = (0, 0);
+        settings.skew = 0;
+        settings.background_period = 5;
+        settings.deschedule_period = 0;
+        settings.late_kinds_percent = 0;
     }
 
     /// Gives up to two members a permanent fault. Returns the members and their faults.
     fn disable_minority(&mut self) -> (Vec<usize>, Vec<Fault>) {
-        let (mut faulty, mut faults) = (Vec::new(), Vec::new());
+        let mut faulty = Vec::new();
+        let mut faults = Vec::new();
         for _ in 0..2 {
             let (member, core) = self.fault_target();
             if faulty.contains(&member)

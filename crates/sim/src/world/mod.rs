@@ -16,10 +16,9 @@ use cored_store::watch::{StreamId, WatchInput};
 use cored_wal::testing::Crash;
 use prost::Message as _;
 
-use super::checker::{Checker, Violation};
+use super::checker::Checker;
 use super::client::Workload;
 use super::history::History;
-use super::limits::WriteVolume;
 use super::member::{Core, Member, Phase};
 use super::model::ControlModel;
 use super::network::Network;
@@ -28,6 +27,8 @@ use super::settings::Settings;
 use super::statistics::{Category, Statistics};
 use super::trace::{Actor, Brief, Trace};
 use super::users::Users;
+use super::violation::Violation;
+use super::write_volume::WriteVolume;
 use super::{Outcome, Plan, Random};
 
 mod background;
@@ -55,7 +56,6 @@ mod scheduler;
 mod standby;
 mod triggers;
 
-pub(crate) use background::Job;
 pub(super) use faults::Fault;
 use faults::Faults;
 use finish::EarlyStop;
@@ -285,7 +285,8 @@ impl World {
 
     /// Counts and traces the events of a core's latest step.
     fn record_log_events(&mut self, (member, core): CoreIndex) {
-        let (trace, core) = (self.trace(), &mut self.members[member].cores[core]);
+        let trace = self.trace();
+        let core = &mut self.members[member].cores[core];
         for event in core.fx.log_events.drain(..) {
             self.triggers.observe(self.statistics.count(Category::LogEvent, &event));
             if let LogEvent::AutoCompaction { at, step: Step::Starting, .. } = event {
@@ -312,7 +313,8 @@ impl World {
         if at.phase == Phase::Acting {
             return self.act((member, core));
         }
-        let (who, watermark) = (at.who, order.watermark());
+        let who = at.who;
+        let watermark = order.watermark();
         let calls = directory.fs.calls();
         let ran = release.run(|| at.run(clock.now_ms(trace.now_ms), trace));
         if directory.fs.calls() != calls {
@@ -366,7 +368,8 @@ impl World {
             self.send(place, to, message);
         }
         let fx = &mut self.members[member].cores[at].fx;
-        let (replies, rare) = (std::mem::take(&mut fx.replies), std::mem::take(&mut fx.rare));
+        let replies = std::mem::take(&mut fx.replies);
+        let rare = std::mem::take(&mut fx.rare);
         let watch = std::mem::take(&mut fx.watch);
         for (id, reply) in replies {
             match self.members[member].cores[at].request_id(id) {
@@ -376,7 +379,8 @@ impl World {
         }
         let mut suspended = Vec::new();
         // These two can crash members, so they wait until the turn is over.
-        let (mut configuration, mut removed) = (None, false);
+        let mut configuration = None;
+        let mut removed = false;
         for effect in rare {
             match effect {
                 // `Core::run` has noted it.

@@ -34,7 +34,8 @@ impl World {
                 core.engine.enter_role(change, clock.now_ms(trace.now_ms), &mut core.fx);
             }
         });
-        let (who, role) = (Actor::Member(*id), cores[0].engine.role());
+        let who = Actor::Member(*id);
+        let role = cores[0].engine.role();
         // The role changes nowhere else, so this holds in every turn.
         assert!(cores.iter().all(|core| core.engine.role() == role), "all cores have one role");
         self.statistics.epochs += u64::from(matches!(role, Role::Leading(_)));

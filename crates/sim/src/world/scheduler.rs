@@ -7,11 +7,12 @@ use cored_wal::Disk as _;
 use super::finish::EarlyStop;
 use super::{CoreIndex, Fault, World};
 use crate::Random;
-use crate::checker::Violation;
+use crate::draws::log_uniform;
 use crate::member::Phase;
-use crate::settings::{Settings, log_uniform};
+use crate::settings::Settings;
 use crate::statistics::Name;
 use crate::trace::Actor;
+use crate::violation::Violation;
 
 /// Timers fire at this interval. Each core gets a tick in every fifth slot, so every 100 ms.
 const SLOT_MS: u64 = 20;
@@ -69,7 +70,8 @@ impl World {
             self.statistics.steps += 1;
             self.statistics.steps_with_leader += u64::from(self.has_running_leader());
         }
-        (self.faults.is_injecting, self.triggers.step) = (false, None);
+        self.faults.is_injecting = false;
+        self.triggers.step = None;
         Ok(())
     }
 
@@ -249,7 +251,8 @@ impl World {
         if reads > 0 && self.random.index(reads + writes) < reads {
             return self.finish_read(place);
         }
-        let (trace, member) = (self.trace(), &self.members[member]);
+        let trace = self.trace();
+        let member = &self.members[member];
         let operation = self.random.index(member.disks[disk].in_flight().len());
         trace.disk_write(Actor::Disk(member.id, disk), &member.disks[disk], operation);
         member.disks[disk].finish(operation);
@@ -259,7 +262,8 @@ impl World {
         let may_fail = self.faults.is_injecting && self.plan.disk_faults;
         let fails = may_fail && self.is_due(self.settings.failed_read_period);
         self.has_failed_read |= fails;
-        let (trace, core) = (self.trace(), &mut self.members[member].cores[core]);
+        let trace = self.trace();
+        let core = &mut self.members[member].cores[core];
         let (id, read) = core.reads.swap_remove(self.random.index(core.reads.len()));
         let bytes = read.bytes();
         let values = read.run().inspect_err(|error| assert!(self.is_corrupt, "{error}"));

@@ -15,11 +15,12 @@ use serde_json::Value;
 
 use super::World;
 use super::finish::EarlyStop;
-use crate::checker::{States, Violation};
 use crate::model::Takeover;
 use crate::replicator::Replicator;
 use crate::source::{Break, MemberState, Source};
+use crate::states::States;
 use crate::trace::Actor;
+use crate::violation::Violation;
 
 /// How far the replicators' clock advances per step, during faults and afterwards.
 const FAULTY_STEP: Duration = Duration::from_millis(5);
@@ -53,7 +54,8 @@ impl Standby {
     pub(super) fn on_reply(&mut self, id: u64, reply: &Result<Reply, Error>) {
         let waiting = self.followers.values_mut().find(|it| it.waits == Some(id));
         if let Some(running) = waiting {
-            (running.waits, running.reply) = (None, Some(reply.clone()));
+            running.waits = None;
+            running.reply = Some(reply.clone());
         }
     }
 
@@ -87,7 +89,7 @@ impl World {
     pub(super) fn has_taken_over(&mut self) -> bool {
         let Some(following) = &mut self.following else { return true };
         let mut cores = self.members.iter().flat_map(|member| &member.cores);
-        following.has_taken_over |= cores.any(|core| core.is_open && !core.engine.follows());
+        following.has_taken_over |= cores.any(|core| core.is_open && !core.engine.is_standby());
         following.has_taken_over
     }
 
@@ -131,8 +133,9 @@ impl World {
             reply: None,
         });
         if let Some(reply) = running.reply.take() {
-            let (follows, epoch, users) =
-                (core.engine.follows(), core.engine.term(), core.engine.auth().cloned());
+            let follows = core.engine.is_standby();
+            let epoch = core.engine.term();
+            let users = core.engine.auth().cloned();
             let source = Arc::clone(&core.engine.control().standby.source);
             if (source.has_diverged() || source.is_outrun()) && !following.source.borrow().is_lost {
                 following.has_false_divergence |= !following.source.borrow().is_broken();
@@ -163,7 +166,8 @@ impl World {
     /// Advances the source's clock, delivers alarm calls, and changes the state of a member.
     fn source_acts(&mut self) {
         let Some(following) = &self.following else { return };
-        let (shared, is_faulty) = (Rc::clone(&following.source), self.faults.is_injecting);
+        let shared = Rc::clone(&following.source);
+        let is_faulty = self.faults.is_injecting;
         let mut source = shared.borrow_mut();
         source.now += if is_faulty { FAULTY_STEP } else { CALM_STEP };
         if !source.alarm_calls.is_empty() && self.random.one_in(20) {
@@ -192,7 +196,8 @@ impl World {
         }
         if is_faulty && !must_stay && !source.is_lost && self.random.one_in(400) {
             let states = [MemberState::Up, MemberState::Up, MemberState::Cut, MemberState::Silent];
-            let (member, state) = (self.random.index(3), states[self.random.index(states.len())]);
+            let member = self.random.index(3);
+            let state = states[self.random.index(states.len())];
             source.members[member] = state;
             self.log(
                 Actor::Network,
@@ -204,7 +209,8 @@ impl World {
     /// Sometimes delivers a duplicate of an earlier import before a new one.
     fn import_again(&mut self, member: usize, request: &Request) {
         let Request::Import(import) = request else { return };
-        let (is_repeated, is_kept) = (self.random.one_in(4), self.random.one_in(4));
+        let is_repeated = self.random.one_in(4);
+        let is_kept = self.random.one_in(4);
         let following = self.following.as_mut().expect("a replicator is running");
         if let Some(earlier) = following.imported.clone().filter(|_| is_repeated) {
             // Only revisions have numbers. The other state relies on the order of the requests.

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use cored_store::probe;
 
 use super::{CoreIndex, Fault, World};
-use crate::settings::{Draws, log_uniform};
+use crate::draws::{Draws, log_uniform};
 use crate::statistics::{Category, Event, Name};
 use crate::trace::Actor;
 use crate::{Plan, Random};

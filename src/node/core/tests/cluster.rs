@@ -36,7 +36,7 @@ fn run_cluster<F: Future<Output = ()> + 'static>(
             let tls = Arc::default();
             let links_setups = cored_peer::start(
                 &members,
-                (cores, 3),
+                cored_peer::Layout { cores, lanes: 3 },
                 own_id,
                 listeners,
                 &tls,

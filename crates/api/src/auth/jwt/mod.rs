@@ -97,7 +97,8 @@ fn algorithms(method: &str) -> Option<(Family, &'static dyn VerificationAlgorith
 impl Jwt {
     pub fn open(options: &JwtOptions) -> Result<Jwt, Error> {
         let (family, verification) = algorithms(&options.method).ok_or(Error::Method)?;
-        let (method, ttl) = (options.method.clone(), options.ttl);
+        let method = options.method.clone();
+        let ttl = options.ttl;
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|source| Error::File { path: path.clone(), source })
         };
@@ -107,8 +108,12 @@ impl Jwt {
         if let Family::Hmac(algorithm) = family {
             let secret = private.map(|(_, secret)| secret).filter(|secret| !secret.is_empty());
             let key = hmac::Key::new(algorithm, &secret.ok_or(Error::NoKey)?);
-            let (signer, verifier) = (Some(Signer::Hmac(key.clone())), Verifier::Hmac(key));
-            return Ok(Jwt { method, signer, verifier, ttl });
+            return Ok(Jwt {
+                method,
+                signer: Some(Signer::Hmac(key.clone())),
+                verifier: Verifier::Hmac(key),
+                ttl,
+            });
         }
         let no_key = |path: &PathBuf, source| Error::Pem { path: path.clone(), source };
         let rejected = |path: &PathBuf, source| Error::Key {
@@ -196,7 +201,10 @@ impl Jwt {
             Verifier::Hmac(key) => hmac::verify(key, message.as_bytes(), &signature).is_ok(),
             Verifier::Key(key) => key.verify_sig(message.as_bytes(), &signature).is_ok(),
         };
-        genuine.then(|| (Principal { user: user.into(), revision }, left))
+        if !genuine {
+            return None;
+        }
+        Some((Principal { user: user.into(), revision }, left))
     }
 }
 
@@ -214,17 +222,18 @@ impl Family {
         match self {
             Family::Hmac(_) => unreachable!("an HMAC key is not in PEM format"),
             Family::Rsa(encoding) => {
-                let pair = match is_pkcs8 {
-                    true => RsaKeyPair::from_pkcs8(der),
-                    false => RsaKeyPair::from_der(der),
-                };
+                let pair =
+                    if is_pkcs8 { RsaKeyPair::from_pkcs8(der) } else { RsaKeyPair::from_der(der) };
                 pair.map(|pair| Signer::Rsa(pair, *encoding))
             }
-            Family::Ecdsa(algorithm) => match is_pkcs8 {
-                true => EcdsaKeyPair::from_pkcs8(algorithm, der),
-                false => EcdsaKeyPair::from_private_key_der(algorithm, der),
+            Family::Ecdsa(algorithm) => {
+                let pair = if is_pkcs8 {
+                    EcdsaKeyPair::from_pkcs8(algorithm, der)
+                } else {
+                    EcdsaKeyPair::from_private_key_der(algorithm, der)
+                };
+                pair.map(Signer::Ecdsa)
             }
-            .map(Signer::Ecdsa),
             Family::Ed25519 => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Signer::Ed25519),
         }
     }

@@ -135,7 +135,8 @@ impl TokenCache {
         let Issuer::Simple(sessions) = &*self.issuer else { return None };
         let mut known = self.known.borrow_mut();
         if known.revision != auth.revision() || known.tokens.len() > self.cached_max {
-            (known.revision, known.tokens) = (auth.revision(), HashMap::new());
+            known.revision = auth.revision();
+            known.tokens = HashMap::new();
         }
         if let Some((principal, until_ms)) = known.tokens.get(token)
             && now_ms < *until_ms

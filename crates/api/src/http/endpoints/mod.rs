@@ -106,7 +106,8 @@ impl Api {
             |alarm: pb::AlarmMember| !excluded.iter().any(|it| *it == alarm_name(alarm.alarm));
         let alarm = findings().find(|it| it.alarm.is_some_and(is_included));
         let outage = findings().find(|it| it.alarm.is_none() && it.kind.impact().fails_writes());
-        let reason = match alarm.or(outage.filter(|_| !serializable)) {
+        let problem = if serializable { alarm } else { alarm.or(outage) };
+        let reason = match problem {
             Some(finding) => Some(health_reason(finding)),
             None => {
                 let failed = self.read(serializable).await.err();
@@ -131,7 +132,8 @@ impl Api {
     }
 
     async fn checks_page(&self, root: &str, checks: &[Check], verbose: bool) -> Page {
-        let (mut lines, mut status) = (String::new(), 200);
+        let mut lines = String::new();
+        let mut status = 200;
         for &check in checks {
             // Without a leader, a member that crashed mid-write may be unable to serve even
             // serializable reads. `/livez` must still pass, because a restart would not help.
@@ -245,7 +247,9 @@ pub fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = String>
 pub(crate) fn decoded<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = Vec<u8>> + 'a {
     query.split('&').filter_map(move |pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (unescape(key)? == name.as_bytes()).then_some(())?;
+        if unescape(key)? != name.as_bytes() {
+            return None;
+        }
         unescape(value)
     })
 }
@@ -261,8 +265,10 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
             b'+' => bytes.push(b' '),
             b'%' => {
                 let digits = std::str::from_utf8(rest.get(..2)?).ok()?;
-                let proper = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-                bytes.push(proper.then(|| u8::from_str_radix(digits, 16).ok())??);
+                if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+                    return None;
+                }
+                bytes.push(u8::from_str_radix(digits, 16).ok()?);
                 rest = &rest[2..];
             }
             other => bytes.push(*other),

@@ -66,7 +66,7 @@ impl Api {
         request: pb::SnapshotRequest,
         responses: &Responses,
     ) -> Result<(), Status> {
-        let source = self.source.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
+        let backups = self.backups.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
         if self.maintain(call, request::Checkpoint).await?.body == CheckpointResult::Failed {
             let condition = self.settings.conditions.get(Kind::CheckpointsFail);
             let cause =
@@ -74,7 +74,7 @@ impl Api {
             return Err(Status { code: Code::Internal, message: cause });
         }
         let format = if request.cored_native { Format::Native } else { Format::Etcd };
-        let mut backup = source.open(format).await.map_err(io_status)?;
+        let mut backup = backups.open(format).await.map_err(io_status)?;
         // The backup may be of a later position than the request, at which the caller has no access.
         self.maintain(call, Request::Watermark).await?;
         // From here on, the connection is closed if the client stops receiving for minutes. Start

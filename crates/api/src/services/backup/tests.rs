@@ -53,7 +53,7 @@ fn bytes(len: usize) -> Bytes {
 }
 
 fn world(chunks: &ChunkedBackup) -> (World, Stream) {
-    let mut world = World::with_source(Some(Rc::new(chunks.clone())));
+    let mut world = World::with_backups(Some(Rc::new(chunks.clone())));
     let mut stream = world.open(PATH, Caller::default());
     world.send(&stream, &pb::SnapshotRequest::default());
     world.close_send(&mut stream);
@@ -106,7 +106,7 @@ fn a_slow_client_applies_backpressure_to_reads() {
 /// The stall timer, which disconnects a client that stops receiving, runs only while `is_sending`.
 #[test]
 fn a_backup_is_being_sent_until_its_client_has_received_it() {
-    let mut world = World::with_source(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
+    let mut world = World::with_backups(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
     let memory = TestMemory::new(1 << 20, Duration::MAX).account();
     let mut stream = world.open(PATH, Caller { memory: memory.clone(), ..Caller::default() });
     world.send(&stream, &pb::SnapshotRequest::default());
@@ -140,7 +140,7 @@ fn a_backup_with_the_wrong_length_fails_the_stream() {
 
 #[test]
 fn without_a_leader_nothing_is_sent() {
-    let mut world = World::with_source(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
+    let mut world = World::with_backups(Some(Rc::new(ChunkedBackup::new(vec![bytes(512)]))));
     world.model.rejects = Some(Error::NoLeader);
     let mut stream = world.open(PATH, Caller::default());
     world.send(&stream, &pb::SnapshotRequest::default());

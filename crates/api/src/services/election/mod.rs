@@ -11,7 +11,7 @@ use cored_store::types::{LeaseId, Revision};
 use pb::request_op::Request as Op;
 
 use crate::call::Call;
-use crate::services::key_queue::{Head, KeyQueue, created_at, delete_if, op};
+use crate::services::key_queue::{FirstKey, Head, KeyQueue, created_at, delete_if, op};
 use crate::shares::response_memory::Reservation;
 use crate::status::Status;
 use crate::stream::Responses;
@@ -65,8 +65,9 @@ impl Api {
     pub(crate) async fn leader(&self, call: &Call, request: Bytes) -> Result<Response, Status> {
         let electionpb::LeaderRequest { name } = decode(request)?;
         let first = self.read_one(call, KeyQueue::new(&name).first()).await;
-        let (revision, kv, held) = first.map_err(Status::into_unknown)?;
-        let (header, kv) = (self.queue.header(revision.0), kv.ok_or(Status::ELECTION_NO_LEADER)?);
+        let FirstKey { revision, kv, held } = first.map_err(Status::into_unknown)?;
+        let header = self.queue.header(revision.0);
+        let kv = kv.ok_or(Status::ELECTION_NO_LEADER)?;
         let response = electionpb::LeaderResponse { header: Some(header), kv: Some(kv) };
         Ok(Response::whole(encode(&response), held))
     }
@@ -99,12 +100,12 @@ impl Api {
             |auth: &Store, by: Option<&Principal>| auth.check(by, Access::Read, &key, &range_end);
         let who = self.identify(caller);
         if let Err(denied) = self.permit(&who, may_read) {
-            self.audit_keys("Observe", caller, &who, (&key, &range_end), &Err(denied));
+            self.audit_keys("Observe", caller, &who, &key, &range_end, &Err(denied));
             // Like etcd, close the stream without an error.
             return Ok(());
         }
         loop {
-            let (revision, first, _) = self.read_one(caller, keys.first()).await?;
+            let FirstKey { revision, kv: first, .. } = self.read_one(caller, keys.first()).await?;
             let (revision, leader) = match first {
                 Some(kv) => (revision, kv),
                 None => match self.first_put(caller, &keys, revision).await? {
@@ -159,8 +160,7 @@ async fn send_leader(
     header: pb::ResponseHeader,
     kv: KeyValue,
 ) -> Result<bool, Status> {
-    let (header, kv) = (Some(header), Some(kv));
-    let response = encode(&electionpb::LeaderResponse { header, kv });
+    let response = encode(&electionpb::LeaderResponse { header: Some(header), kv: Some(kv) });
     let bytes = response.len();
     // Small responses need no memory reservation.
     if cost::write_reservation(bytes) == 0 {

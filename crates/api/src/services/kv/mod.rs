@@ -13,8 +13,9 @@ use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 
 use crate::auth::authorize::Credential;
 use crate::call::Call;
-use crate::ranges::large::{RangeSummary, Response, Rows, range_response};
+use crate::ranges::large::{Response, Rows, range_response};
 use crate::ranges::read_txn::is_pinned_read;
+use crate::ranges::reader::RangeSummary;
 use crate::request_queue::{InFlight, Replied};
 use crate::services::attempts;
 use crate::shares::Charge;
@@ -70,7 +71,9 @@ impl Api {
         if !self.has_space(growth_bytes) {
             return Err(Box::pin(self.out_of_space(who, &request, message.len())).await);
         }
-        if let (Request::Txn(txn), true) = (&request, operations > ANALYZED_UNCHECKED_MAX) {
+        if let Request::Txn(txn) = &request
+            && operations > ANALYZED_UNCHECKED_MAX
+        {
             Box::pin(self.permit_latest(who, |auth, by| auth.check_txn(by, txn))).await?;
         }
         self.validate_kv(who, &request, message.len())?;
@@ -309,9 +312,10 @@ impl Api {
         txn: Request,
         held: Reservation,
     ) -> Result<(pb::TxnResponse, Reservation), Status> {
-        let replied = match self.limit_of(who, Kind::WriteBytes).is_some() {
-            true => Box::pin(self.call_limited(who, permit, txn, held, false)).await?,
-            false => self.queue.call_with_reservation(permit, txn, held).await,
+        let replied = if self.limit_of(who, Kind::WriteBytes).is_some() {
+            Box::pin(self.call_limited(who, permit, txn, held, false)).await?
+        } else {
+            self.queue.call_with_reservation(permit, txn, held).await
         };
         let (reply, held) = match replied {
             Ok(replied) => replied,

@@ -176,8 +176,12 @@ impl Shared {
     /// Grants memory to waiting requests in queue order, skipping those that do not fit.
     fn serve(&self) {
         self.kept.set(0);
-        self.keepers.borrow_mut().drain(..).for_each(|owner| owner.kept.set(0));
-        let (mut last, mut overtaken, mut least) = (Unbounded, 0, usize::MAX);
+        for owner in self.keepers.borrow_mut().drain(..) {
+            owner.kept.set(0);
+        }
+        let mut last = Unbounded;
+        let mut overtaken = 0;
+        let mut least = usize::MAX;
         while overtaken < OVERTAKEN_MAX
             && let Some((place, client)) = self.next(last)
         {
@@ -462,7 +466,10 @@ impl Reservation {
     /// Grows the reservation to at least `bytes` if nobody is waiting and enough memory remains
     /// free for other connections. Returns whether that much is now reserved.
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
-        let Some(client) = self.client.as_ref().filter(|_| bytes > self.bytes) else { return true };
+        let Some(client) = &self.client else { return true };
+        if bytes <= self.bytes {
+            return true;
+        }
         let memory = &client.memory;
         let fits = self.spare.is_none()
             && memory.queue.borrow().is_empty()
@@ -536,7 +543,9 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         self.resize(0);
         let round = self.round.get();
-        if let Some(client) = self.client.take().filter(|_| round > 0) {
+        if let Some(client) = self.client.take()
+            && round > 0
+        {
             let age = client.round.get() - round;
             *client.sending.borrow_mut()[age as usize].of(self) -= 1;
         }

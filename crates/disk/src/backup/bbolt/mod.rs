@@ -131,7 +131,8 @@ impl<'a> Database<'a> {
         let at = usize::try_from(at).ok()?;
         let page = bytes.get(at..)?.get(..PAGE_HEADER_BYTES + META_BYTES)?;
         let meta = &page[PAGE_HEADER_BYTES..];
-        let (magic, version) = (u32_at(meta, 0)?, u32_at(meta, 4)?);
+        let magic = u32_at(meta, 0)?;
+        let version = u32_at(meta, 4)?;
         if magic != MAGIC || version != VERSION || u64_at(meta, 56)? != checksum(&meta[..56]) {
             return None;
         }
@@ -306,7 +307,8 @@ impl<'a> Entries<'a> {
             self.descend(page)?;
         }
         while let Some((page, next)) = self.path.last_mut() {
-            let (page, index) = (*page, *next);
+            let page = *page;
+            let index = *next;
             if index >= page.count {
                 self.path.pop();
                 continue;

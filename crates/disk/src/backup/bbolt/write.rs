@@ -259,7 +259,8 @@ impl Node {
             let len = u32::try_from(bytes.len()).ok().filter(|len| *len < 1 << 30);
             len.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "entry exceeds 1 GiB"))
         };
-        let (key_bytes, value_bytes) = (len(key)?, len(value)?);
+        let key_bytes = len(key)?;
+        let value_bytes = len(value)?;
         self.elements.push(Element { flags, key_bytes, value_bytes, child });
         self.content.extend_from_slice(key);
         self.content.extend_from_slice(value);

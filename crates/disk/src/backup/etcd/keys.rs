@@ -33,15 +33,19 @@ struct Row {
 
 impl<'a> ByKey<'a> {
     pub(super) fn new(snapshot: &Snapshot<'a>) -> Result<ByKey<'a>, Error> {
-        let (mut keys, mut rows) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut rows = Vec::new();
         for found in super::read_versions(&snapshot.keys) {
             let (entry, version) = found?;
             // Each length fits in 32 bits, but their sum may not.
             let entry_bytes = u32::try_from(entry.key.len() + entry.value.len())
                 .map_err(|_| super::invalid("key", &entry, "entry exceeds 4 GiB"))?;
-            let (key_at, entry_at) = (keys.len() as u64, entry.at);
-            let key_bytes = version.key.len() as u32;
-            rows.push(Row { key_at, entry_at, key_bytes, entry_bytes });
+            rows.push(Row {
+                key_at: keys.len() as u64,
+                entry_at: entry.at,
+                key_bytes: version.key.len() as u32,
+                entry_bytes,
+            });
             keys.extend_from_slice(version.key);
         }
         let key = |row: &Row| &keys[row.key_at as usize..][..row.key_bytes as usize];

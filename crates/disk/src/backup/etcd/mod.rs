@@ -111,10 +111,13 @@ impl<'a> Snapshot<'a> {
             }
         }
         let revision = compacted.max(Revision::FIRST);
-        let (leases, alarms, auth) = (leases(&database)?, alarms(&database)?, auth(&database)?);
-        let mut control = ControlState::default();
-        (control.compacted, control.leases, control.alarms) = (compacted, leases, alarms);
-        control.change(&Control::Auth(auth));
+        let mut control = ControlState {
+            compacted,
+            leases: leases(&database)?,
+            alarms: alarms(&database)?,
+            ..ControlState::default()
+        };
+        control.change(&Control::Auth(auth(&database)?));
         apply_extra_records(&database, &mut control)?;
         let backup = Backup { revision, control };
         let mut snapshot = Snapshot { database, keys, backup, version };
@@ -197,7 +200,8 @@ impl<'a> Snapshot<'a> {
 fn read_versions<'a>(
     keys: &Bucket<'a>,
 ) -> impl Iterator<Item = Result<(Entry<'a>, VersionRef<'a>), Error>> + use<'a> {
-    let (mut previous, mut has_failed) = ((Revision::ZERO, 0), false);
+    let mut previous = (Revision::ZERO, 0);
+    let mut has_failed = false;
     let read = move |entry: Result<Entry<'a>, bbolt::Error>| {
         let entry = entry?;
         let Some(version) = version(&entry)? else { return Ok(None) };
@@ -276,8 +280,13 @@ fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
 
 /// Normalizes a tombstone to the store's form, which keeps only the key and position.
 fn tombstone<'a>(version: &VersionRef<'a>) -> VersionRef<'a> {
-    let (create, lease) = (Revision::ZERO, LeaseId::NONE);
-    VersionRef { value: Value::EMPTY, create, version: 0, lease, ..*version }
+    VersionRef {
+        value: Value::EMPTY,
+        create: Revision::ZERO,
+        version: 0,
+        lease: LeaseId::NONE,
+        ..*version
+    }
 }
 
 /// `leasepb.Lease`, which is not part of the API.

@@ -38,7 +38,8 @@ pub fn write<'v>(
     alarms.sort();
     bucket(file, "alarm", alarms.iter().map(|record| (record.as_slice(), &[][..])))?;
     let auth = &control.auth;
-    let (enabled, revision) = ([u8::from(auth.is_enabled())], auth.revision().to_be_bytes());
+    let enabled = [u8::from(auth.is_enabled())];
+    let revision = auth.revision().to_be_bytes();
     bucket(file, "auth", [(&b"authEnabled"[..], &enabled[..]), (b"authRevision", &revision)])?;
     let users: Vec<_> = auth.users().map(|user| (&user.name, user.encode_to_vec())).collect();
     let roles: Vec<_> = auth.roles().map(|role| (&role.name, role.encode_to_vec())).collect();
@@ -75,7 +76,8 @@ fn keys<'v>(
     versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
     mut reader: Option<ValueReader<'_>>,
 ) -> io::Result<()> {
-    let (mut keys, mut value) = (file.bucket("key"), Vec::new());
+    let mut keys = file.bucket("key");
+    let mut value = Vec::new();
     let mut latest = Revision::FIRST;
     for version in versions {
         let version = version?;

@@ -199,7 +199,9 @@ impl Checkpoints {
         if status != [CHECKPOINT_FOLLOWS] {
             return Ok(None);
         }
-        if let Some(found) = self.latest().filter(|_| !request.values.is_empty()) {
+        if let Some(found) = self.latest()
+            && !request.values.is_empty()
+        {
             return receive_values(&found.checkpoint, request, from)
                 .map(|()| None)
                 .map_err(failed_in(&self.path));
@@ -258,7 +260,8 @@ impl Checkpoints {
         self.make_room(&manifest, request)?;
         let mut file = Download::create(self, &path)?;
         for row in &mut manifest.contents.blocks {
-            (row.file, row.offset) = (number, file.receive(from, row.len, row.crc)?);
+            row.offset = file.receive(from, row.len, row.crc)?;
+            row.file = number;
         }
         // Skip the read-back: it would double the transfer time, and corrupt data can be repaired
         // from a peer.
@@ -313,11 +316,13 @@ impl Checkpoints {
         request: &Request,
         from: &mut impl Read,
     ) -> Result<(), BuildError> {
-        let (number, mut reusable) = (manifest.number, self.reusable_segments());
+        let number = manifest.number;
+        let mut reusable = self.reusable_segments();
         reusable.retain(|content, _| request.segments.contains(content));
         for row in &mut manifest.contents.segments {
             let content = SegmentCopy::of(row);
-            (row.file, row.offset) = (number, 0);
+            row.file = number;
+            row.offset = 0;
             if request.omits(row) {
                 probe("a copy reuses a segment");
                 let gone =
@@ -346,7 +351,8 @@ fn receive_values(
 ) -> io::Result<()> {
     let mut supplied = 0;
     for (id, key) in &request.values {
-        let (mut len, mut bytes) = ([0; 4], Vec::new());
+        let mut len = [0; 4];
+        let mut bytes = Vec::new();
         from.read_exact(&mut len)?;
         from.take(u32::from_le_bytes(len).into()).read_to_end(&mut bytes)?;
         let value = checkpoint.version_at(key, *id).and_then(|version| version.stored());
@@ -380,15 +386,19 @@ impl<'a> Download<'a> {
         len: u32,
         expected_crc: u32,
     ) -> Result<u64, BuildError> {
-        let (start, mut left, mut crc) = (self.len_bytes, len as usize, 0);
+        let start = self.len_bytes;
+        let mut left = len as usize;
+        let mut crc = 0;
         while left > 0 {
-            let (own, offset) = (left.min(CHUNK_BYTES), self.len_bytes);
+            let own = left.min(CHUNK_BYTES);
+            let offset = self.len_bytes;
             self.chunk.resize(own.next_multiple_of(ALIGN_BYTES as usize), 0);
             from.read_exact(&mut self.chunk).map_err(failed_in(self.path))?;
             crc = crc32c::crc32c_append(crc, &self.chunk[..own]);
             self.file.write_at(&self.chunk, offset).map_err(failed_in(self.path))?;
             self.file.advise(Advice::WriteBack { offset, len_bytes: self.chunk.len() });
-            (self.len_bytes, left) = (offset + self.chunk.len() as u64, left - own);
+            self.len_bytes = offset + self.chunk.len() as u64;
+            left -= own;
         }
         let what = || {
             io::Error::new(io::ErrorKind::InvalidData, format!("the data at {start} is corrupt"))

@@ -156,7 +156,9 @@ impl Request {
         let mut bytes = vec![0; 31];
         from.read_exact(&mut bytes)?;
         let mut head = &bytes[..];
-        let (purpose, lane, index) = (head.get_u8(), LaneId(head.get_u16_le()), head.get_u64_le());
+        let purpose = head.get_u8();
+        let lane = LaneId(head.get_u16_le());
+        let index = head.get_u64_le();
         let purpose = match purpose {
             0 | 1 => Purpose::Join { must_lead: purpose == 1 },
             2 => Purpose::CatchUp { lane, index },

@@ -13,13 +13,13 @@ use crate::checkpoints::tests::{
 
 const JOIN: Purpose = Purpose::Join { must_lead: false };
 
-fn source_of(checkpoints: &Checkpoints) -> CheckpointSender {
-    checkpoints.source(Arc::new(Order::new(2, 1, Position::START)))
+fn sender_of(checkpoints: &Checkpoints) -> CheckpointSender {
+    checkpoints.sender(Arc::new(Order::new(2, 1, Position::START)))
 }
 
 /// The whole response, if no build completes in time.
-fn response(source: &CheckpointSender, request: &Request) -> Vec<u8> {
-    let (mut upload, mut now_ms) = (source.upload(request.clone(), Release::OWN, 0), 0);
+fn response(sender: &CheckpointSender, request: &Request) -> Vec<u8> {
+    let (mut upload, mut now_ms) = (sender.upload(request.clone(), Release::OWN, 0), 0);
     let mut sent = Vec::new();
     loop {
         match upload.step(now_ms).expect("it is all there") {
@@ -57,10 +57,10 @@ fn a_checkpoint_is_sent_only_if_it_is_useful() {
     let (_from, mut checkpoints) = TestDirectory::with(10);
     let hurry = checkpoints.hurry();
     let order = Arc::new(Order::new(2, 1, Position::START));
-    let source = checkpoints.source(Arc::clone(&order));
+    let sender = checkpoints.sender(Arc::clone(&order));
     let mut sends = |purpose| {
         let request = checkpoints.request(purpose).expect("needed");
-        response(&source, &request) != [NO_CHECKPOINT]
+        response(&sender, &request) != [NO_CHECKPOINT]
     };
     assert!(!sends(Purpose::Join { must_lead: true }));
     let further = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
@@ -80,7 +80,7 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     let (_from, checkpoints) = TestDirectory::with(3000);
     let (to, mut own) = TestDirectory::with_corrupt_block(10);
     let request = own.request(Purpose::Repair).expect("needed");
-    let bytes = response(&source_of(&checkpoints), &request);
+    let bytes = response(&sender_of(&checkpoints), &request);
     assert!(matches!(own.receive(&request, &mut &[NO_CHECKPOINT][..]), Ok(None)));
     for torn in [0, 10, HEAD + 10, bytes.len() - 1] {
         own.receive(&request, &mut &bytes[..torn]).expect_err("cut short");
@@ -105,7 +105,7 @@ fn an_outdated_checkpoint_is_not_sent_while_memory_is_short() {
     let (_other, newer) = TestDirectory::with(20);
     let order = Arc::new(Order::new(2, 1, Position::START));
     let request = Request::new(JOIN, Position::START);
-    let mut upload = own.source(Arc::clone(&order)).upload(request, Release::OWN, 0);
+    let mut upload = own.sender(Arc::clone(&order)).upload(request, Release::OWN, 0);
     order.usage().set_spare_memory_bytes(0);
     for _ in 0..2 {
         assert!(matches!(upload.step(0), Ok(UploadStep::Send(_))), "it is the latest");
@@ -118,10 +118,10 @@ fn an_outdated_checkpoint_is_not_sent_while_memory_is_short() {
 fn a_checkpoint_is_never_replaced_by_an_older_one() {
     let (_from, mut older) = TestDirectory::with(10);
     let (_to, mut own) = TestDirectory::with_corrupt_block(20);
-    let source = source_of(&older);
+    let sender = sender_of(&older);
     let request = own.request(Purpose::Repair).expect("needed");
-    assert_eq!(response(&source, &request), [NO_CHECKPOINT]);
-    let unrequested = response(&source, &older.request(JOIN).expect("needed"));
+    assert_eq!(response(&sender, &request), [NO_CHECKPOINT]);
+    let unrequested = response(&sender, &older.request(JOIN).expect("needed"));
     let error = own.receive(&request, &mut &unrequested[..]).expect_err("it is older");
     assert!(error.to_string().contains("older than requested"), "{error}");
 
@@ -133,7 +133,7 @@ fn a_checkpoint_is_never_replaced_by_an_older_one() {
 /// Copies the latest checkpoint of `from`, and returns the size of the segments that were omitted.
 fn copy(from: &Checkpoints, to: &mut Checkpoints, purpose: Purpose) -> usize {
     let request = to.request(purpose).expect("needed");
-    let bytes = response(&source_of(from), &request);
+    let bytes = response(&sender_of(from), &request);
     let mut rest = &bytes[..];
     to.receive(&request, &mut rest).expect("valid").expect("a checkpoint");
     assert!(rest.is_empty());
@@ -147,7 +147,7 @@ fn an_interrupted_copy_resumes_after_the_completed_segments() {
         let to = TestDirectory::new();
         let mut own = to.open();
         let request = own.request(JOIN).expect("needed");
-        let bytes = response(&source_of(&checkpoints), &request);
+        let bytes = response(&sender_of(&checkpoints), &request);
         let torn = bytes.len() - SEGMENT_FILE_BYTES - 100;
         own.receive(&request, &mut &bytes[..torn]).expect_err("cut short in the third segment");
         own.tidy_up();
@@ -168,7 +168,7 @@ fn a_local_checkpoint_does_not_make_a_copy_start_over() {
     let (_to, mut own) = TestDirectory::with_segments(10);
     let catch_up = Purpose::CatchUp { lane: LaneId(0), index: 257 };
     let request = own.request(catch_up).expect("needed");
-    let bytes = response(&source_of(&checkpoints), &request);
+    let bytes = response(&sender_of(&checkpoints), &request);
     let torn = bytes.len() - SEGMENT_FILE_BYTES - 100;
     own.receive(&request, &mut &bytes[..torn]).expect_err("cut short in the third segment");
     write(&mut own, [1], 2).expect("a checkpoint");
@@ -185,7 +185,7 @@ fn a_sender_defragments_if_its_checkpoint_would_then_fit() {
     for (space_bytes, defragments) in [(needed_bytes, false), (0, false), (needed_bytes - 1, true)]
     {
         request.space_bytes = space_bytes;
-        response(&source_of(&checkpoints), &request);
+        response(&sender_of(&checkpoints), &request);
         assert_eq!(latest(&checkpoints).checkpoint.is_defragmentation_requested(), defragments);
     }
 }
@@ -240,7 +240,7 @@ fn a_lost_value_is_fetched_from_a_peer() {
 
     let request = own.request(Purpose::Repair).expect("needed");
     assert_eq!(request.values, [((Revision(5), 0), "key-00000003".into())]);
-    let bytes = response(&source_of(&checkpoints), &request);
+    let bytes = response(&sender_of(&checkpoints), &request);
     assert!(matches!(own.receive(&request, &mut &bytes[..]), Ok(None)), "no restart is needed");
     assert_eq!(value(latest(&own), 3), Some(1));
     assert!(latest(&own).checkpoint.needs_repair());
@@ -267,7 +267,7 @@ fn the_values_of_a_truncated_or_missing_segment_are_fetched_from_a_peer() {
         write(&mut own, [], 0).expect("the lost values keep their places");
 
         let request = own.request(Purpose::Repair).expect("needed");
-        let bytes = response(&source_of(&checkpoints), &request);
+        let bytes = response(&sender_of(&checkpoints), &request);
         own.receive(&request, &mut &bytes[..]).expect("valid");
         assert_eq!(write(&mut own, [], 0).expect("a checkpoint").checkpoint.fault(), None);
         let own = to.open();

@@ -32,7 +32,7 @@ pub struct CheckpointSender {
 }
 
 impl Checkpoints {
-    pub fn source(&self, order: Arc<Order>) -> CheckpointSender {
+    pub fn sender(&self, order: Arc<Order>) -> CheckpointSender {
         CheckpointSender { latest: self.shared(), hurry: self.hurry(), order }
     }
 }
@@ -49,7 +49,8 @@ impl CheckpointSender {
     ) -> io::Result<()> {
         let mut upload = self.upload(Request::read(peer, release)?, release, clock.now_ms());
         loop {
-            let (builds, now_ms) = (self.latest.builds(), clock.now_ms());
+            let builds = self.latest.builds();
+            let now_ms = clock.now_ms();
             match upload.step(now_ms)? {
                 UploadStep::Wait { until_ms } => {
                     ring();
@@ -70,13 +71,13 @@ impl CheckpointSender {
             let until_ms = now_ms + BUILD_TIMEOUT_MS;
             Stage::Waiting { until_ms, _unthrottled: self.hurry.await_checkpoint() }
         };
-        Upload { source: self.clone(), request, release, stage }
+        Upload { sender: self.clone(), request, release, stage }
     }
 }
 
 /// The response to one request.
 pub struct Upload {
-    source: CheckpointSender,
+    sender: CheckpointSender,
     request: Request,
     /// The peer's release.
     release: Release,
@@ -112,7 +113,7 @@ impl Upload {
     /// Fails if a file cannot be read or is corrupt, or if memory is short and a newer checkpoint
     /// exists. The caller then closes the connection.
     pub fn step(&mut self, now_ms: u64) -> io::Result<UploadStep> {
-        let order = &self.source.order;
+        let order = &self.sender.order;
         match &mut self.stage {
             Stage::Waiting { until_ms, .. } => {
                 let until_ms = *until_ms;
@@ -126,7 +127,7 @@ impl Upload {
             Stage::Sending(parts, sent) => {
                 let is_latest = |latest: Arc<Checkpoint>| Arc::as_ptr(&latest) == sent.as_ptr();
                 if order.usage().is_short_of_memory()
-                    && !self.source.latest.in_memory().is_some_and(is_latest)
+                    && !self.sender.latest.in_memory().is_some_and(is_latest)
                 {
                     // The peer asks again, and keeps the segments that it has received.
                     return Err(io::Error::other("memory is too short to keep an outdated index"));
@@ -152,7 +153,7 @@ impl Upload {
 
     /// Starts to send the latest checkpoint if it will do, or else requests a new one.
     fn choose(&mut self, now_ms: u64, until_ms: u64) -> UploadStep {
-        let CheckpointSender { latest, order, hurry, .. } = &self.source;
+        let CheckpointSender { latest, order, hurry, .. } = &self.sender;
         let (stage, bytes) = match latest.get().filter(|found| self.is_enough(found)) {
             Some(found) if !self.request.values.is_empty() => {
                 (Stage::SendingValues(found.checkpoint, 0), vec![CHECKPOINT_FOLLOWS])
@@ -193,6 +194,6 @@ impl Upload {
         }
         self.request.is_met_by(manifest)
             && manifest.release() <= self.release
-            && self.source.order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))
+            && self.sender.order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))
     }
 }

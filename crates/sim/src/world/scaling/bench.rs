@@ -78,7 +78,8 @@ impl Bench {
         work: impl FnOnce(&mut Bench),
     ) -> Vec<Cost> {
         self.await_tick();
-        let (leader, members) = (self.leader(), self.world.members.len());
+        let leader = self.leader();
+        let members = self.world.members.len();
         let roles = match members {
             1 => vec![("single", leader)],
             _ => vec![("leader", leader), ("follower", (leader + 1) % members)],
@@ -136,7 +137,8 @@ impl Bench {
                 world.input((member, core), Input::Peer(world.members[from].id, message));
             }
         }
-        let (mut runnable, mut is_writing) = (Vec::new(), false);
+        let mut runnable = Vec::new();
+        let mut is_writing = false;
         for member in 0..world.members.len() {
             for core in 0..self.cores {
                 let place = (member, core);

@@ -105,15 +105,17 @@ fn spread(bench: &mut Bench, leader: usize) {
 /// are on different cores, if possible not on core 0.
 fn lone_puts(bench: &mut Bench, load: &'static str, member: usize) -> Vec<Cost> {
     const PUTS: u64 = 10;
-    let (map, cores) = (&bench.world.members[member].cores[0].engine.control().map, bench.cores);
+    let map = &bench.world.members[member].cores[0].engine.control().map;
+    let cores = bench.cores;
     let owner = |number| usize::from(map.lane_of(&key(number)).0) % cores;
     let number = (0..KEYS).max_by_key(|number| owner(*number)).expect("there are keys");
     let involved = vec![owner(number), cores / 2, cores * 3 / 4];
-    let (client, watcher) = ((member, involved[1]), (member, involved[2]));
+    let client = (member, involved[1]);
+    let watcher = (member, involved[2]);
     let create = pb::WatchCreateRequest { key: key(number), ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (open, root) =
-        (WatchInput::Open { client: 1, owner: 1 }, WatchInput::Identified(Users::root()));
+    let open = WatchInput::Open { client: 1, owner: 1 };
+    let root = WatchInput::Identified(Users::root());
     for input in [open, root, WatchInput::Request(create)] {
         bench.world.input(watcher, Input::Watch(StreamId(1), input));
     }
@@ -135,7 +137,8 @@ fn even(
     request: fn(u64) -> Request,
 ) -> Vec<Cost> {
     const ROUNDS: u64 = 20;
-    let (all, count) = (Vec::from_iter(0..bench.cores), 8 * bench.cores as u64);
+    let all = Vec::from_iter(0..bench.cores);
+    let count = 8 * bench.cores as u64;
     bench.measure(load, ROUNDS * count, &all, |bench| {
         for _ in 0..ROUNDS {
             send_evenly(bench, member, count, request);

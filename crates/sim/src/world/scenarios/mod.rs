@@ -33,7 +33,8 @@ impl World {
     /// are committed, and the old leader has entries that nobody else has.
     pub(super) fn replace_leader(&mut self) -> Result<(), EarlyStop> {
         let old = self.leader().expect("there is a leader after all work");
-        let (key, lease) = (Bytes::from_static(b"a"), LeaseId(1));
+        let key = Bytes::from_static(b"a");
+        let lease = LeaseId(1);
         let read = || Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
         self.send_to_member(old, 0, Request::LeaseGrant { id: lease, ttl_s: 30, user: None });
         self.run_until_idle()?;
@@ -225,7 +226,8 @@ impl World {
             return Ok(());
         };
         let mut others = [*one, *two, *three].into_iter().filter(|at| *at != leader);
-        let (behind, lost) = (others.next().expect("two"), others.next().expect("two"));
+        let behind = others.next().expect("two");
+        let lost = others.next().expect("two");
         // A member that started alone forms a new cluster after losing its disk.
         if !present.iter().all(of_voters) || self.plan.members == 1 {
             return Ok(());
@@ -356,7 +358,8 @@ impl World {
             self.send_request(0, request);
             self.run_until_idle()?;
         }
-        (self.members[0].disks_stalled, self.members[0].builds_stalled) = (true, true);
+        self.members[0].disks_stalled = true;
+        self.members[0].builds_stalled = true;
         for (client, request) in [self.any_put(), revoke()].into_iter().enumerate() {
             self.send_request(client, request);
             for _ in 0..100 {
@@ -390,7 +393,7 @@ impl World {
         self.log(who, format_args!("has a corrupt checkpoint"));
         self.is_corrupt = true;
         let peer = peer.map(|at| &self.members[at]);
-        if let Some(source) = peer.map(|it| it.checkpoints.source(it.order.clone()))
+        if let Some(source) = peer.map(|it| it.checkpoints.sender(it.order.clone()))
             && self.members[member].can_be_repaired_by(&source)
             && self.random.coin()
         {
@@ -418,8 +421,8 @@ impl World {
 
     /// Sends a serializable read, which needs no leader.
     fn read_alone(&mut self, member: usize, client: usize) -> u64 {
-        let (key, serializable) = (Bytes::from_static(b"a"), true);
-        let read = pb::RangeRequest { key, serializable, ..Default::default() };
+        let key = Bytes::from_static(b"a");
+        let read = pb::RangeRequest { key, serializable: true, ..Default::default() };
         self.send_to_member(member, client, Request::Range(read))
     }
 

@@ -125,14 +125,16 @@ impl World {
                     self.fill(member);
                 }
             }
-            let (seen, rejected) = (self.checker.highest_seen(), self.rejected);
+            let seen = self.checker.highest_seen();
+            let rejected = self.rejected;
             self.work_until("no member leads", |world| world.leader().is_some())?;
             let leader = self.leader().expect("just seen");
             self.write_at(leader)?;
             // The write may also have failed with another error.
-            let is_reached = match accepted {
-                true => self.checker.highest_seen() > seen,
-                false => self.rejected > rejected,
+            let is_reached = if accepted {
+                self.checker.highest_seen() > seen
+            } else {
+                self.rejected > rejected
             };
             if is_reached {
                 return Ok(());

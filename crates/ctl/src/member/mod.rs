@@ -1,5 +1,7 @@
 //! `member`: cluster membership commands.
 
+mod replace;
+
 use clap::Subcommand;
 use cored_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
@@ -98,7 +100,7 @@ impl Members {
                 change(&context, &MemberRemoveRequest { id }, id, "removed from").await
             }
             Members::Replace { name, peer_urls, yes } => {
-                crate::replace::run(&context, &name, peer_urls.as_deref(), yes).await
+                replace::run(&context, &name, peer_urls.as_deref(), yes).await
             }
             Members::Update { words, peer_urls } => {
                 let id = id(&words)?;
@@ -149,14 +151,15 @@ async fn add(context: &Context, words: &[String], peer_urls: &str, is_learner: b
         return message(out, &response);
     }
     out.line(text)?;
-    print_variables(out, &response.members, (member.id, name), peer_urls)
+    print_variables(out, &response.members, member.id, name, peer_urls)
 }
 
 /// Prints the environment variables with which the new member with this ID and name starts.
-pub fn print_variables(
+fn print_variables(
     out: &Printer,
     members: &[Member],
-    (id, name): (u64, &str),
+    id: u64,
+    name: &str,
     peer_urls: &str,
 ) -> Outcome {
     let all = members.iter().flat_map(|one| {
@@ -186,7 +189,8 @@ fn urls(given: &str) -> Result<Vec<String>, Failure> {
 
 /// Makes a change to member `id`. `done` describes it, such as "removed from".
 async fn change(context: &Context, request: &impl Call, id: u64, done: &str) -> Outcome {
-    let (out, response) = (&context.out, context.client()?.call(request).await?);
+    let out = &context.out;
+    let response = context.client()?.call(request).await?;
     let cluster = response.header().cluster_id;
     match out.format() {
         Format::Simple => out.line(format_args!("Member {id:16x} {done} cluster {cluster:16x}")),

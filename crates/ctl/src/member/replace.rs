@@ -11,10 +11,10 @@ use cored_follow::survey::{ProbeResult, Seen, survey};
 use cored_proto::coredpb::{MemberReplaceRequest, RosterListRequest};
 use cored_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 
+use super::print_variables;
 use crate::client::{Call, Client, Error};
 use crate::failure::Failure;
 use crate::flags::Context;
-use crate::member::print_variables;
 use crate::print::Outcome;
 use crate::probe::{self, Prober, describe, label};
 use crate::terminal;
@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const ATTEMPTS_MAX: usize = 40;
 
 pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>, has_yes: bool) -> Outcome {
-    let (client, out) = (context.client()?, &context.out);
+    let client = context.client()?;
+    let out = &context.out;
     let listed = match client.call(&MemberListRequest { linearizable: true }).await {
         Ok(listed) => listed,
         Err(error) => return Err(explain(&client, error).await),
@@ -69,7 +70,7 @@ pub async fn run(context: &Context, name: &str, peer_urls: Option<&str>, has_yes
     out.line(format_args!(
         "Added {name} ({id:x}). Start it with an empty data directory and these settings:"
     ))?;
-    print_variables(out, &members, (id, name), &urls.join(","))
+    print_variables(out, &members, id, name, &urls.join(","))
 }
 
 /// The peer URLs for the replacement of `old`, as the membership will list them.
@@ -94,16 +95,18 @@ fn new_urls(given: Option<&str>, old: &Member, members: &[Member]) -> Result<Vec
 async fn explain(client: &Client, error: Error) -> Failure {
     let (_, seen) = probe::survey_cluster(client).await;
     let has_no_quorum = seen.iter().any(|it| matches!(it.seen, Seen::Down(Down::NoQuorum)));
-    let advice = match has_no_quorum && !seen.iter().any(ProbeResult::may_serve) {
-        true => ". Without a majority, run `coredctl recover`",
-        false => "",
+    let advice = if has_no_quorum && !seen.iter().any(ProbeResult::may_serve) {
+        ". Without a majority, run `coredctl recover`"
+    } else {
+        ""
     };
     Failure::from(error).within("", &format!(": {}{advice}", describe(&seen)))
 }
 
 /// What is seen of `member`, at its own URLs or at an endpoint.
 async fn survey_member(client: &Client, member: &Member, cluster_id: u64) -> Vec<ProbeResult> {
-    let (prober, endpoints) = (Prober::Members(client), &client.settings().endpoints);
+    let prober = Prober::Members(client);
+    let endpoints = &client.settings().endpoints;
     let mut seen = survey(&prober, endpoints, std::slice::from_ref(member), cluster_id).await;
     seen.retain(|it| match &it.seen {
         Seen::Serving(header) => header.member_id == member.id,

@@ -4,6 +4,8 @@
 //! completes in the first poll of [`Api::unary`], which returns a [`ParkedCall`]: a few hundred
 //! bytes that need no task. Its connection keeps it, and finishes it when the reply has arrived.
 
+pub(crate) mod timing;
+
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -13,7 +15,6 @@ use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future;
 
 use super::audit::AuditEntry;
-use super::timing::Timer;
 use super::{WAITING_COPIES, or_unidentified};
 use crate::call::Call;
 use crate::methods::{Handler, properties};
@@ -23,6 +24,7 @@ use crate::services::kv::Step;
 use crate::shares::Charge;
 use crate::status::Status;
 use crate::{Api, decode};
+use timing::Timer;
 
 /// The response bytes that count as much work as a small request.
 const BYTES_PER_WORK: usize = 16 << 10;
@@ -44,16 +46,18 @@ pub struct ParkedCall {
 }
 
 /// What a call keeps until it ends. Dropping it before that logs the call as cancelled.
-pub(super) struct UnaryCall {
-    pub(super) api: Rc<Api>,
-    pub(super) call: Call,
+struct UnaryCall {
+    api: Rc<Api>,
+    call: Call,
     /// Empty until it has been received.
-    pub(super) request: Bytes,
-    /// The charges for the request, and for its decoded form.
-    held: [Option<Charge>; 2],
+    request: Bytes,
+    /// The charge for `request`.
+    request_charge: Option<Charge>,
+    /// The charge for the request's decoded form.
+    decoded_charge: Option<Charge>,
     audit: Option<Box<AuditEntry>>,
     /// Set while the call is being timed.
-    pub(super) timer: Option<Timer>,
+    timer: Option<Timer>,
 }
 
 impl Api {
@@ -70,7 +74,8 @@ impl Api {
             api: self,
             call,
             request: Bytes::new(),
-            held: [None, None],
+            request_charge: None,
+            decoded_charge: None,
             audit: None,
             timer: None,
         });
@@ -139,7 +144,7 @@ impl UnaryCall {
         &mut self,
         receive: impl AsyncFnOnce(usize) -> Result<Bytes, Status>,
     ) -> Result<Step, Status> {
-        let UnaryCall { api, call, request, held, audit, timer } = self;
+        let UnaryCall { api, call, request, request_charge, decoded_charge, audit, timer } = self;
         let entered = api.enter(call).await;
         *audit = api.audit(call);
         entered?;
@@ -158,7 +163,7 @@ impl UnaryCall {
         let handler = properties(call.method).handler;
         let waits = matches!(handler, Handler::Waits(_));
         let copies = if waits { WAITING_COPIES } else { 1 };
-        held[0] = call.memory.hold_request(copies * request.len())?;
+        *request_charge = call.memory.hold_request(copies * request.len())?;
         if let Some(audit) = audit {
             audit.describe(call, request)?;
         }
@@ -168,11 +173,13 @@ impl UnaryCall {
             return response.map(Step::Done);
         }
         api.admit_again(call).await?;
-        // Locks and elections block by design.
-        *timer = (!waits || call.method == Method::Authenticate).then(|| Timer::start(call));
+        // Locks and elections block by design, so they are not timed.
+        if !waits || call.method == Method::Authenticate {
+            *timer = Some(Timer::start(call));
+        }
         let served = match handler {
             Handler::Kv => {
-                let started = pin!(api.start_kv(call, request, None, &mut held[1]));
+                let started = pin!(api.start_kv(call, request, None, decoded_charge));
                 match Timer::trace(timer, &api.queue, started).await {
                     Err(status) => Err(status),
                     started => return started,

@@ -1,9 +1,10 @@
-//! The table of all metrics. It defines the fields of [`CoreMetrics`] and [`Peer`], the families on
-//! `/metrics`, and `docs/operations/metrics.md`.
+//! The table of all metrics. It defines the fields of [`CoreMetrics`] and [`Peer`], and the
+//! families on `/metrics`.
 //!
-//! A row has a metric's type, name and help text. Its doc comment follows the help text in the
-//! documentation. A row with a field also names the method of [`Family`] that combines the cores'
-//! values, such as `sum`.
+//! A row has a metric's type, name and help text. A row with a field also names the method of
+//! [`Family`] that combines the cores' values, such as `sum`.
+
+mod family;
 
 use std::sync::{Arc, Mutex};
 
@@ -12,16 +13,14 @@ use cored_proto::Method;
 use cored_proto::etcdserverpb::AlarmMember;
 
 use super::histogram::{self, Histogram};
-use super::page::Family;
 use super::{CHECKS, Calls, CheckResults, Clients, HotKeys, Number, Progress, SlowLog};
+
+pub(super) use family::Family;
 
 pub(super) struct Metric {
     pub name: &'static str,
     pub kind: Type,
     pub help: &'static str,
-    /// The row's doc comment.
-    #[cfg_attr(not(test), expect(dead_code, reason = "a test writes the documentation"))]
-    pub note: &'static str,
     /// Writes the samples.
     pub write: fn(&mut Family<'_>),
 }
@@ -44,21 +43,25 @@ impl Type {
 }
 
 macro_rules! metric {
-    ($($note:literal)*; $kind:ident $name:literal $help:literal $write:expr) => {
-        Metric { name: $name, kind: Type::$kind, help: $help, note: concat!($($note),*), write: $write }
+    ($kind:ident $name:literal $help:literal $write:expr) => {
+        Metric { name: $name, kind: Type::$kind, help: $help, write: $write }
     };
 }
 
 macro_rules! metrics {
     (
-        numbers { $($(#[doc = $note:literal])*
-            $field:ident: $combine:ident $kind:ident $name:literal $help:literal;)* }
-        durations { $($(#[doc = $d_note:literal])*
-            $d_field:ident: $buckets:ident $d_name:literal $d_help:literal;)* }
-        peers { $($(#[doc = $p_note:literal])*
-            $p_field:ident: $p_combine:ident $p_kind:ident $p_name:literal $p_help:literal;)* }
-        computed { $($(#[doc = $c_note:literal])*
-            $c_kind:ident $c_name:literal $c_help:literal $write:expr;)* }
+        numbers {
+            $($field:ident: $combine:ident $kind:ident $name:literal $help:literal;)*
+        }
+        durations {
+            $($d_field:ident: $buckets:ident $d_name:literal $d_help:literal;)*
+        }
+        peers {
+            $($p_field:ident: $p_combine:ident $p_kind:ident $p_name:literal $p_help:literal;)*
+        }
+        computed {
+            $($c_kind:ident $c_name:literal $c_help:literal $write:expr;)*
+        }
     ) => {
         /// One core's metrics, aligned to avoid false sharing.
         #[derive(Debug, Default)]
@@ -118,11 +121,11 @@ macro_rules! metrics {
         }
 
         const METRICS: &[Metric] = &[
-            $(metric!($($note)*; $kind $name $help |it| it.$combine(|core| &core.$field)),)*
-            $(metric!($($d_note)*; Histogram $d_name $d_help
+            $(metric!($kind $name $help |it| it.$combine(|core| &core.$field)),)*
+            $(metric!(Histogram $d_name $d_help
                 |it| it.histogram(&[], |core| &core.durations.$d_field)),)*
-            $(metric!($($p_note)*; $p_kind $p_name $p_help |it| it.$p_combine(|peer| &peer.$p_field)),)*
-            $(metric!($($c_note)*; $c_kind $c_name $c_help $write),)*
+            $(metric!($p_kind $p_name $p_help |it| it.$p_combine(|peer| &peer.$p_field)),)*
+            $(metric!($c_kind $c_name $c_help $write),)*
         ];
     };
 }
@@ -146,7 +149,7 @@ metrics! {
         ranges: sum Counter "etcd_mvcc_range_total" "Ranges seen.";
         txns: sum Counter "etcd_mvcc_txn_total" "Transactions seen.";
         in_flight: sum Gauge "cored_requests_in_flight" "Requests awaiting a response.";
-        /// They lacked a leader, timed out, or met a shutdown.
+        // They lacked a leader, timed out, or met a shutdown.
         proposals_failed: sum Counter "etcd_server_proposals_failed_total" "Proposals that failed.";
 
         // Leases and watches.
@@ -158,7 +161,7 @@ metrics! {
         slow_watchers: sum Gauge "etcd_debugging_mvcc_slow_watcher_total"
             "Watchers that are catching up.";
         events: sum Counter "etcd_debugging_mvcc_events_total" "Events sent.";
-        /// Their writes are not committed yet.
+        // Their writes are not committed yet.
         pending_events: sum Gauge "etcd_debugging_mvcc_pending_events_total"
             "Events waiting to be sent.";
 
@@ -170,7 +173,7 @@ metrics! {
             "Bytes of keys and values, including garbage.";
         db_in_use_bytes: sum Gauge "etcd_mvcc_db_total_size_in_use_in_bytes"
             "Bytes of the store in use.";
-        /// Unlike `etcd_mvcc_db_total_size_in_bytes`, it includes indexes and other overhead.
+        // Unlike `etcd_mvcc_db_total_size_in_bytes`, it includes indexes and other overhead.
         allocated_bytes: sum Gauge "cored_store_allocated_bytes"
             "The store's index and its newer versions.";
         compacted: max_or_minus_one Gauge "etcd_debugging_mvcc_compact_revision"
@@ -181,15 +184,14 @@ metrics! {
             "Versions removed by compaction.";
         cache_hits: sum Counter "cored_value_cache_hits_total" "Values found in the cache.";
         cache_misses: sum Counter "cored_value_cache_misses_total" "Values read from the disk.";
-        /// A running `coredctl archive` reports once a minute.
+        // A running `coredctl archive` reports once a minute.
         backup_s: max Gauge "cored_backup_last_timestamp_seconds"
             "When a backup or an archive last got all data of this member; 0 if not since startup.";
 
         // The member's state. Only core 0 sets these.
         is_learner: sum Gauge "etcd_server_is_learner" "Whether this member is a learner.";
-        /// See [Full disk](disk.md#full-disk).
         is_disk_full: sum Gauge "cored_disk_full" "1 while the disk of this member is full.";
-        /// It lasts from the detection of [lost data](corruption.md) until its repair.
+        // It lasts from the detection of lost data until its repair.
         is_corrupt: sum Gauge "cored_checkpoint_corrupt"
             "1 while this member's checkpoint has corrupt data.";
 
@@ -205,15 +207,14 @@ metrics! {
         read_indexes_slow: sum Counter "etcd_server_slow_read_indexes_total"
             "Read index requests that had to be resent.";
         // Every core reports the member's total.
-        /// It rises while another cluster [with the same name](cluster.md#recover-from-quorum-loss)
-        /// connects.
+        // It rises while another cluster with the same name connects.
         foreign_handshakes: max Counter "cored_foreign_handshakes_total"
             "Handshakes with a copy of this cluster that has other data.";
 
         // The WAL and the drive loop.
         wal_bytes: sum Gauge "etcd_disk_wal_write_bytes_total" "Bytes written to the logs.";
         wal_groups: sum Counter "cored_wal_groups_total" "Groups written to the logs.";
-        /// Segments are then consumed faster than the disk can preallocate them.
+        // Segments are then consumed faster than the disk can preallocate them.
         wal_segment_waits: sum Counter "cored_wal_segment_waits_total"
             "Groups that waited for a new segment.";
         turns: sum Counter "cored_core_turns_total" "Turns of the cores.";
@@ -224,16 +225,16 @@ metrics! {
     }
 
     durations {
-        /// One write at a time is sampled.
+        // One write at a time is sampled.
         commit: DISK "etcd_disk_backend_commit_duration_seconds"
             "Time until a write is committed and applied.";
         hash: HASH "etcd_mvcc_hash_duration_seconds" "Latency of Hash.";
         hash_kv: HASH "etcd_mvcc_hash_rev_duration_seconds" "Latency of HashKV.";
         wal_fsync: DISK "etcd_disk_wal_fsync_duration_seconds" "Durable group writes of the logs.";
-        /// They start at 1 µs.
+        // They start at 1 µs.
         wal_fsync_fine: FINE "cored_wal_commit_duration_seconds"
             "Durable group writes, fine buckets.";
-        /// This includes their wait for a thread.
+        // This includes their wait for a thread.
         value_read: FINE "cored_value_read_duration_seconds" "Reads of values from the disk.";
     }
 
@@ -245,18 +246,18 @@ metrics! {
         disconnected: pair Counter "etcd_network_disconnected_peers_total"
             "How often a connection to a member was lost.";
         sent_bytes: for_peer Counter "etcd_network_peer_sent_bytes_total" "Bytes to a member.";
-        /// It was disconnected or slow.
+        // It was disconnected or slow.
         sent_failures: for_peer Counter "etcd_network_peer_sent_failures_total"
             "Messages that were not sent to a member.";
         received_bytes: of_peer Counter "etcd_network_peer_received_bytes_total"
             "Bytes from a member.";
-        /// They were corrupt or unknown, and closed their connection.
+        // They were corrupt or unknown, and closed their connection.
         received_failures: of_peer Counter "etcd_network_peer_received_failures_total"
             "Messages from a member that could not be read.";
-        /// It is the lowest of the latest eight.
+        // It is the lowest of the latest eight.
         round_trip_us: link_us Gauge "cored_peer_round_trip_seconds"
             "The current round-trip time to a member.";
-        /// Members ping each other twice a second.
+        // Members ping each other twice a second.
         silent_ms: link_ms Gauge "cored_peer_silent_seconds"
             "Time since a member's last ping or pong.";
         is_copying_checkpoint: link Gauge "cored_peer_copying_checkpoint"
@@ -267,14 +268,14 @@ metrics! {
             "Time in which large packets did not reach a member.";
         sent_segments: link Counter "cored_peer_sent_segments_total"
             "TCP segments sent to a member.";
-        /// Their share of the sent segments is the packet loss.
+        // Their share of the sent segments is the packet loss.
         retransmitted_segments: link Counter "cored_peer_retransmitted_segments_total"
             "TCP segments sent again to a member.";
     }
 
     computed {
         // The member.
-        /// `/version` and `coredctl endpoint status` report it too.
+        // `/version` and `coredctl endpoint status` report it too.
         Gauge "cored_build_info" "The release of cored, as a label."
             |it| it.sample(&[("version", VERSION)], 1.0);
         Gauge "etcd_server_version" "The compatible version of etcd, as a label."
@@ -283,16 +284,14 @@ metrics! {
             |it| it.sample(&[("cluster_version", "3.7")], 1.0);
         Gauge "etcd_server_id" "The member ID, as a label."
             |it| it.sample(&[("server_id", &format!("{:x}", it.facts.member_id))], 1.0);
-        /// See [Conditions](conditions.md).
         Gauge "cored_condition" "1 for each condition that this member has, 0 for the others."
             |it| it.conditions();
         Gauge "cored_cores" "Cores in use." |it| it.value(it.cores.len() as f64);
-        /// See [io_uring](configuration.md#io_uring).
         Gauge "cored_io_info" "The I/O backends, as labels."
             |it| it.sample(&[("logs", it.facts.io.1), ("sockets", it.facts.io.0)], 1.0);
         Gauge "etcd_server_feature_enabled" "Whether a feature is on." |it| it.features();
-        /// For each file in the flags: the first certificate of a chain, or the last of a CA
-        /// bundle.
+        // For each file in the flags: the first certificate of a chain, or the last of a CA
+        // bundle.
         Gauge "cored_certificate_expiry_timestamp_seconds" "When the certificates in a file expire."
             |it| it.certificates();
 
@@ -312,12 +311,11 @@ metrics! {
             |it| it.value(it.facts.revision as f64);
         Gauge "etcd_debugging_auth_revision" "The revision of users and roles."
             |it| it.value(it.facts.auth_revision as f64);
-        /// As in etcd, this includes expired leases.
+        // As in etcd, this includes expired leases.
         Counter "etcd_debugging_lease_revoked_total" "Leases revoked."
             |it| it.value(it.total(|c| &c.leases_revoked) + it.total(|c| &c.leases_expired));
         Gauge "etcd_server_quota_backend_bytes" "The quota of the store."
             |it| it.value(it.facts.quota_bytes as f64);
-        /// See [Sizing](disk.md#sizing).
         Gauge "cored_index_bytes" "Memory of the checkpoint's keys and small values."
             |it| it.value(it.facts.storage.index_bytes as f64);
         Gauge "cored_index_limit_bytes" "The index size at which puts are rejected."
@@ -334,7 +332,7 @@ metrics! {
             |it| it.value(it.facts.storage.garbage_bytes as f64);
         Gauge "cored_value_cache_bytes" "Memory of the cached values."
             |it| it.value(it.facts.storage.cache_bytes as f64);
-        /// It rises while the [disk is stalled](disk.md#slow-and-stalled-disks).
+        // It rises while the disk is stalled.
         Gauge "cored_wal_unfinished_write_seconds" "Age of the oldest unfinished WAL write."
             |it| it.value(super::unfinished_write_ms(it.cores, it.facts.now_ms) as f64 / 1e3);
 
@@ -344,9 +342,9 @@ metrics! {
         Counter "grpc_server_msg_received_total" "Messages received."
             |it| it.calls(&[], |c| &c.received);
         Counter "grpc_server_msg_sent_total" "Messages sent." |it| it.calls(&[], |c| &c.sent);
-        /// Only with `--metrics extensive`.
+        // Only with `--metrics extensive`.
         Histogram "grpc_server_handling_seconds" "Call durations." |it| it.call_durations();
-        /// They start at 1 µs. A method appears once it has been called.
+        // They start at 1 µs. A method appears once it has been called.
         Histogram "cored_request_duration_seconds"
             "Latency of unary requests from arrival to response, fine buckets." |it| it.latencies();
         Counter "etcd_server_client_requests_total" "Requests by client version." |it| it.clients();
@@ -360,22 +358,20 @@ metrics! {
             |it| it.checks();
 
         // Tenants.
-        /// See [Tenants](../tenants.md).
         Gauge "cored_limit_max" "A limit of a user or prefix." |it| it.limits(|limit| limit.max);
         Gauge "cored_limit_used" "The use of a limit; for a rate, the total."
             |it| it.limits(|limit| limit.used);
-        /// Each member counts its own.
+        // Each member counts its own.
         Counter "cored_limit_rejected_total" "Requests that a limit rejected."
             |it| it.limits(|limit| limit.rejected);
 
         // A standby.
-        /// See [the states](../standby.md#start-a-standby).
         Gauge "cored_standby_state" "1 for the state of this standby, 0 for the others."
             |it| it.standby_state();
         Gauge "cored_standby_caught_up_timestamp_seconds"
             "The standby has everything that its source had at this time; 0 if it never had."
             |it| it.optional(it.facts.standby_state.map(|(_, at_ms)| at_ms as f64 / 1e3));
-        /// It is known if the source's quorum has confirmed its revision in the last two seconds.
+        // It is known if the source's quorum has confirmed its revision in the last two seconds.
         Gauge "cored_standby_lag_revisions" "Revisions behind the source; NaN if unknown."
             |it| it.standby_lag();
         Gauge "cored_standby_last_contact_seconds"

@@ -33,7 +33,8 @@ impl EtcdDirectory {
     /// Fails with [`Error::Locked`] if etcd is running, and with [`Error::Etcd`] if the
     /// directory cannot be converted.
     pub(super) fn lock(config: &Config) -> Result<EtcdDirectory, Error> {
-        let (member, wal_dir) = (config.member_dir(), &config.wal_dir);
+        let member = config.member_dir();
+        let wal_dir = &config.wal_dir;
         let path = member.join(DB);
         let lock = data_dir::lock_db(&member)?;
         // A running etcd briefly releases that lock when it replaces its database, but never its
@@ -80,7 +81,8 @@ impl EtcdDirectory {
         let applied = snapshot.consistent_index().map_err(corrupt)?;
         let log = wal::read(&self.segments, applied)
             .map_err(|error| rejected(config, format!("its WAL cannot be read: {error}")))?;
-        let (own_id, mut cluster_id) = (log.member, log.cluster);
+        let own_id = log.member;
+        let mut cluster_id = log.cluster;
         let mut members = match log.restored_members() {
             Some(members) => members.to_vec(),
             None => {

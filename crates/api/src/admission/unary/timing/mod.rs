@@ -20,7 +20,7 @@ use cored_proto::Method;
 use cored_store::types::Revision;
 use futures_lite::Stream;
 
-use super::unary::UnaryCall;
+use super::UnaryCall;
 use crate::call::Call;
 use crate::methods::properties;
 use crate::ranges::large::{LargeResponse, Response};
@@ -78,7 +78,10 @@ impl Timer {
             // Discard another call's trace, so that one found after the poll is this call's.
             queue.take_trace();
             let polled = part.as_mut().poll(cx);
-            if let (Some(timer), trace @ Some(_)) = (&mut *timer, queue.take_trace()) {
+            let trace = queue.take_trace();
+            if trace.is_some()
+                && let Some(timer) = timer
+            {
                 timer.trace = trace;
             }
             polled
@@ -101,8 +104,11 @@ impl UnaryCall {
         let method = self.call.method;
         // A KV response is ready when the engine's turn finishes, which saves reading the clock.
         // Other methods may do work after their last engine request, or make none.
-        let turn_ended = self.api.queue.view().turn_ended.filter(|_| properties(method).is_kv());
-        let ended = turn_ended.unwrap_or_else(Instant::now).max(timer.arrived);
+        let ended = match self.api.queue.view().turn_ended {
+            Some(turn_ended) if properties(method).is_kv() => turn_ended,
+            _ => Instant::now(),
+        };
+        let ended = ended.max(timer.arrived);
         let took = ended - timer.arrived;
         self.api.metrics.durations.calls[method as usize].latency.observe(took);
         match response {
@@ -244,11 +250,13 @@ impl Api {
 
     fn record_slow(&self, request: SlowRequest) {
         let now_ms = self.queue.view().now_ms;
-        let (interval, second) = (now_ms / slow_requests::INTERVAL_MS, now_ms / 1000);
+        let interval = now_ms / slow_requests::INTERVAL_MS;
+        let second = now_ms / 1000;
         let mut noted = self.slow_filter.get();
         if request.took > self.settings.slow_request {
             if noted.second != second {
-                (noted.second, noted.lines) = (second, 0);
+                noted.second = second;
+                noted.lines = 0;
             }
             noted.lines += 1;
             if noted.lines <= LOG_LINES_PER_SECOND_MAX {
@@ -257,7 +265,8 @@ impl Api {
         }
         if request.took > slow_requests::DURATION_MIN {
             let mut slow = self.metrics.slow.lock().unwrap_or_else(PoisonError::into_inner);
-            (noted.interval, noted.least) = (interval, slow.add(interval, request));
+            noted.least = slow.add(interval, request);
+            noted.interval = interval;
         }
         self.slow_filter.set(noted);
     }

@@ -1,0 +1,91 @@
+//! Reads a large range from the engine, one slice at a time. It knows nothing about responses.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use cored_engine::request::{Error, LargeRange, Slice, SliceOutput, SliceReply};
+use cored_proto::etcdserverpb as pb;
+use cored_store::txn::{self, TxnError};
+use cored_store::types::KeyRange;
+
+use crate::request_queue::RequestQueue;
+use crate::shares::response_memory::Reservation;
+use crate::status::{PIN_REVOKED, Status};
+
+/// Memory reserved for a range once the engine reports an unusually large row in it. The size
+/// limits a core to sending five such ranges at a time.
+const LARGE_ROW_RESERVATION_BYTES: usize = 12 << 20;
+
+/// Time limit for receiving a large response, whose pinned revision blocks garbage collection.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Reads slices of a range at its pinned revision.
+pub(crate) struct Reader {
+    queue: Rc<RequestQueue>,
+    pub(super) range: LargeRange,
+    pub(crate) held: Reservation,
+    /// Whether `held` has grown to [`LARGE_ROW_RESERVATION_BYTES`].
+    allows_large_rows: bool,
+    began: Instant,
+}
+
+/// A response's `count` and `more` fields, and the encoded size of its rows.
+pub(crate) struct RangeSummary {
+    pub(crate) count: i64,
+    pub(crate) more: bool,
+    pub(crate) rows_bytes: u64,
+}
+
+impl Reader {
+    pub(super) fn new(queue: &Rc<RequestQueue>, range: LargeRange, held: Reservation) -> Reader {
+        Reader {
+            queue: Rc::clone(queue),
+            range,
+            held,
+            allows_large_rows: false,
+            began: Instant::now(),
+        }
+    }
+
+    pub(crate) fn request(&self) -> &pb::RangeRequest {
+        &self.range.request
+    }
+
+    /// Reads the next slice and advances `rest`, which becomes `None` at the end of the range. A
+    /// slice can be empty even if more rows follow. Fails with [`Status::TIMEOUT`] after
+    /// [`RECEIVE_TIMEOUT`].
+    pub(crate) async fn slice(
+        &mut self,
+        rest: &mut Option<KeyRange>,
+        rows_max: usize,
+        output: SliceOutput,
+    ) -> Result<SliceReply, Status> {
+        let Some(keys) = rest.clone() else { return Ok(SliceReply::default()) };
+        if self.began.elapsed() > RECEIVE_TIMEOUT {
+            return Err(Status::TIMEOUT);
+        }
+        self.held.record_progress();
+        let end = keys.end.clone();
+        let slice = Slice {
+            rows_max,
+            output,
+            allows_large_rows: self.allows_large_rows,
+            ..self.range.slice(keys)
+        };
+        let slice = Box::new(slice);
+        let ticket = self.held.enter(|| txn::cost::SCAN_WORK).await;
+        let mut sliced = match self.queue.slice(slice).await {
+            Err(Error::Rejected(TxnError::Compacted)) => return Err(PIN_REVOKED),
+            reply => reply?.body,
+        };
+        drop(ticket);
+        if sliced.has_large_row {
+            self.held.grow_to(LARGE_ROW_RESERVATION_BYTES).await;
+            self.allows_large_rows = true;
+            return Ok(SliceReply::default());
+        }
+        let next = sliced.next.take().filter(|next| end.as_ref().is_none_or(|end| next < end));
+        *rest = next.map(|start| KeyRange { start, end });
+        Ok(sliced)
+    }
+}

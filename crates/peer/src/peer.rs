@@ -1,0 +1,87 @@
+//! The state that the cores share with the thread that dials one peer.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use cored_proto::etcdserverpb as pb;
+use cored_store::cluster::MemberLabel;
+
+use super::error::Error;
+
+#[derive(Clone, Debug)]
+pub(super) struct Peer {
+    pub(super) id: u64,
+    pub(super) noticed: Arc<Sender<ConnectorEvent>>,
+    pub(super) addresses: Arc<Addresses>,
+    /// Until when, by the monotonic clock, some core's data connection counts as stalled.
+    pub(super) stalled_until_ms: Arc<AtomicU64>,
+}
+
+#[derive(Debug)]
+pub(super) enum ConnectorEvent {
+    /// The connection with this value of `Hello::core` has closed.
+    Ended(u16),
+    /// The peer has connected to us, so it is reachable.
+    Reachable,
+    /// The dial for this value of `Hello::core` is over.
+    Dialed(u16, Result<(), Error>),
+}
+
+/// A peer's name and URLs, shared with its connector thread.
+#[derive(Debug)]
+pub(super) struct Addresses {
+    member: Mutex<pb::Member>,
+    /// The peer was removed from the cluster. Existing connections stay open until it exits, and
+    /// the thread stops at the next failed attempt.
+    is_removed: AtomicBool,
+    /// Why the latest dial has failed, unless it has succeeded.
+    failure: Mutex<Option<DialFailure>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DialFailure {
+    pub(super) text: String,
+    /// See [`Error::is_rejection`].
+    pub(super) is_rejection: bool,
+}
+
+impl Peer {
+    /// Updates the peer's name and URLs, or marks it as removed if `None`.
+    pub(super) fn update(&self, member: Option<&pb::Member>) {
+        match member {
+            Some(member) => *self.addresses.member() = member.clone(),
+            None => self.addresses.is_removed.store(true, SeqCst),
+        }
+    }
+}
+
+impl Addresses {
+    pub(super) fn new(member: &pb::Member) -> Addresses {
+        Addresses {
+            member: Mutex::new(member.clone()),
+            is_removed: AtomicBool::new(false),
+            failure: Mutex::new(None),
+        }
+    }
+
+    pub(super) fn is_removed(&self) -> bool {
+        self.is_removed.load(SeqCst)
+    }
+
+    fn member(&self) -> MutexGuard<'_, pb::Member> {
+        self.member.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn failure(&self) -> MutexGuard<'_, Option<DialFailure>> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn urls(&self) -> Vec<String> {
+        self.member().peer_ur_ls.clone()
+    }
+
+    pub(super) fn name(&self) -> String {
+        MemberLabel::of(&self.member()).to_string()
+    }
+}

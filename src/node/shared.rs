@@ -1,0 +1,72 @@
+//! What the main thread and the cores share, and the events that the main thread receives.
+
+use std::sync::Arc;
+
+use cored_api::admission::audit::AuditLog;
+use cored_api::auth::logins::Logins;
+use cored_api::auth::passwords::Passwords;
+use cored_api::auth::signatures::Signatures;
+use cored_api::auth::tokens::Issuer;
+use cored_config::Config;
+use cored_disk::checkpoints::latest::LatestCheckpoint;
+use cored_disk::data_dir::Identity;
+use cored_engine::order::Order;
+use cored_frontend::FrontLimits;
+use cored_os::Clock;
+use cored_store::cluster::Members;
+use cored_store::types::CoreId;
+
+use super::barrier::Barrier;
+use super::failure::Failure;
+use super::governor::MemoryGauge;
+use super::io_methods::IoMethods;
+use super::shutdown::Shutdown;
+use crate::background::backups::Backups;
+use crate::standby;
+
+/// State and settings that all cores share.
+pub(super) struct Shared {
+    pub has_initial_corrupt_check: bool,
+    pub clock: Clock,
+    pub order: Arc<Order>,
+    /// The memory limit at startup.
+    pub memory_bytes: u64,
+    pub memory: MemoryGauge,
+    pub backups: Backups,
+    pub latest: LatestCheckpoint,
+    pub shutdown: Arc<Shutdown>,
+    pub barrier: Arc<Barrier>,
+    pub metrics: Arc<[Arc<cored_metrics::CoreMetrics>]>,
+    pub identity: Identity,
+    pub members: Arc<Members>,
+    pub limits: FrontLimits,
+    pub io: IoMethods,
+    pub issuer: Arc<Issuer>,
+    pub logins: Arc<Logins>,
+    pub passwords: Arc<Passwords>,
+    pub signatures: Arc<Signatures>,
+    pub audit: Option<Arc<AuditLog>>,
+    /// The source cluster, if this is a standby.
+    pub source: Option<Arc<standby::Source>>,
+    pub config: Config,
+}
+
+/// Events for the main thread.
+#[derive(Debug)]
+pub(super) enum Event {
+    Serves,
+    Removed,
+    /// The given peer rejected this member, because it knows it under a different directory ID.
+    Rejected(u64),
+    /// This member's data is unusable.
+    Failed(Failure),
+    /// The result of the initial corruption check.
+    Compared(Result<(), Failure>),
+    /// The checkpoint was replaced with a peer's, so this member must restart.
+    Replaced,
+    /// An operator has asked to seed this standby again, so this member must restart.
+    Reseeding,
+    Signal(&'static str),
+    /// A core has exited.
+    Ended(CoreId, Result<(), Failure>),
+}
