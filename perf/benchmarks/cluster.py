@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Compares etcd and cored with one member and with three, on one machine and disk. This is the source of the README's table.
+"""Compares etcd and cored with one member and with three, for the README's table.
 
 - memory after the same number of puts, and that of an idle store;
 - puts from one client and from 1,000, and linearizable ranges: throughput, latency, and the CPU time of all members;
@@ -12,17 +11,21 @@ Ratios are computed within a round, whose rows follow each other within seconds.
 
 import http.client
 import json
-import os
+import re
 import signal
 import statistics
 import subprocess
-import sys
 import threading
 import time
 
-import bench
-from bench import Servers, b64, goal, number, table, until
-from measure import from_benchmark, status_mib
+from common.report import goal, number, table
+from common.servers import Servers, take_turns
+from common.system import memory_mib
+from harness import b64, until
+
+TITLE = "One member and three: etcd and cored"
+DURATION = "10 minutes"
+NEEDS = "etcd and its tool `benchmark`"
 
 SERVERS = ["etcd", "cored"]
 SIZES = {1: "One member", 3: "Three members"}
@@ -53,7 +56,8 @@ class Writers:
     """Clients that put continuously. Each uses one member until a request fails, and then the next."""
 
     def __init__(self, ports):
-        self.ports, self.is_running = ports, True
+        self.ports = ports
+        self.is_running = True
         # When each acknowledged put was sent, and when it was acknowledged.
         self.puts = []
         self.threads = [threading.Thread(target=self.write, args=(index,)) for index in range(WRITERS)]
@@ -69,7 +73,8 @@ class Writers:
             thread.join()
 
     def write(self, index):
-        body, connection = json.dumps({"key": b64(f"w{index}"), "value": "eA=="}), None
+        body = json.dumps({"key": b64(f"w{index}"), "value": "eA=="})
+        connection = None
         while self.is_running:
             try:
                 connection = connection or http.client.HTTPConnection("127.0.0.1", self.ports[index % len(self.ports)], timeout=1)
@@ -81,7 +86,8 @@ class Writers:
                     raise OSError(response.status)
                 self.puts.append((sent_at, time.monotonic()))
             except (OSError, http.client.HTTPException):
-                connection, index = None, index + 1
+                connection = None
+                index = index + 1
 
     def wait_for_writes(self):
         """Waits until a put that is sent at least 0.3 s from now has been acknowledged."""
@@ -99,32 +105,24 @@ def failover_ms(servers, signal_number):
         if signal_number != signal.SIGSTOP:
             servers.processes[leader].wait()
         writers.wait_for_writes()
-    restart_ms(servers, leader)
+    servers.restart(leader)
     times = sorted(acknowledged_at for _, acknowledged_at in writers.puts[before - 1 :])
     return 1000 * max(after - before for before, after in zip(times, times[1:]))
 
 
-def restart_ms(servers, member):
-    """Kills a member, and returns the time from its start to its first linearizable read."""
-    servers.processes[member].kill_and_wait()
-    started = time.monotonic()
-    servers.processes[member] = servers.start(member)
-    servers.wait_for_read(member)
-    return 1000 * (time.monotonic() - started)
-
-
 def rss_mib(servers):
-    return max(status_mib(process.pid)["rss_mib"] for process in servers.processes)
+    return max(memory_mib(process.pid)["rss_mib"] for process in servers.processes)
 
 
 class Comparison:
     def __init__(self, options):
-        self.options, self.figures = options, {}
-        self.binaries = {"etcd": f"{options.etcd_dir}/etcd", "cored": options.cored}
-        self.puts, self.keys = (5000, 1000) if options.quick else (300_000, 100_000)
+        self.options = options
+        self.figures = {}
+        self.puts = 5000 if options.quick else 300_000
+        self.keys = 1000 if options.quick else 100_000
 
     def start(self, server, members):
-        return Servers(server, self.binaries[server], members, self.options.loadgen)
+        return Servers(server, self.options.binaries[server], members, self.options.loadgen)
 
     def note(self, row, servers, **figures):
         shown = "  ".join(f"{name} {number(value)}" for name, value in figures.items())
@@ -146,12 +144,13 @@ class Comparison:
             flags = (f"--endpoints 127.0.0.1:{servers.clients[0]} --conns 99 --clients 1000 put --total {total} "
                      f"--key-size 8 --val-size 256 --key-space-size {self.keys}")
             done = subprocess.run([f"{self.options.etcd_dir}/benchmark", *flags.split()], capture_output=True, text=True, check=True)
-            result = from_benchmark(done.stdout, None, None)
-            assert not result["failed"], done.stdout
-            if total >= self.options.seconds * result["ops_per_s"]:
+            summary = re.search(r"Requests/sec:\s+([\d.]+)", done.stdout)
+            assert summary and "Error distribution" not in done.stdout, done.stdout
+            rate = float(summary[1])
+            if total >= self.options.seconds * rate:
                 break
-            total = round(1.2 * self.options.seconds * result["ops_per_s"])
-        self.note("benchmark", servers, rate=result["ops_per_s"])
+            total = round(1.2 * self.options.seconds * rate)
+        self.note("benchmark", servers, rate=rate)
 
     def idle(self, pair):
         for servers in pair:
@@ -171,13 +170,14 @@ class Comparison:
                 self.note("memory", servers, rss=rss_mib(servers))
         with self.start("etcd", members) as etcd, self.start("cored", members) as cored:
             def turns(rounds):
-                return [servers for done in range(rounds) for servers in [etcd, cored][:: -1 if done % 2 else 1]]
+                for round_index in range(rounds):
+                    yield from take_turns([etcd, cored], round_index)
 
             # The light loads come first, so that they do not pay for background work after a saturated one.
             self.idle([etcd, cored])
             for servers in turns(self.options.kills):
                 if members == 1:
-                    self.note("restart", servers, ms=restart_ms(servers, 0))
+                    self.note("restart", servers, ms=1000 * servers.restart(0))
                     continue
                 for row, signal_number in ("kill", signal.SIGKILL), ("stop", signal.SIGTERM), ("freeze", signal.SIGSTOP):
                     self.note(row, servers, ms=failover_ms(servers, signal_number))
@@ -207,11 +207,12 @@ class Comparison:
             f"median of cored / etcd within each round. Memory and etcd's benchmark are measured once, without compaction.\n\n"
         )
         for members, title in SIZES.items():
-            body += table([title, *SERVERS, "ratio"], [
-                [label.format(**vars(self)), *(number(self.median(members, figure, it)) for it in SERVERS),
-                 number(self.ratio(members, figure))]
-                for figure, label in FIGURES.items() if (members, figure, "cored") in self.figures
-            ]) + "\n"  # fmt: skip
+            rows = []
+            for figure, label in FIGURES.items():
+                if (members, figure, "cored") in self.figures:
+                    medians = [number(self.median(members, figure, server)) for server in SERVERS]
+                    rows.append([label.format(puts=self.puts, keys=self.keys), *medians, number(self.ratio(members, figure))])
+            body += table([title, *SERVERS, "ratio"], rows) + "\n"
         return body + table(["cored with three members", "measured", "goal", "met"], [
             goal("put, 1,000 clients: CPU / etcd's", self.ratio(3, "put cpu"), "≤", 0.3),
             goal("the same: puts per second / etcd's", self.ratio(3, "put rate"), "≥", 3),
@@ -223,24 +224,16 @@ class Comparison:
         ])  # fmt: skip
 
 
-def main():
-    parser = bench.parser(__doc__, "cluster")
-    parser.add_argument("--etcd-dir", type=os.path.abspath, required=True)
-    parser.add_argument("--rounds", type=int, help="default: 3")
-    parser.add_argument("--seconds", type=float, help="the length of a measurement; default: 10")
-    parser.add_argument("--kills", type=int, help="how often each restart and outage is measured; default: 5")
-    options = parser.parse_args()
-    options.rounds = options.rounds or (1 if options.quick else 3)
-    options.seconds = options.seconds or (0.3 if options.quick else 10)
-    options.kills = options.kills or (1 if options.quick else 5)
-    comparison, problems = Comparison(options), []
-    with bench.scratch_directory():
-        for members, title in SIZES.items():
-            with bench.noting(problems, title):
-                comparison.measure(members)
-    bench.write_report(options, "One member and three: etcd and cored", comparison.text(), problems)
-    sys.exit(bool(problems))
+def add_flags(parser):
+    parser.add_etcd(required=True)
+    parser.add_size("--rounds", int, default=3, quick=1, help="how often each load is measured")
+    parser.add_size("--seconds", float, default=10, quick=0.3, help="the length of a measurement")
+    parser.add_size("--kills", int, default=5, quick=1, help="how often each restart and outage is measured")
 
 
-if __name__ == "__main__":
-    main()
+def run(options, report):
+    comparison = Comparison(options)
+    for members, title in SIZES.items():
+        with report.step(title):
+            comparison.measure(members)
+    return comparison.text()

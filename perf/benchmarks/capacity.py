@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Finds how many Kubernetes nodes cored and etcd carry on a disk that is limited like a cloud volume.
 
 The capacity is the largest number of nodes for which `cored-loadgen k8s-cluster` has no failed request, a p99 of writes
@@ -14,19 +13,24 @@ import dataclasses
 import json
 import math
 import os
-import pathlib
 import subprocess
-import sys
 import time
 
-import bench
-from bench import Servers, goal, number, ratio, table
-from chart import log_chart
+from common.chart import log_chart
+from common.flags import integers
+from common.report import goal, number, ratio, table
+from common.servers import Servers
+from common.stalls import probe_disk, quantile
+from common.system import CPUS
 from harness import Volume
-from stalls import probe_disk, quantile
+
+TITLE = "Capacity on a cloud disk"
+DURATION = "about 16 hours"
+NEEDS = "root, and optionally etcd"
 
 BYTES_PER_S = 125_000_000
-WRITE_P99_MS, PAGE_P99_MS = 100, 1000
+WRITE_P99_MS = 100
+PAGE_P99_MS = 1000
 OBJECTS_PER_NODE = 10
 # cored should carry this many times as many nodes as etcd, so etcd starts with that many times fewer.
 GOAL_FACTOR = 10
@@ -64,17 +68,9 @@ class Run:
         return not self.failures and self.write_p99_ms < WRITE_P99_MS and self.page_p99_ms < PAGE_P99_MS
 
 
-class OnVolumes(Servers):
-    def __init__(self, name, binary, loadgen, volumes):
-        self.volumes = volumes
-        super().__init__(name, binary, len(volumes), loadgen, quota_backend_bytes=64 << 30)
-
-    def command(self, index):
-        return [*self.volumes[index].wrapper, self.binary]
-
-    def has_watchers(self):
-        """The load generator creates them once it has written all objects."""
-        return self.metrics(0)["etcd_debugging_mvcc_watcher_total"] > 0
+def has_watchers(servers):
+    """The load generator creates its watchers once it has written all objects."""
+    return servers.metrics(0)["etcd_debugging_mvcc_watcher_total"] > 0
 
 
 def measure(server, binary, setup, nodes, options):
@@ -85,11 +81,12 @@ def measure(server, binary, setup, nodes, options):
              f"--duration {3 * interval_s}s")  # fmt: skip
     with contextlib.ExitStack() as stack:
         volumes = [stack.enter_context(Volume()) for _ in range(setup.members)]
-        servers = stack.enter_context(OnVolumes(server, binary, options.loadgen, volumes))
+        wrappers = [volume.wrapper for volume in volumes]
+        servers = stack.enter_context(Servers(server, binary, setup.members, options.loadgen, wrappers, quota_backend_bytes=64 << 30))
         loadgen = subprocess.Popen(servers.load_command(None, flags) + ["--patience=10s"], stdout=subprocess.PIPE)
         stack.callback(loadgen.wait)
         stack.callback(loadgen.kill)
-        while loadgen.poll() is None and not servers.has_watchers():
+        while loadgen.poll() is None and not has_watchers(servers):
             time.sleep(0.2)
         for volume in volumes:
             volume.limit(setup.iops, BYTES_PER_S)
@@ -141,12 +138,12 @@ def next_nodes(server, runs, options):
     return round(math.sqrt(low * high)) if high > options.precision * low else None
 
 
-def text(results, margins, options):
+def text(results, margins, options, report):
     body = (
         f"The [`k8s-cluster` preset](../README.md#the-load-generator) with a compaction interval of {options.interval:g} s, on "
         f"volumes of {BYTES_PER_S / 1e6:g} MB/s. The capacity is the largest number of nodes without failures, and with a p99 "
         f"below {WRITE_P99_MS} ms for writes and {PAGE_P99_MS:,} ms for pages. Latencies count from when a request was due. "
-        f"All members and the load generator share the {bench.CPUS} CPUs and one device. Each figure comes from one run.\n"
+        f"All members and the load generator share the {CPUS} CPUs and one device. Each figure comes from one run.\n"
     )
     for setup, servers in results.items():
         found = {server: capacity(runs) for server, runs in servers.items()}
@@ -157,7 +154,8 @@ def text(results, margins, options):
             if failed:
                 cpus = failed.server_cpu + failed.loadgen_cpu
                 body += f", {'but not' if found[server] else 'not even'} {failed.nodes:,}"
-                body += f", which keep {cpus:.2f} of the {bench.CPUS} CPUs busy" * (cpus >= CPU_BOUND_SHARE * bench.CPUS)
+                if cpus >= CPU_BOUND_SHARE * CPUS:
+                    body += f", which keep {cpus:.2f} of the {CPUS} CPUs busy"
             body += ".\n"
         # etcd's capacity is anywhere below its first failure, so this does not overstate the ratio.
         too_many = min((run.nodes for run in servers.get("etcd", []) if not run.is_carried()), default=None)
@@ -169,10 +167,9 @@ def text(results, margins, options):
         body += "\n" + table(["cored", "measured", "goal", "met"], goals)
         lines = {server: sorted((run.nodes, run.write_p99_ms) for run in runs) for server, runs in servers.items() if runs}
         if lines:
-            report = pathlib.Path(bench.report_path(options))
-            chart = report.with_name(f"{report.stem}-{setup.members}-{setup.iops}.svg")
-            chart.write_text(log_chart(f"p99 of writes (ms): {setup}", "nodes", lines, 10, ("limit", WRITE_P99_MS)))
-            body += f"\n![The p99 of writes by the number of nodes]({chart.name})\n"
+            svg = log_chart(f"p99 of writes (ms): {setup}", "nodes", lines, 10, ("limit", WRITE_P99_MS))
+            chart = report.add_chart(f"{setup.members}-{setup.iops}", "The p99 of writes by the number of nodes", svg)
+            body += f"\n{chart}\n"
         body += "\n" + table(
             ["server", "nodes", "p99 of writes (ms)", "of pages", "failures", "disk writes/s", "MB/s", "servers' CPUs", "load generator's"],
             [[server, f"{run.nodes:,}", number(run.write_p99_ms), number(run.page_p99_ms), f"{run.failures:,}", number(run.writes_per_s),
@@ -190,39 +187,44 @@ def at_margin(setup, runs, options):
     return run, quantile(latencies, 0.99)
 
 
-def main():
-    def numbers(text):
-        return [int(word) for word in text.split(",")]
+def search(setup, binaries, runs, options):
+    """Appends to `runs[server]`, and yields after each run.
 
-    parser = bench.parser(__doc__, "capacity")
-    parser.add_argument("--etcd-dir", type=os.path.abspath, help="without it, only cored runs")
+    The servers take turns, so that a change in the machine affects all of them.
+    """
+    searching = list(binaries)
+    while searching:
+        server = searching.pop(0)
+        nodes = next_nodes(server, runs[server], options)
+        if nodes:
+            runs[server].append(measure(server, binaries[server], setup, nodes, options))
+            searching.append(server)
+            yield
+
+
+def add_flags(parser):
+    parser.add_etcd(required=False)
     parser.add_argument("--baseline", type=os.path.abspath, help="another cored to measure as well")
-    parser.add_argument("--members", type=numbers, default=[1, 3], help="default: 1,3")
-    parser.add_argument("--iops", type=numbers, default=[3000, 500], help="default: 3000,500")
-    parser.add_argument("--interval", type=float, help="seconds between compactions; default: 300, as in Kubernetes")
+    parser.add_argument("--members", type=integers, default=[1, 3], help="default: 1,3")
+    parser.add_argument("--iops", type=integers, default=[3000, 500], help="default: 3000,500")
+    parser.add_size("--interval", float, default=300, quick=1, help="seconds between compactions")
     parser.add_argument("--start", type=int, default=100_000, help="the nodes of a search's first run, for etcd a tenth; default: 100,000")
     parser.add_argument("--precision", type=float, default=1.2, help="a search ends when its bounds differ by this factor")
-    parser.add_argument("--nodes", type=numbers, help="instead of a search, run these (etcd: a tenth) until one is too many")
-    options = parser.parse_args()
-    options.interval = options.interval or (1 if options.quick else 300)
-    options.nodes = options.nodes or ([1000] if options.quick else None)
-    binaries = {"cored": options.cored, "baseline": options.baseline, "etcd": options.etcd_dir and f"{options.etcd_dir}/etcd"}
-    binaries = {server: binary for server, binary in binaries.items() if binary}
-    results, margins, problems = {}, {}, []
-    with bench.scratch_directory():
-        for setup in (Setup(members, iops) for iops in options.iops for members in options.members):
-            servers = results[setup] = {server: [] for server in binaries}
-            # The servers take turns, so that a change in the machine affects all of them.
-            with bench.noting(problems, str(setup)):
-                while due := {server: nodes for server, runs in servers.items() if (nodes := next_nodes(server, runs, options))}:
-                    for server, nodes in due.items():
-                        servers[server].append(measure(server, binaries[server], setup, nodes, options))
-                        bench.write_report(options, "Capacity on a cloud disk", text(results, margins, options), problems, prints=False)
-                if not options.nodes and capacity(servers["cored"]):
-                    margins[setup] = at_margin(setup, servers["cored"], options)
-        bench.write_report(options, "Capacity on a cloud disk", text(results, margins, options), problems)
-    sys.exit(bool(problems))
+    parser.add_size("--nodes", integers, default=None, quick="1000", help="instead of a search, run these (etcd: a tenth) until one is too many")
 
 
-if __name__ == "__main__":
-    main()
+def run(options, report):
+    binaries = dict(options.binaries)
+    if options.baseline:
+        binaries["baseline"] = options.baseline
+    results = {}
+    margins = {}
+    for setup in [Setup(members, iops) for iops in options.iops for members in options.members]:
+        runs = {server: [] for server in binaries}
+        results[setup] = runs
+        with report.step(setup):
+            for _ in search(setup, binaries, runs, options):
+                report.write(text(results, margins, options, report))
+            if not options.nodes and capacity(runs["cored"]):
+                margins[setup] = at_margin(setup, runs["cored"], options)
+    return text(results, margins, options, report)

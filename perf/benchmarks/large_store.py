@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures a store that is seven times as large as the member's memory: 2 million values of 15 KB in a cgroup of 4 GiB.
+"""Measures a store that is seven times as large as the memory: 2 million values of 15 KB in 4 GiB.
 
 One member is filled, and updated until its garbage must be cleaned as fast as it arises. In that steady state, with a
 compaction every five seconds, it is updated, read, backed up, killed and restarted. Then a learner joins a member with a
@@ -11,20 +10,21 @@ import concurrent.futures
 import contextlib
 import functools
 import os
-import pathlib
-import re
 import subprocess
-import sys
 import threading
 import time
 
-import bench
-from bench import Servers, goal, number, ratio, table
+from common.report import goal, number, ratio, table
+from common.servers import Servers
+from common.system import disk_mib, drop_caches, memory_mib
 from harness import Process, b64, call, free_ports, member_flags, memory_cgroup, until, url
-from measure import status_mib
-from soak import disk_mib
 
-LEASES, QUOTA_BYTES = 1000, 256 << 30
+TITLE = "A store larger than memory"
+DURATION = "25 minutes for cored"
+NEEDS = "root, curl, 60 GB of disk, and optionally etcd"
+
+LEASES = 1000
+QUOTA_BYTES = 256 << 30
 COMPACTION_INTERVAL_S = 5
 # Cleaning begins at 1.5 times the live values.
 WARMUP_UPDATES_PER_KEY = 0.6
@@ -43,20 +43,11 @@ class Member(Servers):
     """A single member that runs behind the command `wrapper`, for `keys` values of `value_bytes`."""
 
     def __init__(self, name, binary, wrapper, keys, options):
-        self.wrapper, self.keys, self.value_bytes = wrapper, keys, options.value_bytes
+        self.keys = keys
+        self.value_bytes = options.value_bytes
         self.shape = f"--keys {keys} --val-size {self.value_bytes}"
         self.timeout_s = options.etcd_timeout if name == "etcd" else 1800
-        super().__init__(name, binary, 1, options.loadgen, quota_backend_bytes=QUOTA_BYTES, log_level="info")
-
-    def command(self, index):
-        return [*self.wrapper, self.binary]
-
-    def revision(self):
-        response = call(self.clients[0], "/v3/kv/range", {"key": b64("x")})
-        return response and int(response["header"]["revision"])
-
-    def written_bytes(self):
-        return int(re.search(r"^write_bytes: (\d+)", pathlib.Path(f"/proc/{self.processes[0].pid}/io").read_text(), re.M)[1])
+        super().__init__(name, binary, 1, options.loadgen, [wrapper], quota_backend_bytes=QUOTA_BYTES, log_level="info")
 
     def run(self, flags):
         """Returns the rate and the p99 in milliseconds."""
@@ -72,7 +63,8 @@ class Member(Servers):
 
     def warm_up(self):
         """Updates until cleaning runs, or until the timeout. Returns the updates per key."""
-        first, deadline = self.revision(), time.monotonic() + self.timeout_s
+        first = self.revision()
+        deadline = time.monotonic() + self.timeout_s
         with self.updating("--clients 256 --seed 3"):
             while time.monotonic() < deadline and (self.revision() or 0) - first < WARMUP_UPDATES_PER_KEY * self.keys:
                 time.sleep(0.5)
@@ -111,15 +103,12 @@ def seconds(work):
     return time.monotonic() - began
 
 
-def drop_caches():
-    os.sync()
-    pathlib.Path("/proc/sys/vm/drop_caches").write_text("3")
-
-
 def serve(member, window_s, found):
-    shape, window = member.shape, f"--duration {window_s}s"
+    shape = member.shape
+    window = f"--duration {window_s}s"
     term = member.post("maintenance/status", {})["raftTerm"]
-    written, revision = member.written_bytes(), member.revision()
+    written = member.written_bytes()
+    revision = member.revision()
     found["updates"], _ = member.run(f"put {shape} --clients 256 --warmup 0s --duration {3 * window_s}s")
     found["amplification"] = (member.written_bytes() - written) / ((member.revision() - revision) * member.value_bytes)
     metrics = member.metrics(0)
@@ -131,11 +120,13 @@ def serve(member, window_s, found):
     _, found["cached_p99"] = member.run(cached)
     with concurrent.futures.ThreadPoolExecutor() as pool:
         cold = pool.submit(member.run, f"range {shape} --rate 1000 --seed 7 {window}")
-        found["beside_p99"], found["cold_p99"] = member.run(cached)[1], cold.result()[1]
+        found["beside_p99"] = member.run(cached)[1]
+        found["cold_p99"] = cold.result()[1]
     found["elections"] = int(member.post("maintenance/status", {})["raftTerm"]) - int(term)
     metrics = member.metrics(0)
     found |= {name: ratio(metrics.get(f"cored_{metric}_bytes"), 2**20) for name, metric in [("index", "index"), ("cache", "value_cache")]}
-    found["anon"], found["disk"] = status_mib(member.processes[0].pid)["anon_mib"], disk_mib(f"{member.name}-0.data")
+    found["anon"] = memory_mib(member.processes[0].pid)["anon_mib"]
+    found["disk"] = disk_mib(member.data_dir(0))
 
 
 def back_up(member):
@@ -147,25 +138,20 @@ def back_up(member):
     assert "grpc-status: 0" in output, f"the backup was stopped after {member.timeout_s} s or failed, at {int(output.split()[-1]) / 1e9:.1f} GB"
 
 
-def restart(member):
-    member.processes[0] = member.start(0)
-    until("a linearizable read after the restart", member.revision, timeout_s=member.timeout_s, interval_s=0.01)
-
-
-def measure(member, window_s, found, problems):
+def measure(member, window_s, found, report):
     found["fill"] = member.fill()
     for index in range(LEASES):
         lease = member.post("lease/grant", {"TTL": 36000})["ID"]
         member.post("kv/put", {"key": b64(f"{index * member.keys // LEASES:08}/leased"), "lease": lease})
     with member.compacting():
         found["warmup"] = member.warm_up()
-        with bench.noting(problems, member.name):
+        with report.step(member.name):
             serve(member, window_s, found)
-        with bench.noting(problems, member.name), member.updating("--rate 200 --seed 9"):
+        with report.step(member.name), member.updating("--rate 200 --seed 9"):
             found["backup"] = seconds(lambda: back_up(member))
     member.kill()
     drop_caches()
-    found["start"] = seconds(lambda: restart(member))
+    found["start"] = member.restart(0, member.timeout_s)
     assert len(member.post("lease/leases", {})["leases"]) == LEASES
 
 
@@ -209,31 +195,25 @@ def text(results, joined, options):
     return body
 
 
-def main():
-    parser = bench.parser(__doc__, "large-store")
-    parser.add_argument("--etcd-dir", type=os.path.abspath, help="without it, only cored runs")
+def add_flags(parser):
+    parser.add_etcd(required=False)
     parser.add_argument("--etcd-timeout", type=int, default=1800, help="seconds for each of etcd's long steps, except for the fill")
-    parser.add_argument("--keys", type=int, help="default: 2,000,000")
+    parser.add_size("--keys", int, default=2_000_000, quick=10_000, help="the size of the store")
     parser.add_argument("--value-bytes", type=int, default=15_000)
     parser.add_argument("--memory-mib", type=int, default=4096)
-    parser.add_argument("--seconds", type=float, help="of the shortest loads; default: 20")
-    options = parser.parse_args()
-    options.keys = options.keys or (10_000 if options.quick else 2_000_000)
-    window_s = options.seconds or (1 if options.quick else 20)
-    servers = {"cored": options.cored} | ({"etcd": f"{options.etcd_dir}/etcd"} if options.etcd_dir else {})
-    results, joined, problems = {}, None, []
-    with bench.scratch_directory():
-        for server, binary in servers.items():
-            found = results[server] = {}
-            with bench.noting(problems, server), memory_cgroup(options.memory_mib) as wrapper:
-                with Member(server, binary, wrapper, options.keys, options) as member:
-                    measure(member, window_s, found, problems)
-            if server == "cored":
-                with bench.noting(problems, "new member"):
-                    joined = join(options, options.keys // 4)
-            bench.write_report(options, "A store larger than memory", text(results, joined, options), problems)
-    sys.exit(bool(problems))
+    parser.add_size("--seconds", float, default=20, quick=1, help="the length of the shortest loads")
 
 
-if __name__ == "__main__":
-    main()
+def run(options, report):
+    results = {}
+    joined = None
+    for server, binary in options.binaries.items():
+        results[server] = {}
+        with report.step(server), memory_cgroup(options.memory_mib) as wrapper:
+            with Member(server, binary, wrapper, options.keys, options) as member:
+                measure(member, options.seconds, results[server], report)
+        if server == "cored":
+            with report.step("new member"):
+                joined = join(options, options.keys // 4)
+        report.write(text(results, joined, options))
+    return text(results, joined, options)

@@ -35,7 +35,8 @@ class Threads:
         A sample has the `major_faults` since the start, the share of the time in which the thread was `busy`, and the
         shares in which it was `blocked` (in an uninterruptible sleep), by the kernel function in which it slept.
         """
-        states, faults = collections.defaultdict(list), {}
+        states = collections.defaultdict(list)
+        faults = {}
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             for name, path in self.paths.items():
@@ -66,8 +67,10 @@ def read_hlog(path):
         data = zlib.decompress(base64.b64decode(encoded)[8:])
         digits, lowest_ns = struct.unpack_from(">iq", data, 12)
         # The buckets double their width after every `half` of them, except for the first time.
-        half, unit_bits = 1 << (10**digits).bit_length(), lowest_ns.bit_length() - 1
-        latencies, index = collections.Counter(), 0
+        half = 1 << (10**digits).bit_length()
+        unit_bits = lowest_ns.bit_length() - 1
+        latencies = collections.Counter()
+        index = 0
         for count in zigzag_varints(data[40:]):
             if count > 0:
                 doublings = max(index // half - 1, 0)
@@ -79,7 +82,8 @@ def read_hlog(path):
 def zigzag_varints(data):
     value = shift = 0
     for byte in data:
-        value, shift = value | (byte & 127) << shift, shift + 7
+        value = value | (byte & 127) << shift
+        shift = shift + 7
         if byte < 128:
             yield (value >> 1) ^ -(value & 1)
             value = shift = 0
@@ -107,7 +111,10 @@ def probe_disk(path, write_bytes, per_s, seconds):
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT | os.O_DSYNC)
     try:
         os.write(file, data)
-        slots, latencies, done, start = PROBE_FILE_BYTES // write_bytes, collections.Counter(), 0, time.monotonic()
+        slots = PROBE_FILE_BYTES // write_bytes
+        latencies = collections.Counter()
+        done = 0
+        start = time.monotonic()
         while done < per_s * seconds:
             time.sleep(max(start + done / per_s - time.monotonic(), 0))
             overdue = max(int((time.monotonic() - start) * per_s) - done, 0)

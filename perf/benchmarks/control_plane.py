@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Compares etcd and cored under the loads that most users have: a few hundred writes per second through Kubernetes.
+"""Compares etcd and cored under a typical Kubernetes control plane: a few hundred writes per second.
 
 Kubernetes' update is a transaction that compares a key's revision and puts 500 bytes. Three API servers watch its prefix
 with prev_kv. At 500 per second, the load comes from etcd's Go client (tests/clients/apiserver), which needs Go: an API
@@ -13,19 +12,24 @@ import itertools
 import os
 import statistics
 import subprocess
-import sys
 import threading
 import time
 
-import bench
-from bench import ROOT, Servers, TlsServers, b64, goal, number, ratio, table
-from measure import disk_counts, status_mib
+from common import ROOT
+from common.report import goal, number, ratio, table
+from common.servers import Servers, TlsServers, take_turns
+from common.system import device_written_kib, memory_mib
+from harness import b64
+
+TITLE = "The loads of a control plane: etcd and cored"
+DURATION = "15 minutes"
+NEEDS = "etcd, Go and openssl"
 
 SERVERS = ["etcd", "cored"]
 WATCHERS = "watch --watchers 1000 --streams 10 --conns 10 --key-prefix w/"
 SATURATED = "--clients 1000 --conns 100"
 TWO_ADDRESSES = "--sources 127.0.0.1,127.0.0.2"
-API_SERVER = f"{ROOT}/target/perf/apiserver"
+API_SERVER = "./apiserver"
 
 # Each row's label, and its goal for cored / etcd.
 MAIN_ROWS = {
@@ -50,15 +54,19 @@ ROWS = MAIN_ROWS | {
 
 
 class Comparison:
-    def __init__(self, options):
-        self.options, self.figures, self.problems = options, {}, []
-        self.binaries = {"etcd": f"{options.etcd_dir}/etcd", "cored": options.cored}
+    def __init__(self, options, report):
+        self.options = options
+        self.figures = {}
+        self.report = report
         self.rows = MAIN_ROWS if options.main_rows else ROWS
         self.numbers = itertools.count()
-        self.pods, self.puts, self.keys, self.idle_s = (6000, 5000, 500, 1) if options.quick else (200_000, 10**6, 10**5, 60)
+        self.pods = 6000 if options.quick else 200_000
+        self.puts = 5000 if options.quick else 10**6
+        self.keys = 500 if options.quick else 10**5
+        self.idle_s = 1 if options.quick else 60
 
     def start(self, server, members=1, kind=Servers):
-        servers = kind(f"{server}-{next(self.numbers)}", self.binaries[server], members, self.options.loadgen)
+        servers = kind(f"{server}-{next(self.numbers)}", self.options.binaries[server], members, self.options.loadgen)
         servers.server = server
         return servers
 
@@ -68,10 +76,12 @@ class Comparison:
 
     def alternate(self, pair, rows):
         """Measures each row on both servers, in the opposite order in every second round."""
-        for done in range(self.options.rounds):
-            for row in filter(self.rows.get, rows):
-                for servers in pair[:: -1 if done % 2 else 1]:
-                    with bench.noting(self.problems, row):
+        for round_index in range(self.options.rounds):
+            for row in rows:
+                if row not in self.rows:
+                    continue
+                for servers in take_turns(pair, round_index):
+                    with self.report.step(row):
                         self.note(row, servers, rows[row](servers))
 
     def updates(self, clients):
@@ -108,22 +118,23 @@ class Comparison:
             self.alternate([etcd, cored], {f"go-{members}": self.go_client_us})
 
     def one_member(self):
-        seconds, keys = self.options.seconds, f"--keys {self.keys}"
+        seconds = self.options.seconds
+        keys = f"--keys {self.keys}"
         with self.start("etcd") as etcd, self.start("cored") as cored:
             for servers in etcd, cored:
                 servers.load(0, f"fill --keys {self.keys} --clients 16")
             # The low rates come first, so that they do not pay for background work after a saturated load.
             time.sleep(seconds / 2)
-            self.alternate([etcd, cored], {"put-1": lambda it: self.cpu_us(it, "put", f"put {keys} --duration {seconds}s")})
+            self.alternate([etcd, cored], {"put-1": lambda servers: self.cpu_us(servers, "put", f"put {keys} --duration {seconds}s")})
             self.alternate([etcd, cored], {
-                "event-rate": lambda it: self.saturated_us(it, "event", f"{WATCHERS} --rate 300 --clients 50"),
-                "event": lambda it: self.cpu_us(it, "event", f"{WATCHERS} --requests {round(400 * seconds)} --clients 10"),
-                "keepalive": lambda it: self.saturated_us(it, "lease-keepalive", f"lease-keepalive --lease-ttl 3600 {SATURATED}"),
-                "range": lambda it: self.saturated_us(it, "range", f"range {keys} {SATURATED} {TWO_ADDRESSES}"),
+                "event-rate": lambda servers: self.saturated_us(servers, "event", f"{WATCHERS} --rate 300 --clients 50"),
+                "event": lambda servers: self.cpu_us(servers, "event", f"{WATCHERS} --requests {round(400 * seconds)} --clients 10"),
+                "keepalive": lambda servers: self.saturated_us(servers, "lease-keepalive", f"lease-keepalive --lease-ttl 3600 {SATURATED}"),
+                "range": lambda servers: self.saturated_us(servers, "range", f"range {keys} {SATURATED} {TWO_ADDRESSES}"),
             })  # fmt: skip
             self.alternate([etcd, cored], {
-                "update": lambda it: self.saturated_us(it, "txn-cas", self.updates(1000)),
-                "put": lambda it: self.saturated_us(it, "put", f"put {keys} {SATURATED} {TWO_ADDRESSES}"),
+                "update": lambda servers: self.saturated_us(servers, "txn-cas", self.updates(1000)),
+                "put": lambda servers: self.saturated_us(servers, "put", f"put {keys} {SATURATED} {TWO_ADDRESSES}"),
             })  # fmt: skip
 
     def three_members(self, server):
@@ -131,21 +142,22 @@ class Comparison:
         with self.start(server, members=3) as servers:
             time.sleep(seconds / 2)
             flags = f"{self.updates(3)} --rate 5 --requests {max(2, round(5 * seconds))}"
-            started, before_s = time.monotonic(), servers.cpu_s()
+            started = time.monotonic()
+            before_s = servers.cpu_s()
             servers.load(None, flags)
             self.note("idle", servers, 100 * (servers.cpu_s() - before_s) / (time.monotonic() - started) / 3)
             os.sync()
-            before = disk_counts(".")
-            assert before, "the device has no counters"
+            before_kib = device_written_kib(".")
             result = servers.load(None, f"{self.updates(50)} --rate 500 --arrivals poisson --requests {round(500 * seconds)}")
             os.sync()
-            self.note("device", servers, 1024 * (disk_counts(".")["disk_mib"] - before["disk_mib"]) / result["kinds"]["txn-cas"]["ok"])
+            self.note("device", servers, (device_written_kib(".") - before_kib) / result["kinds"]["txn-cas"]["ok"])
 
     def page_ms(self, servers, revision):
         """Reads the first ten pages of a list. Takes the lowest of three rounds, to exclude background work."""
         rounds = []
         for _ in range(3):
-            key, before_s = b"/registry/pods/", servers.cpu_s()
+            key = b"/registry/pods/"
+            before_s = servers.cpu_s()
             for _ in range(10):
                 request = {"key": b64(key), "range_end": b64("/registry/pods0"), "limit": 500, "revision": revision}
                 key = base64.b64decode(servers.post("kv/range", request)["kvs"][-1]["key"]) + b"\0"
@@ -163,7 +175,7 @@ class Comparison:
     def memory(self, servers):
         """Returns a timer that takes the last figure. Other rows can run until then."""
         servers.load(0, f"put --keys {self.keys} --requests {self.puts} {SATURATED}")
-        resident = lambda row: self.note(row, servers, status_mib(servers.processes[0].pid)["rss_mib"])
+        resident = lambda row: self.note(row, servers, memory_mib(servers.processes[0].pid)["rss_mib"])
         resident("memory-before")
         revision = servers.post("kv/range", {"key": b64("x")})["header"]["revision"]
         servers.post("kv/compaction", {"revision": revision, "physical": True})
@@ -174,19 +186,19 @@ class Comparison:
 
     def measure(self):
         for members in 1, 3:
-            with bench.noting(self.problems, f"the Go client with {members} members"):
+            with self.report.step(f"the Go client with {members} members"):
                 self.go_client(members)
         other_rows = [] if self.options.main_rows else SERVERS
         for server in other_rows:
             for rows in self.three_members, self.pages:
-                with bench.noting(self.problems, f"{rows.__name__} of {server}"):
+                with self.report.step(f"{rows.__name__} of {server}"):
                     rows(server)
         with contextlib.ExitStack() as running:
             timers = []
             for server in other_rows:
-                with bench.noting(self.problems, f"memory of {server}"):
+                with self.report.step(f"memory of {server}"):
                     timers.append(self.memory(running.enter_context(self.start(server))))
-            with bench.noting(self.problems, "one member"):
+            with self.report.step("one member"):
                 self.one_member()
             for timer in timers:
                 timer.join()
@@ -203,7 +215,11 @@ class Comparison:
             verdict = goal(label, relative, "≤", bound)[1:] if bound else [number(relative), "", ""]
             rows.append([label.format(**vars(self)), number(median(etcd)), number(median(cored)), *verdict])
             if row == "page-busy":
-                busy = [ratio(*(median(self.figures.get((it, server), [])) for it in (row, "page-quiet"))) for server in SERVERS]
+                busy = []
+                for server in SERVERS:
+                    busy_ms = median(self.figures.get(("page-busy", server), []))
+                    quiet_ms = median(self.figures.get(("page-quiet", server), []))
+                    busy.append(ratio(busy_ms, quiet_ms))
                 rows.append(["The same / the page without them", *map(number, busy), "", *goal("", busy[1], "≤", 2)[2:]])
         return (f"CPU is the server's time per operation. Every unary gRPC call has a deadline. The rows in µs are "
                 f"medians of {self.options.rounds} rounds of {self.options.seconds:g} s, and their ratio is the median of cored / etcd "
@@ -211,22 +227,15 @@ class Comparison:
                 + table(["load", "etcd", "cored", "ratio", "goal", "met"], rows))
 
 
-def main():
-    parser = bench.parser(__doc__, "control-plane")
-    parser.add_argument("--etcd-dir", type=os.path.abspath, required=True)
-    parser.add_argument("--rounds", type=int, help="default: 3")
-    parser.add_argument("--seconds", type=float, help="the length of a measurement; default: 10")
+def add_flags(parser):
+    parser.add_etcd(required=True)
+    parser.add_size("--rounds", int, default=3, quick=1, help="how often each load is measured")
+    parser.add_size("--seconds", float, default=10, quick=0.3, help="the length of a measurement")
     parser.add_argument("--main-rows", action="store_true", help="only puts, ranges and the Go client")
-    options = parser.parse_args()
-    options.rounds = options.rounds or (1 if options.quick else 3)
-    options.seconds = options.seconds or (0.3 if options.quick else 10)
-    subprocess.run(["go", "-C", f"{ROOT}/tests/clients", "build", "-o", API_SERVER, "./apiserver"], check=True)
-    comparison = Comparison(options)
-    with bench.scratch_directory():
-        comparison.measure()
-    bench.write_report(options, "The loads of a control plane: etcd and cored", comparison.text(), comparison.problems)
-    sys.exit(bool(comparison.problems))
 
 
-if __name__ == "__main__":
-    main()
+def run(options, report):
+    subprocess.run(["go", "-C", f"{ROOT}/tests/clients", "build", "-o", os.path.abspath(API_SERVER), "./apiserver"], check=True)
+    comparison = Comparison(options, report)
+    comparison.measure()
+    return comparison.text()

@@ -1,6 +1,6 @@
-#!/usr/bin/env python3
-"""Runs `cored-loadgen k8s-cluster`, the load of 100,000 Kubernetes nodes, on one cored and then on one etcd.
+"""Measures one member under the load of 100,000 Kubernetes nodes, for the README's table.
 
+The load is `cored-loadgen k8s-cluster`, first on cored and then on etcd.
 Each server first gets 2 GB of objects, and needs up to 10 GB of disk. The history is largest after two of the run's four
 compaction intervals, so memory is flat if its peak in the second half is no higher than in the first.
 After cored has stopped, a probe repeats the writes of its WAL on the idle disk, for a tenth of the time.
@@ -10,17 +10,17 @@ The report is rewritten after each server.
 import collections
 import json
 import os
-import pathlib
-import re
 import subprocess
-import sys
 import time
 
-import bench
-from bench import Servers, goal, number, ratio, table
-from measure import status_mib
-from soak import disk_mib
-from stalls import Threads, probe_disk, quantile, read_hlog
+from common.report import goal, number, ratio, table
+from common.servers import Servers
+from common.stalls import Threads, probe_disk, quantile, read_hlog
+from common.system import disk_mib, memory_mib
+
+TITLE = "A large Kubernetes cluster"
+DURATION = "25 minutes"
+NEEDS = "10 GB of disk, and optionally etcd"
 
 KINDS = {"all": "All requests", "lease": "Lease update", "pod": "Pod change", "page": "Page of 500", "compact": "Compaction",
          "event": "Watch event"}  # fmt: skip
@@ -37,17 +37,24 @@ PHASES = {"quiet": "Requests without background work", "background": "Requests d
 
 def sample(servers, threads, seconds):
     """Observes the threads for this long, and then reads the sizes and counters."""
-    pid, observed, metrics = servers.processes[0].pid, threads.observe(seconds), servers.metrics(0)
-    written = re.search(r"^write_bytes: (\d+)", pathlib.Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1]
-    memory = status_mib(pid)
-    return memory | {ours: metrics.get(name, 0) for ours, name in COUNTERS.items()} | {
-        "at": time.time(), "threads": observed, "written_bytes": int(written), "disk_mib": disk_mib(f"{servers.name}-0.data"),
+    observed = threads.observe(seconds)
+    metrics = servers.metrics(0)
+    memory = memory_mib(servers.processes[0].pid)
+    counters = {ours: metrics.get(name, 0) for ours, name in COUNTERS.items()}
+    return {
+        **memory,
+        **counters,
+        "at": time.time(),
+        "threads": observed,
+        "written_bytes": servers.written_bytes(),
+        "disk_mib": disk_mib(servers.data_dir(0)),
         "uncached_mib": memory["anon_mib"] - metrics.get("cored_value_cache_bytes", 0) / 2**20,
-        "used_mib": metrics["etcd_mvcc_db_total_size_in_use_in_bytes"] / 2**20, "wal_mib": disk_mib(f"{servers.name}-0.data/member/wal"),
-    }  # fmt: skip
+        "used_mib": metrics["etcd_mvcc_db_total_size_in_use_in_bytes"] / 2**20,
+        "wal_mib": disk_mib(f"{servers.data_dir(0)}/member/wal"),
+    }
 
 
-def run(server, binary, options):
+def measure(server, binary, options):
     """Returns the load generator's result, with `peaks` ({size: [its peak in each period]}) and `amplification`.
 
     For cored, it also has `cores` (see `blocked_cores`), `phases` (see `split_latencies`) and `wal` (bytes per write, and
@@ -90,7 +97,8 @@ def evaluate(server, result, samples, warmup_s, window_s):
     result["peaks"] = {size: [max((it[size] for it in period), default=0) for period in periods] for size in SIZES}
     result["amplification"] = ratio(grown["written_bytes"], grown["changed_bytes"])
     if server == "cored":
-        result["cores"], result["phases"] = blocked_cores(window), split_latencies(samples, result["begun_unix_s"])
+        result["cores"] = blocked_cores(window)
+        result["phases"] = split_latencies(samples, result["begun_unix_s"])
         result["wal"] = grown["wal_bytes"] / grown["wal_writes"], grown["wal_writes"] / grown["at"]
         os.sync()
         result["phases"]["probe"] = window_s / 10, probe_disk("probe", *result["wal"], window_s / 10)
@@ -115,7 +123,8 @@ def split_latencies(samples, begun_s):
         (before["at"] - begun_s, after["at"] - begun_s) for before, after in zip(samples, samples[1:])
         if after["threads"]["background"]["busy"] > BACKGROUND_SHARE or after["collected"] > before["collected"]
     ]  # fmt: skip
-    lengths_s, latencies = collections.defaultdict(dict), collections.defaultdict(collections.Counter)
+    lengths_s = collections.defaultdict(dict)
+    latencies = collections.defaultdict(collections.Counter)
     for kind, start_s, length_s, found in read_hlog("latencies"):
         if kind != "event":
             phase = "background" if any(begin < start_s + length_s and start_s < end for begin, end in busy) else "quiet"
@@ -173,10 +182,13 @@ def text(results, options):
             goal("Peak of the disk without the WAL / of live data and history",
                  (max(peaks["disk_mib"]) - max(peaks["wal_mib"])) / max(peaks["used_mib"]), "≤", 2),
         ]) + "\n" + stalls_text(cored) + "\n"  # fmt: skip
-    body += table(["kind", "server", "count", "per second", "p50 (ms)", "p99", "p99.9", "max"], [
-        [label, server, f"{row['ok']:,}", number(row["per_s"]), *(number(row["response_ms"][it]) for it in ("p50", "p99", "p999", "max"))]
-        for kind, label in KINDS.items() for server, result in results.items() for row in [result["kinds"][kind]]
-    ])  # fmt: skip
+    rows = []
+    for kind, label in KINDS.items():
+        for server, result in results.items():
+            requests = result["kinds"][kind]
+            latencies = [number(requests["response_ms"][name]) for name in ("p50", "p99", "p999", "max")]
+            rows.append([label, server, f"{requests['ok']:,}", number(requests["per_s"]), *latencies])
+    body += table(["kind", "server", "count", "per second", "p50 (ms)", "p99", "p99.9", "max"], rows)
     body += "\n" + table(["percent of a CPU", "server", "load generator", "other processes"], [
         [server, *(number(100 * cpu[it] / result["window_s"]) for it in ("server_s", "own_s")), number(cpu["foreign_percent"])]
         for server, result in results.items() if (cpu := result["cpu"])
@@ -189,24 +201,17 @@ def text(results, options):
     ])  # fmt: skip
 
 
-def main():
-    parser = bench.parser(__doc__, "large-cluster")
-    parser.add_argument("--etcd-dir", type=os.path.abspath, help="without it, only cored runs")
-    parser.add_argument("--keys", type=int, help="objects, ten per node; default: 1,000,000")
-    parser.add_argument("--minutes", type=float, help="default: 10")
-    options = parser.parse_args()
-    options.keys = options.keys or (10_000 if options.quick else 1_000_000)
-    options.minutes = options.minutes or (0.1 if options.quick else 10)
-    binaries = {"cored": options.cored} | ({"etcd": f"{options.etcd_dir}/etcd"} if options.etcd_dir else {})
-    results, problems = {}, []
-    with bench.scratch_directory():
-        for server, binary in binaries.items():
-            with bench.noting(problems, server):
-                results[server] = run(server, binary, options)
-                problems += problems_of(server, results[server])
-            bench.write_report(options, "A large Kubernetes cluster", text(results, options), problems)
-    sys.exit(len(results) < len(binaries))
+def add_flags(parser):
+    parser.add_etcd(required=False)
+    parser.add_size("--keys", int, default=1_000_000, quick=10_000, help="objects, ten per node")
+    parser.add_size("--minutes", float, default=10, quick=0.1, help="the length of each server's load")
 
 
-if __name__ == "__main__":
-    main()
+def run(options, report):
+    results = {}
+    for server, binary in options.binaries.items():
+        with report.step(server):
+            results[server] = measure(server, binary, options)
+            report.problems += problems_of(server, results[server])
+        report.write(text(results, options))
+    return text(results, options)

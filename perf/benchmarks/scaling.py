@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures how cored scales with its cores: a single member, and the leader and a follower of three.
 
 It reads the CPU time of each thread, so it also works with more cores than CPUs. Its ceilings are projections; see
@@ -10,12 +9,17 @@ import re
 import shutil
 import statistics
 import subprocess
-import sys
 import time
 
-import bench
-from bench import CPUS, Servers, goal, number, ratio, table
-from chart import log_chart
+from common.chart import log_chart
+from common.flags import integers
+from common.report import goal, number, ratio, table
+from common.servers import Servers
+from common.system import CPUS
+
+TITLE = "Scaling with cores"
+DURATION = "5 minutes"
+NEEDS = "h2load (Debian: nghttp2-client) for one row"
 
 ROLES = ["single", "leader", "follower"]
 KEY_COUNT = 40_000
@@ -60,7 +64,10 @@ class Run:
     """The loads on one cluster. Figures go to `figures[load, figure, role, cores]`."""
 
     def __init__(self, servers, cores, options, figures):
-        self.servers, self.cores, self.options, self.figures = servers, cores, options, figures
+        self.servers = servers
+        self.cores = cores
+        self.options = options
+        self.figures = figures
         members = len(servers.processes)
         threads = max(1, cores // 2)
         self.has_cpus = members * cores + threads <= CPUS
@@ -71,7 +78,8 @@ class Run:
         self.find_roles()
 
     def find_roles(self):
-        self.leader, members = self.servers.leader(), len(self.servers.processes)
+        self.leader = self.servers.leader()
+        members = len(self.servers.processes)
         self.follower = (self.leader + 1) % members
         self.roles = {"single": 0} if members == 1 else {"leader": self.leader, "follower": self.follower}
 
@@ -93,7 +101,8 @@ class Run:
         took_s = time.monotonic() - started
         after = {role: self.times(member) for role, member in roles.items()}
         for role, member in roles.items():
-            (first_s, earlier), (last_s, threads) = before[role], after[role]
+            first_s, earlier = before[role]
+            last_s, threads = after[role]
             cpu_s = (last_s - first_s) / operations
             turns, log_writes = ((now - then) / operations for now, then in zip(self.counters(member), counters[role]))
             spent = [(name, seconds - earlier.get(tid, (name, 0))[1]) for tid, (name, seconds) in sorted(threads.items())]
@@ -113,6 +122,11 @@ class Run:
         kind = flags.split()[0]
         return lambda: (count, self.servers.load(member, f"{flags} --requests {count}")["kinds"][kind]["per_s"])
 
+    def idle(self):
+        """One operation is 100 µs, so that µs per operation are percent of a CPU."""
+        time.sleep(self.options.seconds)
+        return self.options.seconds * 1e4, 1e4
+
     def spread(self):
         """Reads all keys evenly until the balancer is done. Reads load the cores more than the load generator."""
         log = pathlib.Path(self.servers.processes[self.leader].log)
@@ -120,11 +134,13 @@ class Run:
         command = self.servers.load_command(self.leader, f"{flags} --duration {self.options.spread_s}s")
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as reader:
             # The balancer first needs some reports of the load.
-            moves, since = log.read_text().count(MOVED), time.monotonic() + 3
+            moves = log.read_text().count(MOVED)
+            since = time.monotonic() + 3
             while reader.poll() is None and time.monotonic() < since + SETTLED_S:
                 time.sleep(0.2)
                 if (now := log.read_text().count(MOVED)) != moves:
-                    moves, since = now, time.monotonic()
+                    moves = now
+                    since = time.monotonic()
             reader.terminate()
         print(f"{self.servers.name}: {moves} ranges have moved", flush=True)
 
@@ -145,19 +161,18 @@ class Run:
     def fail_over(self):
         """Kills the leader, and reads from the follower as soon as there is a new leader."""
         self.servers.processes[self.leader].kill_and_wait()
-        port = self.servers.clients[self.follower]
-        bench.until("a new leader", lambda: bench.call(port, "/v3/kv/range", {"key": "eA=="}))
+        self.servers.wait_for_read(self.follower)
         self.read("failover", self.follower)
 
     def all_loads(self):
-        seconds, is_single = self.options.seconds, "single" in self.roles
+        seconds = self.options.seconds
+        is_single = "single" in self.roles
         self.servers.load(self.leader, f"fill {KEYS} --clients 8")
         for member in range(len(self.servers.processes)):
             # Writes a checkpoint, which would otherwise fall into a measurement.
             self.servers.post("maintenance/defragment", {}, member)
         time.sleep(seconds)
-        # One operation is 100 µs, so that µs per operation are percent of a CPU.
-        self.measure("idle", lambda: time.sleep(seconds) or (seconds * 1e4, 1e4))
+        self.measure("idle", self.idle)
         if is_single:
             moderate = f"put {KEYS} --rate 10000 --arrivals poisson --conns 32"
             self.requests(0, moderate, 15_000 * seconds)()
@@ -203,21 +218,14 @@ def details(figures, counts, role):
     return table([f"{role}, cores:", *counts], rows)
 
 
-def text_chart(ceilings):
-    """`ceilings` is {role: [(cores, thousands per second)]}."""
-    highest = max(value for points in ceilings.values() for _, value in points)
-    return "\n".join("".join(f"{role:<9}{cores:>3} {'█' * round(50 * value / highest)} {number(value)}\n" for cores, value in points)
-                     for role, points in ceilings.items())
-
-
 def svg_chart(ceilings, counts):
-    """Both axes are logarithmic, so that perfect scaling is a straight line."""
+    """`ceilings` is {role: [(cores, thousands per second)]}. Both axes are logarithmic, so that perfect scaling is a straight line."""
     first = next(iter(ceilings.values()))[0]
     linear = [(cores, first[1] * cores / first[0]) for cores in counts]
     return log_chart("Projected ceiling of puts (1,000 per second)", "cores", ceilings, 2, ("linear scaling", linear))
 
 
-def report(figures, counts, options, problems):
+def text(figures, counts, report):
     body = (
         f"A ceiling is 1 / the busiest thread's CPU time per operation. **It is a projection, not a measured rate.** Rates "
         f"are shown only where the {CPUS} CPUs suffice for all cores and the load generator. Each figure comes from one run. "
@@ -227,31 +235,26 @@ def report(figures, counts, options, problems):
     points = {role: [(cores, figures.get(("put", "ceiling", role, cores))) for cores in counts] for role in ROLES}
     ceilings = {role: measured for role in ROLES if (measured := [point for point in points[role] if point[1]])}
     if ceilings:
-        chart = pathlib.Path(bench.report_path(options)).with_suffix(".svg")
-        chart.write_text(svg_chart(ceilings, counts))
-        body += (f"\n## Projected ceiling of puts\n\n![The ceilings by the number of cores]({chart.name})\n\n"
-                 f"In thousands per second:\n\n```text\n{text_chart(ceilings)}```\n")
+        chart = report.add_chart("ceilings", "The ceilings by the number of cores", svg_chart(ceilings, counts))
+        body += f"\n## Projected ceiling of puts\n\n{chart}\n"
     body += "\n## All figures\n" + "".join(f"\n{details(figures, counts, role)}" for role in ROLES)
-    bench.write_report(options, "Scaling with cores", body, problems)
+    return body
 
 
-def main():
-    parser = bench.parser(__doc__, "scaling")
-    parser.add_argument("--cores", help="default: 1,2,4,8,16; with --quick 1,2")
-    options = parser.parse_args()
-    counts = sorted(map(int, (options.cores or ("1,2" if options.quick else "1,2,4,8,16")).split(",")))
-    options.puts, options.seconds, options.spread_s = (4000, 0.1, 0.5) if options.quick else (80_000, 2, 12)
-    figures, problems = {}, []
-    with bench.scratch_directory():
-        for cores in counts:
-            for members in 1, 3:
-                name = f"{members}-members-{cores}-cores"
-                flags = {"cores": cores, "log_level": "debug", "warning_unary_request_duration": "60s"}
-                with bench.noting(problems, name), Servers(name, options.cored, members, options.loadgen, **flags) as servers:
-                    Run(servers, cores, options, figures).all_loads()
-    report(figures, counts, options, problems)
-    sys.exit(bool(problems))
+def add_flags(parser):
+    parser.add_size("--cores", integers, default="1,2,4,8,16", quick="1,2", help="the numbers of cores")
 
 
-if __name__ == "__main__":
-    main()
+def run(options, report):
+    counts = sorted(options.cores)
+    options.puts = 4000 if options.quick else 80_000
+    options.seconds = 0.1 if options.quick else 2
+    options.spread_s = 0.5 if options.quick else 12
+    figures = {}
+    for cores in counts:
+        for members in 1, 3:
+            name = f"{members}-members-{cores}-cores"
+            flags = {"cores": cores, "log_level": "debug", "warning_unary_request_duration": "60s"}
+            with report.step(name), Servers(name, options.cored, members, options.loadgen, **flags) as servers:
+                Run(servers, cores, options, figures).all_loads()
+    return text(figures, counts, report)
