@@ -147,10 +147,14 @@ pub const SUITES: &[Suite] = &[
         about: "a member on a real file system that is full",
         mode: Mode::Foreground,
         needs: &[ROOT, EXT4, DEBUG],
-        // The other tests of that file take minutes.
-        steps: &[
-            "tests --test integration -- --ignored its_reserve_is_used_up writes_resume_on_a_small",
-        ],
+        steps: &["tests --test integration full_disk:: -- --ignored"],
+    },
+    Suite {
+        name: "bit-flips",
+        about: "each of the two million bits of a checkpoint's block is flipped",
+        mode: Mode::Background,
+        needs: &[],
+        steps: &["tests --lib every_bit_flip_in_a_large -- --ignored"],
     },
     Suite {
         name: "upgrade",
@@ -194,7 +198,7 @@ pub const SUITES: &[Suite] = &[
         steps: &["CORED_MUTANTS=${CORED_MUTANTS-before its gate,does not latch the keys,\
              with a stalled disk,serves its checkpoint} \
              CORED_MUTANT_PROFILE=${CORED_MUTANT_PROFILE:-dev} \
-             tests --test mutants -- --ignored --nocapture"],
+             tests --test mutants finds_every_mutant -- --ignored --nocapture"],
     },
     Suite {
         name: "clients",

@@ -1,4 +1,4 @@
-// Command apiserver generates the load of a Kubernetes control plane with etcd's Go client, for perf/control_plane.py.
+// Command apiserver generates the load of a Kubernetes control plane with etcd's Go client, for perf/run control-plane.
 //
 // Like kube-apiserver, it has one client for each resource, with mutual TLS and keepalives, and it updates an object with a
 // transaction that has a deadline. The clients are assigned to the endpoints round-robin. Three of them watch each resource

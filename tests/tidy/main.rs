@@ -2,6 +2,9 @@
 //! I/O in those crates, no unfinished code, standard terms, valid links, size limits, and tests that
 //! do not depend on the machine's speed.
 
+mod imports;
+mod style;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -106,34 +109,6 @@ const CLOCK_USERS: &[&str] = &[
     // A fake server that limits its rate.
     "loadgen/src/fake.rs",
 ];
-
-/// Words that hide the technical term, each with that term. `*` matches any suffix.
-const VAGUE_WORDS: &[(&str, &str)] = &[
-    ("answer*", "response, reply, respond"),
-    ("unanswered", "pending"),
-    ("refus*", "reject"),
-    ("newest", "latest"),
-    ("damag*", "corrupt"),
-    ("undamaged", "intact"),
-    ("for good", "permanently"),
-    ("stand still", "stall"),
-    ("stands still", "stalls"),
-    ("stood still", "stalled"),
-    ("at once", "immediately, concurrently, atomically"),
-];
-
-/// Established terms that contain one of those words: from sockets, HTTP/2 and DNS.
-const ESTABLISHED_TERMS: &[&str] = &[
-    "connection refused",
-    "connection was refused",
-    "refused connection",
-    "refused stream",
-    "answer section",
-];
-
-/// Names that others depend on: JSON keys, and a field of `simple_dns`.
-const FIXED_NAMES: &[&str] =
-    &["\"answer_bytes\"", "\"refusals\"", "\"refused\"", "\"unanswered\"", ".answers."];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -475,39 +450,6 @@ fn tests_neither_sleep_nor_measure_time() {
 }
 
 #[test]
-fn code_and_documents_use_the_technical_terms() {
-    let mut wrong = Vec::new();
-    let all = files("rs").into_iter().chain(files("md"));
-    for (path, text) in all.filter(|(path, _)| path != file!()) {
-        for (number, line) in text.lines().enumerate() {
-            let remove = |text: String, allowed: &&str| text.replace(allowed, " ");
-            let line = FIXED_NAMES.iter().fold(line.to_owned(), remove);
-            let words = ESTABLISHED_TERMS.iter().fold(words(&line), remove);
-            for (vague, term) in VAGUE_WORDS {
-                let pattern = format!(" {vague} ");
-                if words.contains(pattern.trim_end_matches("* ")) {
-                    wrong.push(format!("{path}:{}: `{vague}`; write: {term}", number + 1));
-                }
-            }
-        }
-    }
-    fail_if_any(&wrong);
-}
-
-/// The line's words in lower case, with a space on both sides of each. Splits identifiers too.
-fn words(line: &str) -> String {
-    let (mut words, mut previous) = (String::from(" "), ' ');
-    for c in line.chars() {
-        if previous.is_lowercase() && c.is_uppercase() {
-            words.push(' ');
-        }
-        words.push(if c.is_alphabetic() { c.to_ascii_lowercase() } else { ' ' });
-        previous = c;
-    }
-    words + " "
-}
-
-#[test]
 fn every_file_begins_with_a_description() {
     let mut wrong = Vec::new();
     for (path, text) in files("rs") {
@@ -661,18 +603,22 @@ fn tests_that_are_named_as_proof_exist() {
 }
 
 #[test]
-fn tests_that_need_an_etcd_run_in_ci() {
-    let script = fs::read_to_string(root().join("crates/xtask/src/suites.rs")).expect("a file");
+fn every_ignored_test_belongs_to_a_suite() {
+    let suites = fs::read_to_string(root().join("crates/xtask/src/suites.rs")).expect("a file");
+    let steps = suites.lines().filter(|line| line.contains(" --ignored"));
+    let words = steps.flat_map(|step| step.split([' ', '"']));
+    // A filter is a module or several words of a name.
+    let filters: Vec<&str> = words.filter(|it| it.ends_with("::") || it.contains('_')).collect();
     let mut wrong = Vec::new();
     for (path, text) in files("rs") {
-        if text.lines().any(|line| line.trim() == r#"#[ignore = "needs an etcd"]"#) {
-            let name = path.split(['/', '.']).nth(2).expect("a module of tests/integration");
-            let filter = format!(" {name}::");
-            let runs = |line: &str| {
-                ["--test integration ", " --ignored", &filter].iter().all(|it| line.contains(it))
-            };
-            if !script.lines().any(runs) {
-                wrong.push(format!("{path}: no suite runs{filter} with `--ignored`"));
+        let lines: Vec<&str> = text.lines().map(str::trim).collect();
+        for (number, _) in lines.iter().enumerate().filter(|(_, it)| it.starts_with("#[ignore")) {
+            let (_, function) =
+                lines[number + 1..].iter().find_map(|it| it.split_once("fn ")).expect("a test");
+            let module = path.trim_end_matches(".rs").replace('/', "::");
+            let name = format!("{module}::{}", word(function));
+            if !filters.iter().any(|filter| name.contains(filter)) {
+                wrong.push(format!("{name}: no suite runs it with `--ignored`"));
             }
         }
     }
