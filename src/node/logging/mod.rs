@@ -240,7 +240,7 @@ impl Line {
         Line {
             level,
             since_1970_us: u64::try_from(since_1970.as_micros()).unwrap_or(0),
-            caller: concat!("node/logging.rs:", line!()).to_owned(),
+            caller: concat!("logging/mod.rs:", line!()).to_owned(),
             message: message.to_owned(),
             fields: Map::new(),
         }
@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn the_caller_names_its_module_or_crate() {
         assert_eq!(caller("src/node/mod.rs", 7), "node/mod.rs:7");
-        assert_eq!(caller("crates/disk/src/logs/mod.rs", 7), "disk/logs.rs:7");
+        assert_eq!(caller("crates/disk/src/dump.rs", 7), "disk/dump.rs:7");
         assert_eq!(caller("crates/net/src/tls/files.rs", 7), "tls/files.rs:7");
     }
 
@@ -434,7 +434,7 @@ mod tests {
             let line: Value = serde_json::from_str(&text).expect("one line of JSON");
             assert_eq!(line["msg"], "loud enough");
             assert_eq!((&line["log-number"], &line["path"]), (&3.into(), &"/x".into()));
-            assert!(line["caller"].as_str().expect("text").starts_with("node/logging.rs:"));
+            assert!(line["caller"].as_str().expect("text").starts_with("logging/mod.rs:"));
         }
     }
 
