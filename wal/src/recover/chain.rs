@@ -1,5 +1,6 @@
 //! Reassembles frames into records during recovery. Each frame has the previous one's checksum, so
 //! they form a *chain*. A record is *open* from its first frame until its last one has been read.
+//! The module `record` defines groups, seals, carried state and `acked_through`.
 
 use std::ops::Range;
 
@@ -190,9 +191,9 @@ impl Chain {
         let is_carry = header.flags & CARRY != 0;
         // The carried state is complete at its `LAST` frame. It is empty, and so complete too, if
         // the segment starts with another kind of frame.
-        let ends_head =
+        let completes_carried_state =
             if is_carry { header.flags & LAST != 0 } else { header.belongs_at(FIRST_FRAME) };
-        if ends_head {
+        if completes_carried_state {
             self.carried = segment;
         }
         if !is_carry && self.carried == segment {

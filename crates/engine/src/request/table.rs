@@ -49,7 +49,7 @@ requests! {
         /// Run [`Request::HashContent`] or [`Request::HashKv`] on another member.
         PeerHash {
             member: u64,
-            /// A revision that this member has reached.
+            /// The revision to hash, which the requester has reached.
             revision: i64,
             /// How long to wait for that member's response.
             within_ms: u64,

@@ -1,5 +1,5 @@
 //! Messages between cores for cross-shard operations (see `engine::operations`). A *claim* asks one
-//! shard to latch keys for an operation. All are valid only within their epoch.
+//! shard to latch keys for an operation. Every message here is valid only in its own epoch.
 
 use std::sync::Arc;
 

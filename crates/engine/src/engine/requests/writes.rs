@@ -74,6 +74,11 @@ impl Core {
     /// Evaluates a write whose keys the shard owns and no latch blocks. One that reads or deletes
     /// too much for a turn becomes a latched operation that spans many turns (R12). One that
     /// needs a value from the disk waits for it without a position (R17).
+    ///
+    /// Three kinds of writes become a `CrossShard` operation instead, which can latch its keys over
+    /// several turns, also in one shard: large deletions, all range deletions while they wait for
+    /// memory (`deletions_max` is 0), and transactions with too much work for one turn. With a small
+    /// allowance, such a transaction fails, and the client's member retries with a larger one.
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);

@@ -61,8 +61,9 @@ impl<'a> MoveSearch<'a> {
         let mut lanes: Vec<_> =
             lanes.into_iter().map(|lane| LaneLoad { lane, load: fixed(lane) }).collect();
         search.sort_by_load(&mut lanes);
-        // The even load is (the load of all keys, which is 1, + the fixed loads) / cores. The
-        // minimum leaves out cores whose fixed load alone is above it, because they get no keys.
+        // A core's *fixed load* is the work that no move changes. If the n cores with the least of
+        // it share all keys, whose load is 1, each carries (1 + their fixed loads) / n. The even
+        // load is the lowest result over all n.
         let mut total = 1.0;
         for (before, fixed) in lanes.iter().enumerate() {
             total += search.median(fixed.load);

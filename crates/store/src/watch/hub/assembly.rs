@@ -25,13 +25,16 @@ impl Hub {
     /// Handles a history read that ended in the middle of the revision it started in, before
     /// sub-revision `next_sub`. Buffers the events and requests the rest. If another watcher's
     /// revision is being assembled, this watcher waits and starts over later.
+    ///
+    /// `resumed` is this watcher's assembly, which `end_read` took out of `self.assembly`. One that
+    /// is still there belongs to another watcher.
     pub(super) fn assemble(
         &mut self,
         watcher: WatcherId,
         index: usize,
         events: &[Event],
         next_sub: u32,
-        assembly: Option<Assembly>,
+        resumed: Option<Assembly>,
         out: &mut Vec<Action>,
     ) {
         if self.assembly.is_some() {
@@ -41,7 +44,7 @@ impl Hub {
             self.awaiting_assembly.push(client, number);
             return;
         }
-        let mut assembly = assembly.unwrap_or_else(|| {
+        let mut assembly = resumed.unwrap_or_else(|| {
             let entry = self.watchers.get(index);
             let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
             let fragment_bytes = entry.wants.fragments.then_some(fragment_bytes);
@@ -104,6 +107,7 @@ impl Hub {
     }
 
     /// Finishes a read for `watcher`, and returns its partially encoded revision, if any.
+    /// Requeues the watchers that have waited for this read.
     pub(super) fn end_read(&mut self, watcher: WatcherId) -> Option<Assembly> {
         self.reads.remove(&watcher.number);
         for number in self.awaiting_read.remove(&watcher.number).unwrap_or_default() {
