@@ -96,7 +96,7 @@ fn declared_kinds() -> Vec<(Category, String)> {
         (Category::Fault, "sim/src/world/faults.rs", "Fault"),
         (Category::Job, "sim/src/world/background.rs", "JobOutcome"),
         (Category::Logged, "sim/src/wal_model.rs", "Logged"),
-        (Category::PeerMessage, "engine/src/engine/peer_message.rs", "PeerMessage"),
+        (Category::PeerMessage, "engine/src/engine/peer_message/mod.rs", "PeerMessage"),
         (Category::LogEvent, "engine/src/engine/turn/log_event.rs", "LogEvent"),
         (Category::Error, "engine/src/request/mod.rs", "Error"),
     ] {
