@@ -44,7 +44,8 @@ impl Area {
         self.memory.capacity()
     }
 
-    /// The address of byte `from`. The disk may write at or after it, never before.
+    /// The address of byte `from`, as the destination of a disk read. The disk may write at or
+    /// after this address, but never before it.
     pub(crate) fn target(&mut self, from: usize) -> *mut u8 {
         assert!(
             (self.handed_out..=self.capacity()).contains(&from),
@@ -79,7 +80,9 @@ impl std::fmt::Debug for Area {
     }
 }
 
-// SAFETY: the area is the only writer of its memory, and the slices it handed out are read-only.
+// SAFETY: the memory is not tied to a thread, and the slices that were handed out are read-only.
+// All writes go through the `Area`. That includes the disk's writes: `Disk::read_through` owns the
+// area until its reads have completed.
 unsafe impl Send for Area {}
 
 /// The part of an [`Area`] that has arrived and was not handed out.
@@ -96,8 +99,8 @@ impl ReceivedPart<'_> {
 
     pub fn bytes(&mut self) -> &mut [u8] {
         let range = self.range();
-        // SAFETY: the memory is initialised, and the range lies in it. `Area::arrived` requires
-        // that no code writes there, and `self` is borrowed exclusively.
+        // SAFETY: the range is in bounds and initialised. The caller of `Area::arrived` guarantees
+        // that the disk no longer writes to it, and `self` is borrowed exclusively.
         unsafe { slice::from_raw_parts_mut(self.area.start.as_ptr().add(range.start), range.len()) }
     }
 
@@ -112,8 +115,8 @@ impl ReceivedPart<'_> {
         Bytes::from_owner(Part { memory: Arc::clone(&self.area.memory), range })
     }
 
-    /// Returns the memory after offset `at` to the OS. All reads must have completed, and the bytes
-    /// after `at` are discarded.
+    /// Returns the memory after offset `at` to the OS, and so discards the bytes there. All reads
+    /// must have completed.
     pub(crate) fn release_after(&mut self, at: usize) {
         assert!(at >= self.area.handed_out, "bytes that were handed out cannot be released");
         self.area.memory.release_after(at);

@@ -23,7 +23,9 @@ pub struct Buffer {
     start: NonNull<u8>,
     capacity_bytes: usize,
     len_bytes: usize,
-    /// Bytes known to be zero: what remains of the padding from the last [`Buffer::pad_block`].
+    /// A range that is known to hold zeros, so that [`Buffer::pad_block`] need not write them
+    /// again. It is the padding from the last call, minus the part that may have been overwritten
+    /// since.
     zeros: Range<usize>,
     /// Owns the memory of a large buffer, which is only accessed through `start`.
     mapping: Option<MmapMut>,
@@ -34,8 +36,9 @@ impl Buffer {
     pub fn with_capacity(bytes: usize) -> Buffer {
         let capacity_bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         let layout = layout(capacity_bytes);
-        // Huge pages are avoided on purpose. A VM with free page reporting returns them to the host
-        // first, and faulting them back in took two to three times as long as for small pages.
+        // Huge pages are avoided on purpose. A VM with free page reporting returns free huge pages
+        // to its host first. Faulting them back in took two to three times as long as for small
+        // pages.
         let mut mapping = if capacity_bytes >= MAPPED_BYTES_MIN {
             Some(MmapMut::map_anon(capacity_bytes).unwrap_or_else(|_| handle_alloc_error(layout)))
         } else {
@@ -78,8 +81,9 @@ impl Buffer {
         self[start..].fill(0);
     }
 
-    /// Pads to whole blocks. A reused buffer often has most of these zeros already: a typical
-    /// single record overwrites only a tenth of a block.
+    /// Appends zeros up to the next block boundary, skipping the bytes that are still zero from the
+    /// previous call. That saves most of the work in a reused buffer, because a typical single
+    /// record overwrites only a tenth of a block.
     pub(crate) fn pad_block(&mut self) {
         let padding = self.len_bytes..self.len_bytes.next_multiple_of(BLOCK_BYTES);
         let ends_in_zeros = self.zeros.end == padding.end;
@@ -152,7 +156,8 @@ impl AsRef<[u8]> for Buffer {
 
 // SAFETY: a Buffer is the only owner of its memory, like a Vec.
 unsafe impl Send for Buffer {}
-// SAFETY: a shared buffer is only read.
+// SAFETY: safe code can only read through a shared reference. `Area` also writes through a raw
+// pointer and calls `release_after`, but only on bytes that it has not handed out.
 unsafe impl Sync for Buffer {}
 
 impl fmt::Debug for Buffer {

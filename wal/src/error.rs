@@ -30,7 +30,8 @@ pub enum Error {
         segment: u64,
         /// The offset of the first corrupt frame or header.
         offset_bytes: u64,
-        /// The lane in the corrupt frame's header, if readable. It may itself be corrupt.
+        /// The lane in the corrupt frame's header, if the header was found. Only a hint, since this
+        /// field of the header may be corrupt too.
         lane: Option<u16>,
     },
     #[error("{file}: missing, though later segments exist")]

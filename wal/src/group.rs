@@ -37,7 +37,8 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// The sequence of the latest record that began before this group's first frame.
+    /// The sequence of the latest record that began before this group's first frame. If that frame
+    /// starts a record, this is the preceding record.
     pub(crate) fn begun_before(&self) -> u64 {
         let first = record::header(&self.buffer);
         first.sequence - u64::from(first.flags & FIRST != 0)
@@ -54,7 +55,7 @@ pub(crate) struct Queue {
     groups: VecDeque<Group>,
     group_bytes_max: usize,
     waiting_bytes: usize,
-    /// The latest sequence assigned.
+    /// The sequence of the latest appended record.
     latest: u64,
     pool: Vec<Buffer>,
 }
@@ -155,8 +156,9 @@ impl Queue {
         self.waiting_bytes += HEADER_BYTES;
     }
 
-    /// Sets carried state, ordered after the records appended so far. If no group is queued,
-    /// returns it for the caller to apply immediately.
+    /// Attaches new carried state to the last queued group, so that it takes effect after the
+    /// records appended so far. If no group is queued, returns the state for the caller to apply
+    /// immediately.
     pub(crate) fn set_carry(&mut self, carry: Carry) -> Option<Carry> {
         match self.groups.back_mut() {
             Some(group) => {
@@ -167,8 +169,8 @@ impl Queue {
         }
     }
 
-    /// Opens a new group if the last one cannot hold a frame of `bytes`. So a record that fits
-    /// into one group is never split.
+    /// Opens a new group if the last group has no room for a frame of `bytes`. A record is thus
+    /// split only if it is larger than a whole group.
     fn make_room(&mut self, bytes: usize) {
         let fits = self
             .groups

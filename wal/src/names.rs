@@ -4,7 +4,7 @@ pub fn file_name(log: u16, segment: u64) -> String {
     name(log, segment, "wal")
 }
 
-/// A file name with another suffix, see [`parse_name`].
+/// Like [`file_name`], with any of the suffixes that [`parse_name`] describes.
 pub(crate) fn name(log: u16, segment: u64, suffix: &str) -> String {
     format!("{log:05}-{segment:012}.{suffix}")
 }

@@ -19,8 +19,9 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Size of the first and smallest segment, in multiples of `group_bytes_max`; at least 2.
     pub first_segment_groups: u64,
-    /// The largest single write, without the carried state at the head of a segment. A multiple of
-    /// 4 KiB, at most half a segment. Longer records are split.
+    /// The maximum size of a group, the records of one disk write. A multiple of 4 KiB, and at most
+    /// half a segment. Larger records are split. The first write to a segment can exceed this size,
+    /// because it also holds the carried state.
     pub group_bytes_max: usize,
     /// The maximum number of writes in flight, 1 or 2. See also `second_write_bytes`.
     pub in_flight_max: usize,
@@ -30,9 +31,10 @@ pub struct Options {
     /// A random number mixed into the checksums of new segments, so that a client cannot store a
     /// value that parses as a valid frame.
     pub salt: u64,
-    /// Idle time after which the log writes a *seal*, a frame that marks its records as durable.
-    /// Any later write does that too. Until then, corruption of the last write looks like a torn
-    /// write. A short time therefore doubles the writes of a log that is seldom appended to.
+    /// Idle time after which the log writes a *seal*, a frame that marks the earlier records as
+    /// durable. Any later write marks them too. Until they are marked, recovery would mistake their
+    /// corruption for a torn write. A shorter time narrows that window, but a log that is seldom
+    /// appended to then writes a seal after every record.
     pub seal_after_ms: u64,
 }
 

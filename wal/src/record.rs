@@ -13,7 +13,8 @@ pub const FRAME_ALIGN: usize = 8;
 
 const _: () = assert!(HEADER_BYTES.is_multiple_of(FRAME_ALIGN), "payloads must start aligned too");
 
-/// The number of a record in its log. The first is 1; there are no gaps. Zero means "none yet".
+/// The number of a record in its log, counting from 1. Zero means "none yet". The number of a
+/// record that a crash left half written is not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Sequence(pub u64);
 
@@ -24,18 +25,19 @@ pub const LAST: u8 = 2;
 /// Marks carried state (see `Log::set_carry`), which is repeated at the start of each segment, one
 /// frame per lane and kind. The last of these frames also has [`LAST`].
 pub const CARRY: u8 = 4;
-/// Marks a seal: a frame without payload that an idle log writes to record `acked_through`.
+/// Marks a seal: a frame without payload. An idle log writes one only for its `acked_through`,
+/// which tells recovery that the last records were durable.
 pub const SEAL: u8 = 8;
 
 /// The bytes before the payload of every frame, little-endian.
 ///
 /// ```text
 /// offset  size  field
-///      0     4  crc32c         over bytes 4..40 and the payload, seeded by the segment's key
-///      4     4  tag            from the segment's key: identifies one use of one file
-///      8     8  sequence       of the record; in carried state and seals that of the last record begun
+///      0     4  crc32c         over bytes 4..40 and the payload, seeded by the segment's `Key`
+///      4     4  tag            from that `Key`; tells this segment's frames from stale ones
+///      8     8  sequence       of the record; in carried state and seals, of the last record begun
 ///     16     8  acked_through  every record up to this was durable when the frame was written
-///     24     4  previous       crc32c of the previous frame, across groups and segments; 0 for the first
+///     24     4  previous       crc32c of the log's previous frame; 0 in the log's first frame
 ///     28     4  len_bytes      payload in this frame
 ///     32     2  lane
 ///     34     1  kind
@@ -92,7 +94,8 @@ pub(crate) fn begin(buffer: &mut Buffer, header: &Header) {
 }
 
 /// Fills in the missing header fields of all frames of a group that will be written at
-/// `offset_bytes` of its file. Returns the checksum of the last frame.
+/// `offset_bytes` of its file. `previous` is the checksum of the frame before the group. Returns
+/// the checksum of the group's last frame.
 pub(crate) fn finish(
     group: &mut [u8],
     key: Key,
@@ -141,7 +144,7 @@ pub fn decode(bytes: &[u8], at: usize, key: Key) -> Option<Frame<'_>> {
     Some(Frame { header, crc, payload: &frame[HEADER_BYTES..end] })
 }
 
-/// The fields of a header, unchecked. `frame` holds at least [`HEADER_BYTES`].
+/// Parses a header without validating it. `frame` must hold at least [`HEADER_BYTES`].
 pub(crate) fn header(frame: &[u8]) -> Header {
     Header {
         sequence: read_u64(frame, 8),

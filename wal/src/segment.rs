@@ -26,8 +26,8 @@ pub const MAGIC: [u8; 8] = *b"coredwal";
 ///     12     4  version        1
 ///     16     2  log            number of the log in its directory
 ///     18     6  zero
-///     24     8  segment        number of this file in its log: from 1, without gaps, never reused
-///     32     8  epoch          1 + the highest epoch of any segment when the log was opened
+///     24     8  segment        number of this file in its log: from 1, without gaps
+///     32     8  epoch          1 + the highest epoch found when the log was opened; not Raft's
 ///     40     8  salt           random, from the options
 ///     48     8  cluster        the owner
 ///     56     8  member
@@ -44,10 +44,10 @@ pub struct SegmentHeader {
     pub segment_bytes: u64,
 }
 
-/// Ties frames to one use of one file.
+/// The values that tie a frame to its segment, derived from the segment's header.
 ///
-/// A recycled file is full of stale frames. Segment numbers are never reused, so neither are keys,
-/// and stale frames have the wrong tag and the wrong checksum.
+/// A recycled file is full of stale frames. The file gets a new segment number and thus a new key,
+/// so the stale frames have the wrong tag and the wrong checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
     /// A non-zero tag in each frame, which identifies this segment's frames without computing a

@@ -1,61 +1,72 @@
-//! How long members wait for each other. All of it derives from the election timeout, of which the
-//! heartbeat interval is a tenth. A cluster must work with round trips of up to a fifth of it.
+//! How long members wait for each other. All these timeouts derive from the election timeout. The
+//! heartbeat interval is a tenth of the election timeout, and a cluster must work with round trips
+//! of up to a fifth of it.
 //!
-//! Not here are intervals that cancel nothing when they are too short (reports, pings, the backoff
-//! between redials), and limits on a member's own cores and checkpoints.
+//! Two kinds of durations are defined elsewhere: intervals that make nothing fail if they are too
+//! short (reports, pings, the backoff between redials), and limits on a member's own cores and
+//! checkpoints.
 
 use crate::lane::ELECTION_TICKS;
 
-/// The timeouts for one election timeout. Each field says what a member waits for, or until when.
+/// The timeouts that follow from a given election timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// The election timeout, from which the others derive.
     pub election_ms: u64,
-    /// For a client's request on a follower, a leadership transfer, and a peer's first hash. It is
-    /// five seconds plus two election timeouts, as in etcd, or four election timeouts (the 20 round
-    /// trips of a slow transfer) if that is more.
+    /// How long to wait for a client's request on a follower, for a leadership transfer, and for a
+    /// peer's hash in the corruption check at startup. As in etcd, it is five seconds plus two
+    /// election timeouts. It is at least four election timeouts, because a slow transfer takes 20
+    /// round trips.
     pub request_ms: u64,
-    /// For an auth token that another member has issued to arrive here. An invalid token is
-    /// rejected only after this.
+    /// How long to wait for an unknown auth token, which another member may have just issued and
+    /// broadcast. The token is rejected only after this time.
     pub token_arrival_ms: u64,
-    /// Until a follower asks again for a confirmed position, which takes two round trips.
+    /// How long a follower waits for a confirmed position (R4) before it asks the leader again. A
+    /// confirmation takes two round trips.
     pub read_retry_ms: u64,
-    /// For the responses of a replaced leader. A client of a silent leader waits this long on top
-    /// of the election.
+    /// How long a follower still waits for the old leader's responses after a leader change. If
+    /// that leader is silent, a client waits this long in addition to the election.
     pub old_leader_ms: u64,
-    /// Until a restarted member without a leader serves local data (R15). The delay gives it
-    /// time to reach the other members, which may have newer data.
+    /// How long a restarted member without a leader waits before it serves local data (R15). The
+    /// delay gives it time to reach the other members, which may have newer data.
     pub serve_alone_ms: u64,
-    /// Until a restarted member without a leader relies on its local users and roles. The others
-    /// may have enabled authentication, so this exceeds the time that the slowest connection takes
-    /// to open. It does not apply if so many voters have exited that no quorum is left.
+    /// How long a restarted member without a leader waits before it relies on its local users and
+    /// roles. The other members may have enabled authentication in the meantime, so the wait is
+    /// longer than the slowest connection to them takes to open. It is skipped if so many voters
+    /// have exited that no quorum is left.
     pub authorize_alone_ms: u64,
     /// A member that has been waiting this long for the leader's entries should not be elected.
     pub lag_ms: u64,
     /// The unit by which voters stagger their campaigns after the leader has exited.
     pub stagger_ms: u64,
-    /// Until lane 0's leader asks the voters again for the entries of another lane.
+    /// How long lane 0's new leader waits for the missing entries of another lane (R5) before it
+    /// asks the voters again.
     pub lane_retry_ms: u64,
-    /// For lane 0's leader to log the epoch record. It then transfers lane 0 to another voter.
+    /// How long lane 0's new leader may take to log the epoch record. If it takes longer, it
+    /// transfers lane 0 to another voter.
     pub epoch_start_ms: u64,
-    /// For the requests in flight before a leadership transfer. The rest fail with "leader changed".
+    /// How long a leader waits for the requests in flight before it transfers its leadership. Those
+    /// still pending then fail with "leader changed".
     pub drain_ms: u64,
-    /// Until a leader with corrupt data tries again to transfer its leadership.
+    /// How long a leader with corrupt data waits between attempts to transfer its leadership.
     pub transfer_retry_ms: u64,
-    /// For the peers to acknowledge this member's notice that it is shutting down. At most 5 s.
+    /// How long a member waits for its peers to acknowledge that it is shutting down. At most 5 s.
     pub stop_notice_ms: u64,
-    /// For the three steps of opening a peer connection: TCP, the TLS handshake, and the hellos.
+    /// This and the next two fields limit the three steps of opening a peer connection: the TCP
+    /// connection, the TLS handshake, and the exchange of hello messages.
     pub connect_ms: u64,
     pub handshake_ms: u64,
     pub hello_ms: u64,
     /// The kernel closes a connection whose data is unacknowledged for this long.
     pub unacknowledged_ms: u64,
-    /// For progress while a checkpoint is copied.
+    /// The copy of a checkpoint fails if it makes no progress for this long.
     pub copy_ms: u64,
-    /// How long a new member insists on the leader's checkpoint. After that, any member's will do.
+    /// For this long, a new member copies a checkpoint only from the leader. After that, it accepts
+    /// any member's.
     pub leaders_checkpoint_ms: u64,
-    /// How long an applicant listens before it bootstraps, so that members that its flags do not
-    /// name can dial it (R18).
+    /// How long an applicant waits before it bootstraps a new cluster (R18). A cluster may already
+    /// exist with members that the applicant's flags do not name, and this gives them time to dial
+    /// it.
     pub bootstrap_ms: u64,
 }
 

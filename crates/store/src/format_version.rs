@@ -2,8 +2,8 @@
 //! compatibility guarantees are in `docs/operations/upgrades.md`.
 //!
 //! Members write and send only what the [`ClusterVersion`] allows, so every encoder takes a
-//! release. A record, message or file with different fields gets a new tag or version number, which
-//! is added to the tables here. Numbers are never reused.
+//! release. When the fields of a record, message or file change, it gets a new tag or version
+//! number, which is added to the tables here. Numbers are never reused.
 
 use std::cell::Cell;
 use std::fmt;
@@ -50,12 +50,13 @@ pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
 impl Release {
     pub const OWN: Release = V0_5;
 
-    /// The oldest release that can share a cluster with this one. Of older ones, only backups are
-    /// supported.
+    /// The oldest release whose members can be in a cluster with members of this release. Backups
+    /// from older releases can still be restored.
     pub const OLDEST: Release = V0_4;
 
-    /// The first release in which the other members of a standby follow a member that was reseeded,
-    /// that is, has copied the source again.
+    /// The first release that can *reseed* a standby, that is, replace its data with a new copy of
+    /// the source. One member copies the source, and the other members then copy that member.
+    /// Members of earlier releases would not do so.
     pub const WITH_SUCCESSORS: Release = V0_5;
 
     /// All releases that can be in a cluster, oldest first.
@@ -67,8 +68,8 @@ impl Release {
         RUNNING.get()
     }
 
-    /// Runs `code` as a member of this release, so that one thread can run a cluster of mixed
-    /// releases.
+    /// Runs `code` as if this binary were of release `self`. Tests use this to run a cluster of
+    /// mixed releases in one thread.
     pub fn run<T>(self, code: impl FnOnce() -> T) -> T {
         let before = RUNNING.replace(self);
         let result = code();
@@ -95,12 +96,12 @@ impl Release {
         Release::ALL.iter().rev().find(|release| **release < self).copied()
     }
 
-    /// Whether this release can read format `number`.
+    /// Whether this release can read the tag or version `number` of this kind of format.
     pub fn knows(self, formats: Formats, number: u8) -> bool {
         number <= self.latest(formats)
     }
 
-    /// Whether a leader of this release enforces the [allowance](crate::txn::Allowance) of a request.
+    /// Whether a leader of this release enforces a request's [allowance](crate::txn::Allowance).
     pub fn has_allowances(self) -> bool {
         self >= V0_5
     }
@@ -110,7 +111,8 @@ impl Release {
         self >= V0_5
     }
 
-    /// The latest format that this release knows, or 0 if there is none.
+    /// The highest tag or version number in `formats` that this release knows, or 0 if there is
+    /// none.
     pub const fn latest(self, formats: Formats) -> u8 {
         let mut latest = 0;
         // A `const fn` cannot use `for`.
@@ -131,8 +133,9 @@ impl Release {
     }
 }
 
-/// The cluster version until one has been logged. All releases must agree on this value, so it does
-/// not rise with [`Release::OLDEST`]. A member at this version writes the formats of `OLDEST`.
+/// The default is the cluster version of a cluster that has not logged one yet. All releases must
+/// agree on this value, so it does not rise with [`Release::OLDEST`]. At this cluster version, a
+/// member writes the formats of `OLDEST`.
 impl Default for Release {
     fn default() -> Release {
         V0_3
@@ -159,10 +162,11 @@ pub struct ClusterVersion {
 pub enum Downgrade {
     #[default]
     No,
-    /// Cores that have seen this state write only the older formats.
+    /// The downgrade has begun. Each core writes only the older formats once it has seen this
+    /// state, but other cores may still be writing the newer ones.
     Begun,
-    /// All later records use the older formats, so a member can switch to the older release once it
-    /// has written a checkpoint.
+    /// All cores have switched, so every record after this point uses the older formats. A member
+    /// can restart with the older release once it has written a checkpoint.
     Written,
 }
 

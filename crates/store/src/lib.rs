@@ -2,11 +2,14 @@
 //! change them.
 //!
 //! **Invariants.** Everything here is synchronous and deterministic: the same calls in the same
-//! order give the same bytes on every member. Each value belongs to one thread; the exceptions
-//! are frozen layers and checkpoints, which are immutable, and the cache, on which no result depends.
+//! order give the same bytes on every member. Threads share only frozen layers and checkpoints,
+//! which are immutable, and the cache of values, on which no result depends. All other data belongs
+//! to one thread.
 //!
-//! **It must not know** about files, sockets, clocks, threads or Raft. Time is an argument, and a
-//! checkpoint's files are behind a trait that only other threads call.
+//! **It must not know** about files, sockets, clocks, threads or Raft. Time is an argument. A
+//! checkpoint's files are behind a trait, which background threads call, but never a core.
+//!
+//! The modules:
 //!
 //! ```text
 //! types           revisions, IDs, key ranges         limits   bounds on the work of one turn

@@ -9,30 +9,35 @@ pub struct Limits {
     /// The next part of a large revision (R12) is proposed only while fewer than this many bytes
     /// are in flight, so that heartbeats do not queue behind the parts.
     pub parts_window_bytes: usize,
-    /// How long a checkpoint waits for a partly applied large revision (R12). The wait must be
-    /// bounded: a follower applies the last part only once the leader allows it, which takes a
-    /// quorum, and the quorum may in turn need this follower's checkpoint.
+    /// How long a checkpoint waits for a partly applied large revision (R12). An unbounded wait
+    /// could deadlock: a follower applies the last part only once the leader allows it, the leader
+    /// needs a quorum for that, and the quorum may depend on this follower's checkpoint.
     pub applying_ms: u64,
-    /// The [work](crate::work) of a transaction's reads in one turn, in keys. It takes about 5 ms.
-    /// A transaction with more work latches its keys, and reads them over several turns.
+    /// Limit on the [work](crate::work) of a transaction's reads in one turn, in keys. That much
+    /// work takes about 5 ms. A transaction with more work latches its keys, and reads them over
+    /// several turns.
     pub turn_work_keys: usize,
-    /// Limit on the work of a transaction's reads over all turns, in keys. Writes to its keys wait
-    /// during these reads. etcd takes seconds for this many keys.
+    /// Limit on the work of a transaction's reads over all turns, in keys. It bounds how long other
+    /// writes to these keys wait for the transaction's latches. etcd takes seconds to read this
+    /// many keys.
     pub txn_work_keys: usize,
-    /// Bytes of rows that a cross-shard transaction may gather. This exceeds the largest response,
-    /// because a sorted range may gather rows that a later shard's rows push out of the result.
+    /// Bytes of rows that a cross-shard transaction may gather. This is more than the largest
+    /// response, because a sorted range with a limit may gather rows from one shard that the rows
+    /// of a later shard then displace.
     pub txn_read_bytes: usize,
-    /// Bounds the memory of one request's range deletions. The request is rejected if
-    /// `listed bytes + index bytes / 2 > deleted_key_bytes`; see `txn/reads.rs`. Deleted keys are
-    /// in memory about twice and the index once, so both terms are half of the real memory. The
-    /// index's term is capped at 7/8 of the limit. The engine derives the limit from the smallest
-    /// member's memory.
+    /// Bounds the memory of one request's range deletions. The engine derives the value from the
+    /// smallest member's memory.
+    ///
+    /// A deletion needs about twice the size of the keys that it lists, in addition to the
+    /// checkpoint's index. The limit applies to half of that sum: the request is rejected if
+    /// `listed bytes + index bytes / 2 > deleted_key_bytes`. The index counts for at most 7/8 of
+    /// the limit, so that small deletions are always possible. See `txn/reads.rs`.
     pub deleted_key_bytes: usize,
-    /// Events in one read of a watcher's history, which takes about a millisecond. A revision is
-    /// split only if it alone has that many.
+    /// Limit on the events in one read of a watcher's history. Reading that many takes about a
+    /// millisecond. A revision is split across reads only if it alone has that many events.
     pub history_events: usize,
-    /// For a longer key, the lease index refers to the bytes in the checkpoint once the key is
-    /// there, instead of keeping its own copy.
+    /// The lease index keeps its own copy of keys up to this length. Once a longer key is in a
+    /// checkpoint, the index refers to the bytes there instead.
     pub copied_key_bytes: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
@@ -52,8 +57,8 @@ pub struct Limits {
     /// Limit on the bytes of a lane's queued and in-flight records. At the limit, requests are
     /// rejected before they take a position, so they leave no gap (R3).
     pub in_flight_bytes: usize,
-    /// A larger batch of records is proposed immediately, so an entry exceeds this size by at most
-    /// one record.
+    /// A lane's batch of records is proposed as soon as it exceeds this size, without waiting for
+    /// the end of the turn. A Raft entry therefore exceeds this size by at most one record.
     pub batch_bytes: usize,
     /// Soft limit on the bytes of entries in one Raft message.
     pub raft_message_bytes: u64,
@@ -66,17 +71,18 @@ pub struct Limits {
     pub digest_versions: usize,
     /// Reads of values from the disk that a core has in flight (R17).
     pub value_reads: usize,
-    /// Soft limit on the bytes of values that a core's large operations hold while they wait for the
-    /// disk. A transaction that needs more takes latches, and reads its values in parts.
+    /// Soft limit on the bytes of values that a core's large operations hold while they wait for
+    /// the disk. A transaction that needs more takes latches, and reads its values in parts.
     pub held_value_bytes: u64,
     /// Soft limit on watchers × events that a core's shards queue in one turn; see
     /// [`Limits::exceeds_deliveries`].
     pub turn_deliveries: usize,
-    /// Bytes of previous values that a core's shards copy into events in one turn. Watchers read
-    /// further ones from the history, because a small request can delete more than the memory holds.
+    /// Soft limit on the bytes of previous values that a core's shards copy into events in one
+    /// turn. Without it, a small request could delete, and so copy, more values than fit in memory.
+    /// Beyond the limit, watchers read the previous values from the history.
     pub turn_previous_bytes: usize,
-    /// One core holds all keys while a member's cores are busy for at most this long in each second,
-    /// in total.
+    /// One core holds all keys as long as the busy time of a member's cores, added up, is at most
+    /// this much per second.
     pub one_core_busy_us: u64,
     /// With fewer operations per second, no range is moved, because there are too few samples.
     pub balanced_operations_min: u32,
@@ -142,10 +148,13 @@ impl Limits {
         ..Limits::SERVER
     };
 
-    /// Whether an event must not be queued for its `watchers`, after `queued` deliveries in one
-    /// turn. They then read it from the history, at their own pace. An event with at most
-    /// `turn_deliveries >> 13` watchers (1/8192 of the budget, 32 in the server) is always queued,
-    /// so that a client with many watchers does not slow down the other clients.
+    /// Whether an event with this many `watchers` must not be queued, because the turn has already
+    /// `queued` too many deliveries (watchers × events). The watchers then read the event from the
+    /// history, at their own pace.
+    ///
+    /// An event with few watchers is always queued, so that a client with many watchers does not
+    /// slow down the other clients. Few means at most `turn_deliveries >> 13`, which is 32 in the
+    /// server.
     pub fn exceeds_deliveries(&self, queued: usize, watchers: usize) -> bool {
         queued >= self.turn_deliveries && watchers > self.turn_deliveries >> 13
     }

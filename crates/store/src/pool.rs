@@ -1,9 +1,11 @@
 //! Divides something that clients share, usually memory, between their connections. Each connection
 //! has an [`Account`] and an *owner*: its user, or else its address.
 //!
-//! **No connection may hold more than remains free for the others.** It thus gets at most half of a
-//! pool, and ten connections get an eleventh each. An owner gets at most three quarters, however
-//! many connections it opens. The next owner gets the same fractions of the rest.
+//! **No connection may hold more than remains free for the others.** A connection thus gets about
+//! half of an otherwise empty pool, and ten connections get an eleventh each. An owner may hold
+//! three times what remains free. It thus gets about three quarters of the pool, however many
+//! connections it opens. The next owner gets the same fractions of the rest. Both rules compare
+//! with what is free *before* an addition, so a single large addition can exceed these fractions.
 //!
 //! A pool only counts. The caller decides whether a client that exceeds its share waits or is
 //! rejected.
@@ -12,10 +14,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A pool of one thread. Clones refer to the same pool.
+/// A shared resource of a fixed size, used by a single thread. Clones refer to the same pool.
 ///
-/// Invariants: the pool's total and each owner's total are the sums over their accounts, and an
-/// owner is known only while it has an account.
+/// Invariants: the pool's total is the sum over all accounts, and an owner's total is the sum over
+/// that owner's accounts. The pool has an entry for an owner only while the owner has an account.
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
     totals: Rc<Totals>,
@@ -25,7 +27,7 @@ pub struct Pool {
 struct Totals {
     size: usize,
     held: Cell<usize>,
-    /// What each owner with an account holds, by its ID.
+    /// The total that each owner holds, by owner ID. The owner's accounts share the counter.
     owners: RefCell<BTreeMap<u64, Rc<Cell<usize>>>>,
 }
 
@@ -37,9 +39,11 @@ pub struct Account {
     owner: RefCell<Owner>,
 }
 
+/// An account's reference to its owner.
 #[derive(Debug, Default)]
 struct Owner {
     id: u64,
+    /// The total of all of the owner's accounts.
     held: Rc<Cell<usize>>,
     /// The factor by which `held` is multiplied when the owner's share is checked.
     weight: usize,
@@ -62,12 +66,13 @@ impl Pool {
         self.totals.size
     }
 
-    /// The total of all accounts. It can exceed the size; see [`Account::change`].
+    /// The total of all accounts. It can exceed the size, because [`Account::change`] checks no
+    /// limit.
     pub fn held(&self) -> usize {
         self.totals.held.get()
     }
 
-    /// Opens the account of a connection of the owner with this ID.
+    /// Opens an account for a connection. `owner` is the ID of the connection's owner.
     pub fn account(&self, owner: u64) -> Account {
         Account { pool: self.clone(), held: Cell::new(0), owner: self.join(owner, 1).into() }
     }
@@ -78,7 +83,8 @@ impl Pool {
     }
 
     fn leave(&self, owner: Owner) {
-        // If only `owners` has another reference, this was the owner's last account.
+        // The counter has one reference in the map `owners`, and one in each of the owner's
+        // accounts. A count of 2 thus means that the account that is leaving is the owner's last.
         if Rc::strong_count(&owner.held) == 2 {
             self.totals.owners.borrow_mut().remove(&owner.id);
         }
@@ -91,7 +97,7 @@ impl Account {
         self.held.get()
     }
 
-    /// What all connections of the owner hold, times its weight.
+    /// The total that all of the owner's connections hold, multiplied by the owner's weight.
     #[inline]
     pub fn held_by_owner(&self) -> usize {
         let owner = self.owner.borrow();
@@ -108,7 +114,7 @@ impl Account {
         self.change(0, held);
     }
 
-    /// Replaces an amount of `before` by one of `now`, regardless of the share.
+    /// Releases `before` and takes `now`, without checking the share.
     #[inline]
     pub fn change(&self, before: usize, now: usize) {
         for held in [&self.held, &self.owner.borrow().held, &self.pool.totals.held] {
@@ -116,8 +122,9 @@ impl Account {
         }
     }
 
-    /// How much must be free for the connection to take `more`, while its owner takes `owner_more`.
-    /// An owner may hold three times what remains free, which is three quarters of the pool.
+    /// How much of the pool must be free for the connection's total to grow by `more`, and its
+    /// owner's total by `owner_more`. A connection may hold as much as is free, and an owner three
+    /// times as much.
     #[inline]
     fn needs(&self, more: usize, owner_more: usize) -> usize {
         (self.held() + more).max((self.held_by_owner() + owner_more) / 3)
@@ -132,11 +139,13 @@ impl Account {
         fits
     }
 
-    /// How much must be free for a connection that can wait to take `more`. `promised` is the amount
-    /// for which the owner's other connections are already waiting; they are served first.
+    /// How much of the pool must be free before this connection may take `more`. This is for
+    /// callers that wait instead of failing. `promised` is the amount set aside for the owner's
+    /// connections that are already waiting, so that they are served first.
     ///
-    /// Waiting connections fill a pool, so two more rules protect newcomers: a connection may always
-    /// hold `small`, and if it already holds more, a further eighth of the pool must be free.
+    /// Connections that wait take whatever becomes free, which could starve a new connection. Two
+    /// more rules prevent that. A connection may always hold up to `small`. A connection that
+    /// already holds more than `small` needs a further eighth of the pool to be free.
     #[inline]
     pub fn needs_to_proceed(&self, more: usize, promised: usize, small: usize) -> usize {
         if self.held() + more <= small {
@@ -148,7 +157,7 @@ impl Account {
         self.needs(more, more + 3 * promised) + for_newcomers
     }
 
-    /// An empty charge.
+    /// Creates a charge of 0, which [`Charge::resize`] can increase.
     pub fn charge(self: &Rc<Account>) -> Charge {
         Charge { account: Rc::clone(self), amount: 0 }
     }

@@ -1,17 +1,19 @@
 //! Code probes, as in FoundationDB. A probe marks a branch that exists only for a race or a
-//! recovery. The simulation fails if it never reaches one, and aims faults at those that it does.
+//! recovery. The simulation fails if there is a probe that it never reaches. It also uses the
+//! probes that it does reach to choose the moments for injecting faults.
 //!
 //! A probe never affects the code around it, and a build without debug assertions has none.
 
 use std::cell::RefCell;
 
 thread_local! {
-    /// The probes reached since the last call of [`take`], or `None` before the first.
+    /// The probes reached since the last call of [`take`]. `None` until `take` is first called,
+    /// which turns recording on.
     static REACHED: RefCell<Option<Vec<&'static str>>> = const { RefCell::new(None) };
 }
 
-/// Marks a rare branch. `name` must be a string literal of at most 64 bytes, because the
-/// simulation's build script lists them.
+/// Marks a rare branch. `name` must be a string literal, because the simulation's build script
+/// finds the names by searching the source. It may have at most 64 bytes.
 #[inline]
 pub fn probe(name: &'static str) {
     if cfg!(debug_assertions) {
@@ -31,8 +33,8 @@ pub fn probe_if(name: &'static str, holds: bool) {
     }
 }
 
-/// Returns the probes that this thread has reached since its last call. A thread that never calls
-/// it records nothing.
+/// Returns the probes that this thread has reached since it last called `take`. A thread records no
+/// probes before its first call.
 pub fn take() -> Vec<&'static str> {
     REACHED.replace(Some(Vec::new())).unwrap_or_default()
 }

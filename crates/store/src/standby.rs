@@ -1,5 +1,6 @@
-//! The replicated state of a standby: whether the cluster is one, what it knows about its source, and
-//! the one [`State`] that follows from both. `cored_follow` keeps it up to date.
+//! The replicated state of a standby: whether the cluster is currently a standby, and what it knows
+//! about its source. The reported [`State`] is derived from these two. The crate `cored_follow`
+//! keeps the replicated state up to date.
 
 use std::sync::Arc;
 
@@ -8,17 +9,21 @@ use cored_proto::etcdserverpb as pb;
 /// A standby that has not been caught up for this long is stalled.
 const STALLED_MS: u64 = 10_000;
 
-/// The reason in [`Progress::Failing`] that makes the members copy the source again automatically.
+/// The reason in [`Progress::Failing`] when the source has compacted revisions that the standby
+/// still needs. Members recognize this exact text, and then automatically replace their data with a
+/// new copy of the source.
 pub const OUTRUN: &str = "the source has compacted revisions that this standby lacks, so the member \
     whose name sorts first copies it again";
 
-/// The lower 16 bits of every fence's member ID.
+/// The lower 16 bits of the member ID in every fence alarm; see [`fence_id`].
 const FENCE_MARK: u64 = 0xfe2c;
 
-/// The standby's part of the control state. The default is that of a cluster that never was one.
+/// The standby's part of the control state. The default value describes a cluster that has never
+/// been a standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standby {
-    /// Whether the cluster is a standby now, so that only its source changes its keys.
+    /// Whether the cluster is currently a standby. If so, its keys change only by replication from
+    /// the source.
     pub is_active: bool,
     /// Kept after the takeover.
     pub source: Arc<SourceRecord>,
@@ -27,7 +32,8 @@ pub struct Standby {
 /// The control record that changes a [`Standby`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StandbyChange {
-    /// Makes the cluster a standby. Only checkpoints contain it, since a standby starts from one.
+    /// Makes the cluster a standby. This record occurs only in checkpoints and never in the log,
+    /// because a standby starts from a checkpoint with a copy of its source.
     Start,
     /// Replaces the source record.
     Source(Arc<SourceRecord>),
@@ -67,7 +73,8 @@ pub struct SourceRecord {
     /// catches up.
     pub caught_up_ms: u64,
     pub progress: Progress,
-    /// The source's members as last seen, with their IDs and URLs only. 0.4 records no IDs.
+    /// The source's members as last seen, with only their IDs and URLs. The IDs are 0 if release
+    /// 0.4 wrote the record.
     pub members: Vec<pb::Member>,
 }
 
@@ -79,7 +86,8 @@ pub enum Progress {
     TakingOver,
     /// Replication keeps failing for this reason.
     Failing(String),
-    /// The source no longer continues the standby's history, for this reason. This is permanent.
+    /// The source's history is not a continuation of the standby's. The string says why. This state
+    /// is permanent.
     Diverged(String),
 }
 
@@ -124,8 +132,8 @@ impl State {
 }
 
 impl SourceRecord {
-    /// The state at the Unix time `now_ms`. Time alone makes it [`State::Stalled`], so a standby
-    /// without a leader reports that too.
+    /// The state at the Unix time `now_ms`. It becomes [`State::Stalled`] once `caught_up_ms` is
+    /// too old. That needs no new record, so even a standby without a leader reports the stall.
     pub fn state(&self, is_standby: bool, now_ms: u64) -> State {
         if !is_standby {
             return State::Serving;
@@ -148,7 +156,8 @@ impl SourceRecord {
         }
     }
 
-    /// Whether the source continues the standby's history, but no longer has its next revision.
+    /// Whether the source has compacted the next revision that the standby needs, although their
+    /// histories have not diverged.
     pub fn is_outrun(&self) -> bool {
         matches!(&self.progress, Progress::Failing(reason) if reason == OUTRUN)
     }
@@ -158,9 +167,11 @@ impl SourceRecord {
     }
 }
 
-/// The member ID of a *fence*: a `CORRUPT` alarm with which the cluster `successor` stops this one's
-/// writes, in order to take over. `CORRUPT` is the only alarm with that effect that etcd and 0.4
-/// have, so that is what is raised and logged. Clients of a cored see it as `FENCED`.
+/// Returns the member ID to put in a *fence*. A fence is an alarm that a standby, the cluster
+/// `successor`, raises in its source to stop all writes there before it takes over.
+///
+/// A fence is raised and logged as a `CORRUPT` alarm, because no other alarm stops all writes in
+/// etcd and in release 0.4. cored shows it to clients as `FENCED`.
 ///
 /// From the highest bit down: the upper 32 bits of `successor`, 16 bits of `attempt`, and 16 bits
 /// of `FENCE_MARK`.
@@ -168,7 +179,8 @@ pub fn fence_id(successor: u64, attempt: u16) -> u64 {
     successor >> 32 << 32 | u64::from(attempt) << 16 | FENCE_MARK
 }
 
-/// Whether this alarm is a fence. One real member in 65,536 has such an ID too.
+/// Whether this alarm is a fence. One in 65,536 real member IDs also ends in `FENCE_MARK`, so a
+/// real `CORRUPT` alarm of such a member is mistaken for a fence.
 pub fn is_fence(alarm: &pb::AlarmMember) -> bool {
     let has_type = matches!(alarm.alarm(), pb::AlarmType::Corrupt | pb::AlarmType::Fenced);
     has_type && alarm.member_id & 0xffff == FENCE_MARK

@@ -1,6 +1,8 @@
-//! Measures CPU work where it is done, so that a request pauses when it has used one turn's budget,
-//! and fails when it has used its total budget. The unit is the time to visit one key, about 100
-//! ns. A meter counts in bytes, with `BYTES_PER_KEY` bytes per unit.
+//! Measures the CPU work of a request as it runs, so that the request pauses when it has used one
+//! turn's budget, and fails when it has used its total budget.
+//!
+//! Budgets are given in *keys*: the time to visit one key, about 100 ns. Internally a meter counts
+//! bytes, so that it can charge less than a key. One key equals `BYTES_PER_KEY` bytes.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -8,14 +10,14 @@ use std::cmp::Ordering;
 /// Comparing, copying or prefetching this many bytes takes about as long as visiting a key.
 pub const BYTES_PER_KEY: usize = 1024;
 
-/// The work of comparing two rows or keys, apart from their common bytes.
+/// The fixed cost of comparing two rows or keys. Their common prefix is charged in addition.
 pub const COMPARISON_BYTES: usize = 128;
 
 /// The work of finding the ends of a range, in keys.
 const SEEK_KEYS: usize = 4;
 
-/// The work of one request. Once it is exhausted, whatever uses it returns early with an incomplete
-/// result, which the caller must discard.
+/// Counts the work of one request. Once the meter is exhausted, the functions that charge it return
+/// early with an incomplete result, which the caller must discard.
 #[derive(Debug)]
 pub struct Meter {
     used_bytes: Cell<usize>,
@@ -29,7 +31,8 @@ impl Meter {
         Meter::for_turn(keys_max, keys_max)
     }
 
-    /// For work that pauses after `turn_keys`, and continues in a later turn.
+    /// A meter for work that pauses after `turn_keys` to continue in a later turn, and fails after
+    /// `keys_max`.
     pub fn for_turn(turn_keys: usize, keys_max: usize) -> Meter {
         Meter {
             used_bytes: Cell::new(0),
@@ -38,7 +41,8 @@ impl Meter {
         }
     }
 
-    /// For work that repeats what was measured before.
+    /// A meter without limits, for work that was already metered once. For example, executing a
+    /// transaction repeats the scans of its planning.
     pub fn unlimited() -> Meter {
         Meter::new(usize::MAX)
     }
@@ -56,7 +60,8 @@ impl Meter {
         self.used_bytes.get() > self.turn_bytes
     }
 
-    /// The fewest keys that would end the turn. At least one, so that every step makes progress.
+    /// How many more keys a scan may visit before it must pause. This is one more than fits in the
+    /// turn's budget, so that every step makes progress.
     pub fn keys_to_end_turn(&self) -> usize {
         self.turn_bytes.saturating_sub(self.used_bytes.get()) / BYTES_PER_KEY + 1
     }
@@ -78,8 +83,10 @@ impl Meter {
         self.keys(if range.as_single().is_some() { 1 } else { SEEK_KEYS })
     }
 
-    /// Whether a step that cannot be interrupted may start, if it takes at most `bytes`. The worst
-    /// case is rare, so `bytes` may be up to twice the budget. A larger step exhausts the meter.
+    /// Whether a step that cannot be interrupted, such as a sort, may start. `bytes` is its
+    /// worst-case cost. The worst case is rare, so it may be up to twice the total budget. A step
+    /// that may cost more is rejected, and exhausts the meter. An admitted step is not charged
+    /// here.
     pub fn admits(&self, bytes: usize) -> bool {
         if bytes / 2 > self.bytes_max {
             self.bytes(bytes);

@@ -81,10 +81,10 @@ pub trait Disk {
     /// ends. Returns the number of bytes read.
     fn read(&mut self, segment: u64, offset_bytes: u64, buffer: &mut Buffer) -> io::Result<usize>;
 
-    /// Reads a segment into `area`, calling `on_data` each time more data has arrived while further
-    /// reads are in flight. Stops when the area is full, the file ends, or `on_data` returns
-    /// `false`. Returns the number of bytes that the last call saw, and the area. `on_data` may
-    /// have been called even if this fails.
+    /// Reads a segment into `area`. Calls `on_data` each time more data has arrived, while further
+    /// reads are still in flight. Stops when the area is full, the file ends, or `on_data` returns
+    /// `false`. Returns the offset up to which `on_data` has seen the segment, and the area.
+    /// `on_data` may have been called even if this fails.
     fn read_through(
         &mut self,
         segment: u64,
@@ -96,10 +96,11 @@ pub trait Disk {
     /// when the previous process died may be readable but not durable.
     fn sync(&mut self, segment: u64) -> io::Result<()>;
 
-    /// Starts creating a segment: a file of `bytes` that begins with `header` and has every block
-    /// written once (zero-filled, or reused from a retired segment). The file gets its name last,
-    /// and once the completion is reported, contents and name survive a power loss. A [temporary
-    /// error](is_temporary) leaves nothing behind, so the caller may retry.
+    /// Starts creating a segment: a file of `bytes` that begins with `header`. The file is
+    /// zero-filled or reused from a retired segment, so all of its blocks have been written before.
+    /// It gets its segment name only when it is complete. Once the completion is reported, the
+    /// contents and the name survive a power loss. A [temporary error](is_temporary) leaves nothing
+    /// behind, so the caller may retry.
     fn prepare(&mut self, segment: u64, bytes: u64, header: Buffer) -> io::Result<()>;
 
     /// Starts removing a segment. The file may be kept for a later `prepare`. Its space may be
@@ -110,23 +111,25 @@ pub trait Disk {
     fn retire(&mut self, segment: u64) -> io::Result<()>;
 
     /// Sets whether `retire` may keep files for reuse. `false` also removes the existing spares,
-    /// each of which may be reported as a retired segment.
+    /// and `reap` may then return a [`Completion::Retired`] for each.
     fn keep_spares(&mut self, keep: bool) -> io::Result<()>;
 
-    /// Limits the total size of the spare files. Excess files are removed, and each may be reported
-    /// as a retired segment. A disk that keeps few spares may ignore this.
+    /// Limits the total size of the spare files. Excess files are removed, and `reap` may return a
+    /// [`Completion::Retired`] for each. An implementation that keeps few spares may ignore this.
     fn limit_spares(&mut self, _bytes_max: u64) -> io::Result<()> {
         Ok(())
     }
 
-    /// From now on, frees the blocks of a removed file in one step instead of gradually.
+    /// Called when the log closes. From now on, the blocks of a removed file are freed in one step.
+    /// They are normally freed gradually, so that the log's writes do not stall.
     fn hurry(&mut self) {}
 
-    /// Pauses or resumes the background steps of `prepare` and `retire`. They resume with the next
-    /// `reap`. A disk may ignore this call.
+    /// Pauses (`true`) or resumes the background steps of `prepare` and `retire`. A paused step
+    /// starts in the first `reap` after resuming. An implementation may ignore this call.
     fn hold_back_jobs(&mut self, _holds_back: bool) {}
 
-    /// How many file operations `prepare` and `retire` have started.
+    /// The number of file operations (open, write, sync and so on) that have been started for
+    /// `prepare` and `retire`.
     fn job_steps(&self) -> u64 {
         0
     }
@@ -141,8 +144,8 @@ pub trait Disk {
         buffer: Buffer,
     ) -> io::Result<()>;
 
-    /// Returns the next completion. If none is ready, returns immediately without a system call, or
-    /// with `wait` blocks as long as an operation is in flight.
+    /// Returns the next completion. If none is ready and `wait` is false, returns `None` without a
+    /// system call. With `wait`, blocks for a completion unless no operation is in flight.
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>>;
 
     /// Whether an operation is running or has a completion that `reap` has not returned.

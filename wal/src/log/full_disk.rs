@@ -43,14 +43,15 @@ impl<D: Disk> Log<D> {
     /// descriptors may have been freed.
     pub fn retry_prepare_next(&mut self) -> Result<(), Error> {
         self.check()?;
-        // An attempt in flight may have missed the freed space, so retry if it fails.
+        // An attempt that is in flight may have started before the space was freed. If it fails, it
+        // must be retried immediately.
         self.retry_prepare = self.preparing.is_some();
         if self.is_prepare_blocked() { self.prepare_next() } else { Ok(()) }
     }
 
-    /// Stops waiting for space. If [the next segment could not be
-    /// created](Log::is_prepare_blocked), fails the log with that error and returns it. Pending
-    /// records are dropped without ever being reported durable.
+    /// Stops waiting for space. If the last attempt to create the next segment failed, its error
+    /// becomes the log's permanent error and is returned. Pending records are then dropped without
+    /// ever being reported durable. Otherwise this does nothing.
     pub fn give_up(&mut self) -> Result<(), Error> {
         self.check()?;
         let Some(failure) = &self.prepare_failure else { return Ok(()) };

@@ -6,8 +6,9 @@
 //!   durable.
 //! - A segment's *head* is its first write, which repeats the *carried state* (see `set_carry`).
 //!
-//! This file has the interface. `writes` starts and completes disk writes, `open` prepares the files
-//! at startup, `sizing` chooses the size of segments, and `full_disk` handles a lack of space.
+//! This file has the interface. `writes` starts and completes disk writes, `open` prepares the
+//! files at startup, `sizing` chooses the size of segments, and `full_disk` handles a lack of
+//! space.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::BorrowedFd;
@@ -38,7 +39,8 @@ use writes::GroupWrite;
 /// - Writes complete in any order, but a group counts as durable only once all earlier ones do.
 ///   [`Log::durable`] therefore never decreases, and has no gap below it.
 /// - The current segment, the prepared ones and the one being prepared have consecutive numbers.
-/// - Only segments before one with a durable head are recycled, so carried state is never lost.
+/// - A segment is recycled only once a later one has a durable head, so carried state is never
+///   lost.
 /// - The first error is permanent: every later fallible call returns it, new records are dropped,
 ///   and [`Log::durable`] stops advancing.
 #[derive(Debug)]
@@ -50,7 +52,8 @@ pub struct Log<D> {
     /// See [`Log::hold_back`].
     is_held_back: bool,
     durable: u64,
-    /// The highest `acked_through` in a durable frame.
+    /// The highest `acked_through` in a durable frame. If a record up to here is lost, recovery
+    /// reports corruption instead of a torn write.
     sealed_through: u64,
     seal_due: Option<SealDeadline>,
     now_ms: u64,
@@ -61,8 +64,8 @@ pub struct Log<D> {
     ready: VecDeque<SegmentHeader>,
     preparing: Option<SegmentHeader>,
     prepare_failure: Option<full_disk::PrepareFailure>,
-    /// Space may have been freed since the segment in `preparing` was requested, so retry if it
-    /// fails.
+    /// Whether to retry immediately if creating the segment in `preparing` fails. Set when space
+    /// may have been freed since that segment was requested.
     retry_prepare: bool,
     /// Written to the headers of new segments. It is above the epoch of every recovered segment,
     /// and unrelated to the epochs of replication.
@@ -78,7 +81,8 @@ pub struct Log<D> {
 #[derive(Clone, Copy, Debug)]
 struct SealDeadline {
     due_ms: u64,
-    /// [`Stats::groups_finished`] when the deadline was set. A later group resets the deadline.
+    /// [`Stats::groups_finished`] when the deadline was set. If the counter has changed, the log
+    /// was not idle, and `tick` sets a new deadline.
     groups_finished: u64,
 }
 
@@ -97,7 +101,8 @@ struct Segments {
     begins: BTreeMap<u64, u64>,
     /// The latest segment whose first group, and with it the carried state, is durable.
     headed: u64,
-    /// The first segment that repeats all carried state at its head.
+    /// The first segment whose head includes every lane and kind that has carried state. Nothing is
+    /// recycled until `headed` reaches it.
     carries_from: u64,
 }
 
@@ -198,13 +203,17 @@ impl<D: Disk> Log<D> {
         Sequence(self.queue.append(lane, kind, payload))
     }
 
-    /// Sets the *carried state* for this lane and kind, which is repeated at the head of every
-    /// later segment. This call writes nothing. To cover the current segment, also append the state
-    /// as a record with the same lane, kind and payload, with no [`Log::submit`] or
-    /// [`Log::complete`] in between. Recovery returns both, and the last one wins.
+    /// Sets the *carried state* for this lane and kind. The log repeats that state at the head of
+    /// every later segment, so that it survives the recycling of older segments.
     ///
-    /// Set all carried state again after [`Log::open`]. The log only remembers state that it found
-    /// at a segment's head, so state set later would be lost when its segment is recycled.
+    /// This call writes nothing to the current segment. To make the state durable now, also append
+    /// it as a record with the same lane, kind and payload. Do not call [`Log::submit`] or
+    /// [`Log::complete`] between the two calls. Recovery returns the record as well as the carried
+    /// copies, and whichever comes last is current.
+    ///
+    /// Set all carried state again after [`Log::open`]. Recovery recognizes a lane and kind as
+    /// carried only if it appears in a segment's head. State that so far exists only as a record
+    /// would be lost when its segment is recycled.
     ///
     /// # Panics
     /// If all carried state together exceeds [`Options::carry_bytes_max`].
@@ -220,8 +229,9 @@ impl<D: Disk> Log<D> {
     fn apply_carry(&mut self, carry: Carry) {
         let replaced = self.carried.insert((carry.lane, carry.kind), carry.payload);
         if replaced.is_none() {
-            // This lane and kind are new. Until the next segment's head repeats the state, its only
-            // copy may be in any existing segment, so none may be recycled.
+            // No segment's head has this lane and kind yet. The only copy of the state is an
+            // ordinary record, which may be in any existing segment. So none may be recycled until
+            // the next segment's head is durable.
             self.segments.carries_from = self.current.header.segment + 1;
         }
         assert!(
@@ -242,16 +252,16 @@ impl<D: Disk> Log<D> {
         self.fail_on_error(result)
     }
 
-    /// While this is set, only a full group is written, so that records form fewer and larger
-    /// groups. After clearing it, call [`Log::submit`] or [`Log::complete`]. [`Log::flush`] clears
-    /// it.
+    /// Pauses (`true`) or resumes the writing of a group that is not full yet, so that records form
+    /// fewer and larger groups. Full groups are still written. After resuming, call [`Log::submit`]
+    /// or [`Log::complete`] to start the write. [`Log::flush`] also ends the pause.
     pub fn hold_back(&mut self, is_held_back: bool) {
         self.is_held_back = is_held_back;
     }
 
-    /// Like [`Log::hold_back`], for the steps that create and remove segments. It has no effect
-    /// once the current segment is over 3/4 full and the next one is not ready, so it must be
-    /// called again as the log grows.
+    /// Pauses (`true`) or resumes the background steps that create and remove segments. A pause is
+    /// overridden if the current segment is over 3/4 full and the next one is not ready. Only this
+    /// call checks that condition, so the caller must repeat the call as the log grows.
     pub fn hold_back_jobs(&mut self, holds_back: bool) {
         let CurrentSegment { header, offset_bytes, .. } = self.current;
         let is_urgent = self.ready.is_empty() && offset_bytes > header.segment_bytes / 4 * 3;
@@ -342,8 +352,9 @@ impl<D: Disk> Log<D> {
         Offset { segment: self.current.header.segment, offset_bytes: self.current.offset_bytes }
     }
 
-    /// The segment in which this record begins; for a record that is not written yet, a lower
-    /// bound. `None` if the segment was recycled.
+    /// The segment in which this record begins, or `None` if that segment was recycled. For a
+    /// record that is not written yet, returns the current segment, although the record may end up
+    /// in a later one.
     pub fn segment_of(&self, sequence: Sequence) -> Option<u64> {
         let (segment, _) = self.segments.begins.iter().rfind(|(_, first)| **first <= sequence.0)?;
         Some(*segment)

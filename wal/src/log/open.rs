@@ -46,9 +46,9 @@ pub(super) fn sync_and_zero_tail<D: Disk>(
     Ok(())
 }
 
-/// Removes the preallocated segments after the end of the log if any of them is smaller than the
-/// current options allow, and so may not fit the carried state plus one group. Removes the last one
-/// first, so that a crash leaves no gap.
+/// Removes the preallocated segments after the end of the log, if any of them is smaller than the
+/// current options allow. Such a segment may be too small for the carried state plus one group.
+/// Segments are removed from last to first, so that a crash leaves no gap in their numbers.
 pub(super) fn retire_small_segments<D: Disk>(
     disk: &mut D,
     options: &Options,

@@ -1,9 +1,9 @@
 //! Chooses the size of new segments and how many retired files to keep. Both adapt to the bytes
 //! written per *cycle*, the interval between two of the caller's checkpoints.
 //!
-//! A cycle fills two to six segments, whose files the next cycle reuses. Smaller segments would
-//! cost more CPU for each byte. Larger ones would waste space: the oldest, the current and the next
-//! segment are only partly used.
+//! The size is chosen so that a cycle fills two to six segments, whose files the next cycle reuses.
+//! Smaller segments would cost more CPU for each byte. Larger ones would waste space, because the
+//! oldest, the current and the next segment are only partly used.
 
 use super::Log;
 use crate::buffer::BLOCK_BYTES;
@@ -24,8 +24,9 @@ pub(super) struct Cycle {
 }
 
 impl<D: Disk> Log<D> {
-    /// Notifies the log of a checkpoint. Call this before [`Log::recycle_below`]. The log then
-    /// sizes its new segments and its spare pool for a cycle like the one that just finished.
+    /// Notifies the log of a checkpoint. Call this before [`Log::recycle_below`]. The log assumes
+    /// that the next cycle writes as much as the one that just finished, and chooses the size of
+    /// new segments and the number of spare files accordingly.
     pub fn end_cycle(&mut self) -> Result<(), Error> {
         self.check()?;
         let previous_bytes = self.stats.bytes - self.cycle.began_bytes;
@@ -35,8 +36,8 @@ impl<D: Disk> Log<D> {
         self.io("remove a spare of", self.current.header.segment, 0, result)
     }
 
-    /// The size of the segment that follows one of `last_bytes`. It never grows on a full disk, so
-    /// the caller knows how much space to reserve.
+    /// The size of the next segment, given that the last one has `last_bytes`. The size never grows
+    /// while the disk is full, so the log's user can tell how much space the retry will need.
     pub(super) fn next_segment_bytes(&self, last_bytes: u64) -> u64 {
         let cycle_bytes = self.cycle.previous_bytes.max(self.stats.bytes - self.cycle.began_bytes);
         let bytes = if cycle_bytes > CYCLE_SEGMENTS_MAX * last_bytes && !self.is_prepare_blocked() {

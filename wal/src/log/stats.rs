@@ -10,8 +10,8 @@ pub struct Offset {
 /// Counters since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Groups whose write has started. To measure latency, note when this counter passes a group's
-    /// number and when `groups_finished` does.
+    /// Groups whose write has started. The latency of the nth write is the time from this counter
+    /// reaching n until `groups_finished` does.
     pub groups_started: u64,
     /// Groups that are durable along with all earlier groups.
     pub groups_finished: u64,
@@ -19,12 +19,12 @@ pub struct Stats {
     pub records: u64,
     /// Bytes written in finished groups, padding included.
     pub bytes: u64,
-    /// Seals queued: empty frames that record which records were durable.
+    /// Seals queued. A seal is an empty frame that marks the earlier records as durable.
     pub seals: u64,
     /// File operations (open, write, sync and so on) that were started to create and remove
     /// segments.
     pub job_steps: u64,
-    /// Segments that the log has moved on to.
+    /// How often the log has moved on to a new segment.
     pub segments: u64,
     /// How often a group needed the next segment before its creation had even started. Waiting for
     /// a creation that is already in progress is not counted.

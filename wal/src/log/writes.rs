@@ -124,6 +124,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
+    /// Whether the first queued group may be written now. A second concurrent write starts only for
+    /// a group that is full or has at least `Options::second_write_bytes`.
     fn can_start_write(&self) -> bool {
         if self.queue.is_empty() || self.in_flight.len() >= self.options.in_flight_max {
             return false;
@@ -182,7 +184,7 @@ impl<D: Disk> Log<D> {
         self.io("write", offset.segment, offset.offset_bytes, result)
     }
 
-    /// Starts to prepare the segment after the last one, unless one is being prepared.
+    /// Starts creating one more segment, unless a creation is already in flight.
     pub(super) fn prepare_next(&mut self) -> Result<(), Error> {
         if self.preparing.is_some() {
             return Ok(());

@@ -16,17 +16,18 @@ pub(super) enum PartialRecord {
     /// No record is open: the next frame starts a new one.
     #[default]
     Nothing,
-    /// A record is open, and its first frame was read.
+    /// A record is open: its first frame was read, but not its last.
     Part,
-    /// A record may have begun in a recycled segment. Its remaining frames are skipped.
+    /// The chain starts after recycled segments, so it may start in the middle of a record. The
+    /// remaining frames of such a record are skipped.
     Orphan,
 }
 
 /// The chain of frames that was read so far.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
-    /// Whether `previous_crc` and `begun` are valid. If the oldest segments were recycled, they are
-    /// unknown until the first frame is read.
+    /// Whether `previous_crc` and `begun` are valid. If the log's first segments were recycled,
+    /// these two fields are unknown until the first frame is read.
     pub(super) known: bool,
     pub(super) previous_crc: u32,
     /// The latest segment whose carried state was read completely.
@@ -42,7 +43,7 @@ pub(super) struct Chain {
     pub(super) open: PartialRecord,
     /// The part of the open record's payload that was in earlier segments.
     earlier_payload: Vec<u8>,
-    /// Where the rest of that payload is in the current segment.
+    /// The offsets, in the current segment, of the open record's payload read there so far.
     current_payload: Range<usize>,
     /// The segment in which the open record begins.
     open_segment: u64,
@@ -73,7 +74,7 @@ impl Chain {
         Chain { known: first_segment == 1, ..Chain::default() }
     }
 
-    /// The oldest sequence that is missing if no further frame is found.
+    /// The sequence of the first record that is missing or incomplete, if the chain ends here.
     pub(super) fn missing(&self) -> u64 {
         match self.open {
             PartialRecord::Nothing => self.begun + 1,
@@ -99,7 +100,8 @@ impl Chain {
         if follows && header.belongs_at(at) { Some(frame) } else { None }
     }
 
-    /// The first sequence that begins in this segment or in a later one.
+    /// The sequence of the first record that begins in the segment that `window` starts, or in a
+    /// later segment.
     pub(super) fn next_begin(&self, window: Window<'_>, key: Key) -> u64 {
         match self.next(&window, FIRST_FRAME, key) {
             Some(frame) if frame.header.flags & FIRST != 0 => frame.header.sequence,
@@ -181,6 +183,7 @@ impl Chain {
         window: &mut Window<'_>,
     ) {
         // The earlier segments were recycled, so this first frame defines where the chain starts.
+        // Record `begun` began in one of them, and it is not known yet whether it is complete.
         if !self.known {
             self.known = true;
             self.begun = header.sequence - u64::from(header.flags & FIRST != 0);
@@ -189,8 +192,8 @@ impl Chain {
         }
         self.previous_crc = crc;
         let is_carry = header.flags & CARRY != 0;
-        // The carried state is complete at its `LAST` frame. It is empty, and so complete too, if
-        // the segment starts with another kind of frame.
+        // The carried state is complete at its `LAST` frame. If the segment's first frame is not
+        // carried state, the segment has none, which also counts as complete.
         let completes_carried_state =
             if is_carry { header.flags & LAST != 0 } else { header.belongs_at(FIRST_FRAME) };
         if completes_carried_state {
@@ -202,8 +205,8 @@ impl Chain {
         self.acked_through = self.acked_through.max(header.acked_through);
         match header.flags {
             SEAL => {
-                // A seal is only written when no record is queued, so the open record was
-                // abandoned.
+                // A seal is written only when no record is queued. If a record is still open, a
+                // crash interrupted it, and its remaining frames will never follow.
                 self.open = PartialRecord::Nothing;
                 self.current_payload = 0..0;
                 self.completed = self.completed.max(header.acked_through);

@@ -2,11 +2,12 @@
 //! incomplete last write) from corruption. It never writes, but returns the blocks that must be
 //! zeroed before the log is appended to.
 //!
-//! Frames form a chain: each contains the previous frame's checksum and is valid only for one use
-//! of one file. The next frame is in one of three places: directly after the last one (same group),
-//! at the next block (next group), or in the first block of the next segment. If it is in none of
-//! them, the log either ends here or is corrupt. Valid frames further on decide which, because each
-//! stores in `acked_through` the latest sequence that was durable when it was written:
+//! Frames form a chain: each contains the previous frame's checksum, and is valid only in the
+//! segment that it was written to. The next frame is in one of three places: directly after the
+//! last one (same group), at the next block (next group), or after the header of the next segment.
+//! If it is in none of them, the log either ends here or is corrupt. Valid frames further on decide
+//! which, because each stores in `acked_through` the latest sequence that was durable when it was
+//! written:
 //!
 //! - If any has `acked_through` ≥ the missing sequence, that record was reported durable and has
 //!   been lost. Recovery fails with [`Error::Corrupt`] and modifies nothing.
@@ -16,22 +17,25 @@
 //! Two shortcuts reduce the amount read. [`crate::Log::verify`] uses neither.
 //!
 //! - If the last segment with frames has more free space than the writes in flight could have used,
-//!   the log never entered the next segment, so only its start (*head*) is read. A loss would go
-//!   unnoticed only if corruption had erased both that head and all frames in the free space.
-//! - If the space of 64 full groups (16 MiB by default) after the end contains no frame, the rest
-//!   of the segment is only sampled. A lost record would go unnoticed only if corruption had erased
-//!   all that space, and the frames after it spanned less than 16 full groups, the distance between
-//!   samples.
+//!   the log never entered the next segment. Only the start of that next segment is read. A loss
+//!   would go unnoticed only if corruption had erased the frames at that start, and also all frames
+//!   in what looks like free space.
+//! - If no frame follows the end of the log for 64 times the maximum group size (16 MiB by
+//!   default), the rest of the segment is only sampled, every 4 MiB by default. A loss would go
+//!   unnoticed only if corruption had erased that whole stretch, and the frames after it all lay
+//!   between two samples.
 //!
 //! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end
 //! that contain their segment's tag. The log durably zeroes them before it accepts a record, and
-//! continues at the next block. A power loss during zeroing leaves some of the same blocks behind.
-//! None of them continues the chain, so the next recovery reaches the same result.
+//! continues at the next block. If the power fails during zeroing, some of these blocks remain.
+//! None of them continues the chain, so the next recovery discards them again.
 //!
-//! The remainder of a block with valid frames is never overwritten. A torn frame there cannot
-//! become complete later, because its missing part would lie in blocks that now belong to other
-//! groups, which start with their own frames. Recovered records may never have been reported
-//! durable, so they are synced and sealed before the log is used.
+//! The block in which the chain ends is never overwritten, so a torn frame may remain in the rest
+//! of that block. Such a frame cannot become complete later: its missing part would lie in the
+//! following blocks, and a group written there starts with its own frames.
+//!
+//! The last recovered records may be readable without being durable. They are therefore synced and
+//! sealed before the log is used.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -70,7 +74,8 @@ pub struct Record<'a> {
     pub payload: &'a Bytes,
 }
 
-/// A summary of what recovery found.
+/// The size and extent of a log that has been read, and whether it ended in a torn write. Returned
+/// by [`crate::Log::open`] and [`crate::Log::verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoverySummary {
     pub records: u64,
@@ -82,7 +87,7 @@ pub struct RecoverySummary {
     pub used_bytes: u64,
     pub segments: u64,
     pub oldest_segment: u64,
-    /// The latest record returned.
+    /// The sequence of the latest complete record.
     pub latest: Sequence,
     /// Where a torn tail was discarded, if there was one.
     pub torn: Option<TornTail>,
@@ -115,12 +120,12 @@ pub(crate) struct RecoveredState {
     pub(crate) offset_bytes: u64,
     /// Checksum of the last frame.
     pub(crate) previous_crc: u32,
-    /// The latest sequence started, complete or not.
+    /// The sequence of the latest record that has begun, complete or not.
     pub(crate) begun: u64,
     /// The highest `acked_through` in the chain.
     pub(crate) acked_through: u64,
     pub(crate) voids: Vec<Void>,
-    /// The latest segment whose head is complete, or 0.
+    /// The latest segment with a complete head (its carried state and one more frame), or 0.
     pub(crate) headed: u64,
     pub(crate) carried: CarriedState,
     /// Maps each segment to the sequence of the first record that begins in it or later.
@@ -180,6 +185,7 @@ pub(crate) fn recover<D: Disk>(
             Some(read_upto) => {
                 sample_remainder(disk, options, &header, read_upto, &found, &mut tail)?
             }
+            // The file ended before the size that its header states.
             None => return Err(Error::corrupt(options.log, header.segment, read as u64, None)),
         }
         let room = header.segment_bytes.saturating_sub(found.offset_bytes);
@@ -199,7 +205,8 @@ pub(crate) fn recover<D: Disk>(
 }
 
 /// An upper bound on the bytes in flight at a crash: two groups, doubled because carried state can
-/// enlarge a write. If a segment has this much free space, no write had moved on to the next one.
+/// enlarge a write. If a segment has this much free space, no write can have gone to the next
+/// segment.
 fn in_flight_bytes_bound(options: &Options) -> u64 {
     4 * options.group_bytes_max as u64
 }
@@ -210,9 +217,10 @@ fn quiet_bytes(options: &Options) -> u64 {
     64 * options.group_bytes_max as u64
 }
 
-/// Searches the unread remainder of a segment for frames. Samples the space of 2 full groups in
-/// every 16, and reads everything if a sample contains a frame. Frames fill a segment without gaps,
-/// so any long run of them hits a sample.
+/// Searches the unread remainder of a segment for frames. Reads a sample of twice the maximum group
+/// size at intervals of 16 times that size, and reads everything if a sample contains a frame. The
+/// log writes a segment contiguously, so frames that span a whole interval always appear in a
+/// sample.
 fn sample_remainder<D: Disk>(
     disk: &mut D,
     options: &Options,
@@ -252,11 +260,11 @@ struct SegmentReader {
     header: SegmentHeader,
     /// The segment's index in [`RecoveredState::headers`].
     index: usize,
-    /// The end of the last frame of the chain.
+    /// The offset in this segment at which the chain's last frame ends.
     at: u64,
     /// Whether the chain continues in this segment.
     entered: bool,
-    /// Stop reading when this many bytes after the last frame hold no other frame.
+    /// Reading stops once this many bytes after the chain's last frame contain no other frame.
     quiet_bytes: u64,
 }
 
@@ -280,12 +288,13 @@ impl SegmentReader {
         if !self.entered {
             let continues = chain.continues_at(Window::of(arrived), FIRST_FRAME, key);
             self.entered = match self.index {
+                // The chain starts in the oldest segment, even if that segment has no frames.
                 0 => continues || is_complete,
                 _ => chain.known && continues && tail.missing.is_none(),
             };
             if self.entered {
-                // The chain continues here, so what the previous segment holds after its last frame
-                // is irrelevant.
+                // The chain continues here, so the bytes after the previous segment's last frame
+                // were unused space and not the log's tail.
                 *tail = Tail::default();
                 found.current = self.index;
                 let begin = chain.next_begin(Window::of(arrived), key);
@@ -296,7 +305,8 @@ impl SegmentReader {
             self.at = chain.walk(Window::of(arrived), self.at, &header);
             let mut quiet = None;
             if end.saturating_sub(self.at) >= self.quiet_bytes {
-                // Search the gap once: stop if it has no frame, else read the whole segment.
+                // Enough bytes have arrived after the chain's end. If they contain no frame, stop
+                // reading. Otherwise read the whole segment, without repeating this check.
                 self.quiet_bytes = u64::MAX;
                 let mut gap = Tail::default();
                 gap.search(&Window::of(arrived), &header, self.at);
@@ -320,7 +330,8 @@ impl SegmentReader {
             if let Some(first) = window.decode(FIRST_FRAME, key)
                 && first.header.belongs_at(FIRST_FRAME)
             {
-                // This segment's head is intact, so the missing frames are in an earlier segment.
+                // This segment starts with a valid frame that does not continue the chain, so the
+                // missing frames are in an earlier segment.
                 let current = found.headers[found.current].segment;
                 tail.suspect.get_or_insert(Suspect::at(current, found.offset_bytes));
             }
@@ -394,6 +405,8 @@ fn read<D: Disk>(
 }
 
 impl RecoveredState {
+    /// Counts a record, keeps `carried` up to date, and passes the record to `visit`. An ordinary
+    /// record replaces the carried state of its lane and kind, if there is any.
     fn hand_out(&mut self, record: Record<'_>, visit: &mut dyn FnMut(Record<'_>)) {
         let lane_and_kind = (record.lane, record.kind);
         if record.carry {

@@ -15,6 +15,7 @@ pub(super) struct Tail {
     pub(super) missing: Option<usize>,
     /// The highest `acked_through` in any valid frame.
     pub(super) acked_through: u64,
+    /// The blocks that contain the tail's frames, and must be zeroed.
     pub(super) voids: Vec<Void>,
     pub(super) suspect: Option<Suspect>,
 }
@@ -35,7 +36,8 @@ impl Suspect {
 }
 
 impl Tail {
-    /// Reads `bytes` of a segment from the block at `from`, and searches them for frames.
+    /// Reads `bytes` bytes of a segment, starting at the block-aligned offset `from`, and searches
+    /// them for frames.
     pub(super) fn search_at<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -53,7 +55,9 @@ impl Tail {
         Ok(())
     }
 
-    /// Searches `window` for frames from offset `end` on, and adds their blocks to `voids`.
+    /// Searches `window` for frames from offset `end` on, and updates `acked_through` and
+    /// `suspect`. Adds the blocks up to the last frame found to `voids`, except for a block that
+    /// `end` lies inside: that block also holds frames of the chain.
     pub(super) fn search(&mut self, window: &Window<'_>, header: &SegmentHeader, end: u64) {
         let key = header.key();
         let from = window.from;
@@ -86,9 +90,10 @@ impl Tail {
         }
     }
 
-    /// Records where the next frame should have been: directly after the last one if non-zero bytes
-    /// follow, or at the next block if a tagged frame follows. Otherwise records nothing, since the
-    /// break may be in a later segment.
+    /// Sets `suspect` to where the chain's next frame should have been, unless it is already set.
+    /// If non-zero bytes follow the chain's `end`, that is `end` itself. If not, but the segment's
+    /// tag was found further on (`tagged`), it is the next block. Otherwise this segment ends
+    /// cleanly, and any break is in a later segment.
     fn locate_suspect(
         &mut self,
         window: &Window<'_>,
@@ -124,7 +129,9 @@ impl Tail {
         options: &Options,
     ) -> Result<(), Error> {
         // A segment is recycled only after a later one has a durable head (its carried state and
-        // one frame). So if segments were recycled but no complete head was found, data was lost.
+        // one more frame). So if segments were recycled but no complete head was found, data was
+        // lost. Data was also lost if a frame in the tail says that the first missing record was
+        // durable.
         let oldest = found.headers.first().map_or(1, |header| header.segment);
         let headless = oldest > 1 && chain.headed == 0;
         if !headless && self.acked_through < chain.missing() {

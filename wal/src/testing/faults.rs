@@ -4,7 +4,8 @@ use std::io;
 
 use cored_random::Random;
 
-/// The ways in which an operation can fail.
+/// The ways in which an operation can fail. A fault that does not apply to an operation, such as
+/// `Short` to a sync, makes that operation fail with EIO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Fails on submission with EIO. Nothing is written.
@@ -13,13 +14,13 @@ pub enum Fault {
     Failed,
     /// Completes with ENOSPC. A prefix of a write may have been written.
     Full,
-    /// A short write that reports its actual length. Other operations fail.
+    /// A write stores only a prefix, and reports that prefix's length.
     Short,
-    /// A write reports success but writes nothing. Other operations fail.
+    /// A write reports success but writes nothing.
     Lost,
-    /// A write reports success but writes to another place. Other operations fail.
+    /// A write reports success but writes to another place.
     Misdirected,
-    /// One bit of the written or read bytes is flipped. Other operations fail.
+    /// A write or a read reports success, but one bit of its data is flipped.
     Flipped,
 }
 
@@ -34,7 +35,8 @@ impl Fault {
         Fault::Flipped,
     ];
 
-    /// Whether the disk reports the fault. Only silent faults are allowed to lose data.
+    /// Whether the disk reports the fault to the log. Tests accept the loss of acknowledged records
+    /// only after a fault that is not reported.
     pub fn is_reported(self) -> bool {
         !matches!(self, Fault::Lost | Fault::Misdirected | Fault::Flipped)
     }

@@ -25,7 +25,8 @@ impl Image {
         self.durable.len()
     }
 
-    /// Copies the beginning of the file and returns the number of bytes.
+    /// Copies the beginning of the file into `to`, including sectors that are not durable yet.
+    /// Returns the number of bytes copied.
     pub(super) fn read(&self, to: &mut [u8]) -> usize {
         let bytes = to.len().min(self.len());
         to[..bytes].copy_from_slice(&self.durable[..bytes]);

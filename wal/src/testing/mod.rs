@@ -31,8 +31,8 @@ const SPARES_MAX: usize = 2;
 pub enum Pace {
     /// An operation completes within the call that starts it.
     Immediate,
-    /// An operation completes when [`MemoryDisk::finish`] is called, or when the log blocks on a
-    /// completion, in which case the seed picks the operation.
+    /// An operation stays in flight until the test calls [`MemoryDisk::finish`]. If the log blocks
+    /// to wait for a completion, one operation is chosen at random and completed.
     Stepwise,
 }
 
@@ -80,7 +80,7 @@ struct State {
     keeps_spares: bool,
     in_flight: Vec<PendingRequest>,
     done: VecDeque<Completion>,
-    /// Set after a `prepare` or `retire` fails; later ones are skipped.
+    /// Set after a `prepare` or `retire` fails permanently. Later jobs are then skipped.
     jobs_stopped: bool,
     operations: u64,
     planned: BTreeMap<u64, Fault>,
@@ -148,7 +148,8 @@ impl MemoryDisk {
         self.lock().operations
     }
 
-    /// The operations that may complete next: all writes, and the oldest background job.
+    /// The operations that may complete next: all writes, and the oldest *job* (a `prepare` or a
+    /// `retire`). Jobs complete in order.
     pub fn in_flight(&self) -> Vec<InFlight> {
         let state = self.lock();
         let choices = state.choices();
@@ -406,7 +407,7 @@ impl State {
                     }
                 }
                 job => {
-                    // Jobs run sequentially, and each is atomic.
+                    // Jobs are atomic and run in order, so a random prefix of them takes effect.
                     jobs_continue = jobs_continue && random.coin() && found.do_job(job).is_ok();
                 }
             }
@@ -488,7 +489,7 @@ impl Disk for MemoryDisk {
         self.lock().start(Request::Retire { segment })
     }
 
-    /// Spares are removed immediately and not reported.
+    /// Removes the spares immediately, without a completion for each.
     fn keep_spares(&mut self, keep: bool) -> io::Result<()> {
         let mut state = self.lock();
         state.keeps_spares = keep;

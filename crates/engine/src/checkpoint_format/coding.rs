@@ -46,8 +46,9 @@ impl<'a> Reader<'a> {
         self.rest.split_off(..len).ok_or_else(|| self.malformed())
     }
 
-    /// Reads a four-byte count, then that many items. `least_bytes` is the minimum item size, used
-    /// to reject a bogus count before allocating.
+    /// Reads a four-byte count, then that many items with `one`. `least_bytes` is the minimum size
+    /// of an item. A count that the remaining input cannot hold is rejected before anything is
+    /// allocated.
     pub(super) fn many<T>(
         &mut self,
         least_bytes: usize,

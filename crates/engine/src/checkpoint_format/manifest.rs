@@ -4,28 +4,46 @@
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
-//!     12     4  version     4; see `Format` for the older ones
-//!     16     8  bytes       of the whole manifest
-//!     24     8  number      of the checkpoint, consecutive
-//!     32     8  cluster
-//!     40     8  member
-//!     48     8  revision    R: the checkpoint contains everything up to this revision
+//!     12     4  version     4; see `Format` for the older versions
+//!     16     8  bytes       size of the whole manifest
+//!     24     8  number      increases by one with each checkpoint
+//!     32     8  cluster     the cluster ID
+//!     40     8  member      the ID of the member that took the checkpoint
+//!     48     8  revision    the checkpoint contains everything up to this revision
 //!     56     8  compacted   revision of the last compaction; -1 if there was none
-//!     64     …  cuts        count (4), then per lane index (8) and term (8) of the last entry that it contains
-//!      .     …  control     length (4), then redo records: epoch, range map, leases and all other control state
-//!      .     …  blocks      count (4), then each as below, in key order
-//!      .     8  others      the number of control records up to the checkpoint's position; not in version 1
-//!      .     …  segments    count (4), then each as below; only from version 3 on
+//!     64     …  cuts        count (4), then for each lane the index (8) and term (8) of the last
+//!                           entry that the checkpoint contains
+//!      .     …  control     length (4), then the redo records that rebuild the control state
+//!      .     …  blocks      count (4), then the block entries, in key order
+//!      .     8  others      the number of control records up to the checkpoint's position;
+//!                           from version 2 on
+//!      .     …  segments    count (4), then the segment entries; from version 3 on
 //! ```
 //!
-//! Each block entry: file (8), offset (8), hash (8; from version 4 on), length (4), crc32c (4),
-//! keys (4), live keys (4),
-//! versions (4), leased keys (4), key and value bytes (8), oldest revision (8), latest revision
-//! (8), lowest compaction revision that would remove anything (8), first key (4-byte length, then
-//! the key). For a key that is stored only in its block: 0xffffffff, its length (4) and crc32c (4).
+//! A block entry:
 //!
-//! Each segment entry: number (4), ID (8; from version 4 on; 0 if it has none), file (8), offset
-//! (8), length (4), crc32c (4).
+//! ```text
+//!  size  field
+//! 2 × 8  file, offset
+//!     8  hash; from version 4 on
+//! 2 × 4  length, crc32c
+//! 4 × 4  the numbers of keys, live keys, versions and leased keys
+//!     8  size of the keys and values in bytes
+//! 2 × 8  oldest revision, latest revision
+//!     8  lowest revision at which a compaction would remove anything from the block
+//!     …  first key: length (4), then the key. A long key is stored only in its block, and this
+//!        field is then 0xffffffff, the key's length (4) and the key's crc32c (4)
+//! ```
+//!
+//! A segment entry:
+//!
+//! ```text
+//!  size  field
+//!     4  number
+//!     8  ID, or 0 if the segment has none; from version 4 on
+//! 2 × 8  file, offset
+//! 2 × 4  length, crc32c
+//! ```
 
 use bytes::{BufMut, Bytes};
 use cored_store::format_version::{ClusterVersion, Downgrade, MANIFESTS, Release};
@@ -55,7 +73,7 @@ pub struct Manifest {
     pub cluster: u64,
     /// The ID of the member that took the checkpoint.
     pub member: u64,
-    /// R: the blocks contain exactly the versions up to this revision.
+    /// The blocks contain exactly the versions up to this revision.
     pub at: Revision,
     /// The number of control records up to the checkpoint's [position](Manifest::position).
     pub others: u64,
@@ -63,7 +81,8 @@ pub struct Manifest {
     pub compacted: Revision,
     /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
-    /// Redo records that rebuild the control state at that position from empty.
+    /// Redo records that, applied to an empty control state, rebuild the control state at the
+    /// checkpoint's position.
     pub control: Bytes,
     pub contents: Contents,
 }
@@ -92,8 +111,10 @@ impl Manifest {
         Position { revision: self.at, others: self.others }
     }
 
-    /// The release whose formats the checkpoint uses: its cluster version, or this binary's release
-    /// if a downgrade had only begun. It must not be sent to a member with an older release.
+    /// The release whose formats the checkpoint uses. The checkpoint must not be sent to a member
+    /// that runs an older release. The result is normally the cluster version in the checkpoint. If
+    /// the checkpoint was taken in the state `Downgrade::Begun`, the result is this binary's
+    /// release.
     pub fn release(&self) -> Release {
         release_of(&self.control)
     }

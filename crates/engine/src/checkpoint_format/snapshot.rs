@@ -7,14 +7,15 @@
 //!      8     4  crc32c    over bytes 12..4096; at the same offset in every version
 //!     12     4  version   1
 //!     16     8  manifest  length of the manifest in bytes
-//!     24     8  bytes     of the whole stream, without the digest that the API appends
+//!     24     8  bytes     size of the whole stream, without the SHA-256 that the API appends
 //!     32  4064  zero
-//!   4096     …  the manifest, zeros up to the next multiple of 4096; it refers to file 0, which is this one
-//!      .     …  blocks, each at the offset given in the manifest (a multiple of 4096), zeros between them
-//!      .     …  segments, likewise
+//!   4096     …  the manifest, in which every block and segment has file 0, meaning this stream
+//!      .     …  the blocks, each at the offset given in the manifest
+//!      .     …  the segments, each at the offset given in the manifest
 //! ```
 //!
-//! Such a file can be mapped and read in place. The API appends the SHA-256 of the stream, as etcd
+//! The manifest, each block and each segment are padded with zeros to a multiple of 4096 bytes, so
+//! the file can be mapped and read in place. The API appends the SHA-256 of the stream, as etcd
 //! does.
 
 use bytes::BufMut;
@@ -25,7 +26,7 @@ use super::{Manifest, ManifestError};
 const MAGIC: &[u8; 8] = b"coredsnp";
 const VERSION: u32 = 1;
 
-/// Alignment of the manifest and of each block.
+/// Alignment of the manifest, and of each block and segment.
 pub const ALIGN_BYTES: u64 = 4096;
 
 const HEAD_BYTES: usize = 4096;

@@ -4,10 +4,12 @@
 //! keep releases compatible, tags are never reused and a variant's fields never change.
 //!
 //! ```text
-//! message   tag (1), then its fields
-//! raft      tag, lane, kind (1), mask, the integers selected by the mask, context, entries
-//! members   the membership as a redo record
-//! response  0, revision, reply; or an error code. Then the count of control records
+//! item        layout
+//! message     tag (1 byte), then the fields of that variant
+//! Raft        tag, lane, kind (1 byte), mask, the integers that the mask selects, context, entries
+//! Members     tag, the membership as a redo record
+//! Reply       tag, requester, outcome, the number of control records that the sender has applied
+//! outcome     on success: 0, revision, body. On failure: the error, whose tag is never 0
 //! ```
 //!
 //! Raft messages omit sender and recipient, which the connection implies. Passwords are only ever
@@ -108,8 +110,9 @@ fields! {
     }
 }
 
-/// The lowest bit of the allowance in an encoded request number. Request numbers never grow that
-/// large. Release 0.4 does not enforce the allowance, but returns those bits with the reply.
+/// A request's `Allowance` is encoded in the high bits of its request number, from this bit up.
+/// Request numbers never grow large enough to use those bits. Release 0.4 does not enforce the
+/// allowance, but returns the bits unchanged with the reply.
 const ALLOWANCE_SHIFT: u32 = 55;
 
 impl Field for RequestId {
@@ -153,16 +156,18 @@ pub fn can_encode(request: &Request, release: Release) -> bool {
     release == Release::OWN || release.knows(REQUESTS, request.tag())
 }
 
-/// Appends a message in a format that `release` can read. Local Raft messages are skipped.
+/// Appends a message in a format that `release` can read. Appends nothing for a Raft message of a
+/// type that is never sent between members.
 pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
         && !raft::is_sent(message)
     {
         return;
     }
-    // Messages that `release` does not know are replaced by older ones, or dropped. The sender cannot
-    // do that, because a downgrade can begin while the message is queued. With `Disk` in place of
-    // `Space`, an older leader still rejects writes when no quorum has room.
+    // A message that `release` does not know is replaced by an older equivalent, or dropped. The
+    // engine cannot do this when it creates the message, because a downgrade can begin while the
+    // message is queued. `Space` becomes `Disk`, with full memory reported as a full disk, so that
+    // an older leader still rejects writes when no quorum has room.
     if let PeerMessage::Space { is_disk_full, is_memory_full, .. } = *message
         && !release.knows(MESSAGES, message.tag())
     {

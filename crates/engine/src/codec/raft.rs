@@ -1,5 +1,5 @@
-//! The encoding of Raft messages. Most fields are usually zero, so a bit mask selects those that
-//! are present.
+//! The encoding of Raft messages. Most fields are usually zero or empty, and are then omitted. A
+//! bit mask says which fields are present.
 
 use cored_store::redo::fields::{Field, number, string};
 use cored_store::redo::{DecodeError, Reader};

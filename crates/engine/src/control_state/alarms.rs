@@ -12,8 +12,9 @@ use crate::request::{Error, Request};
 
 /// The active alarms, as (kind, member ID). Any integer is a valid kind, as in etcd.
 ///
-/// Clients see [`FULL_MEMBER`] as `NOSPACE`, but the cluster clears it automatically, whereas an
-/// operator must clear `NOSPACE`.
+/// [`FULL_MEMBER`] is an internal kind, raised for a member whose disk or memory is full. Clients
+/// see it as `NOSPACE`. The leader clears it automatically, whereas a real `NOSPACE` alarm stays
+/// until an operator clears it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms(BTreeSet<(i32, u64)>);
 
@@ -46,7 +47,8 @@ impl Alarms {
         self.of(alarm as i32).next().is_some()
     }
 
-    /// Whether another cluster has stopped this one's writes, in order to take over.
+    /// Whether a standby cluster has *fenced* this cluster: raised an alarm that stops all writes
+    /// here, so that the standby can take over.
     pub fn is_fenced(&self) -> bool {
         self.logged().any(|(alarm, member_id)| is_fence(&pb::AlarmMember { member_id, alarm }))
     }
@@ -56,6 +58,7 @@ impl Alarms {
         let any = alarm == AlarmType::None as i32;
         let no_space = AlarmType::Nospace as i32;
         let shown = move |(kind, member_id)| match kind {
+            // The member also has a real `NOSPACE` alarm, which must not be listed twice.
             FULL_MEMBER if self.0.contains(&(no_space, member_id)) => None,
             FULL_MEMBER => Some(pb::AlarmMember { member_id, alarm: no_space }),
             alarm => Some(pb::AlarmMember { member_id, alarm }),

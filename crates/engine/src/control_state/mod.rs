@@ -1,8 +1,8 @@
 //! Control state: leases, alarms, users, limits, the last compaction, the range map and the epoch.
 //!
-//! Only control records change it, each exactly once and in the order of their positions. It is
-//! therefore a function of the position, on all cores and members (R13). A checkpoint stores it as
-//! the records returned by [`ControlState::controls`].
+//! Only control records change this state. Each record is applied exactly once, in the order of the
+//! positions. At a given position, the state is therefore the same on all cores and members (R13).
+//! A checkpoint stores it as the records returned by [`ControlState::controls`].
 
 mod alarms;
 
@@ -78,8 +78,9 @@ impl ControlState {
         Configuration { members, ..configuration.clone() }
     }
 
-    /// Returns the error for `request` if an alarm forbids it, or if it changes the keys of a
-    /// standby, which takes those only from its source. Reads are always allowed.
+    /// Returns the error for `request` if an alarm forbids it, or if it writes keys while this
+    /// cluster is a standby. A standby's keys change only through imports from its source. Reads
+    /// are always allowed.
     pub fn rejection(&self, request: &Request) -> Option<Error> {
         if self.standby.is_active
             && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
@@ -110,7 +111,8 @@ impl ControlState {
                     self.leases.revoke(*lease);
                 }
             }
-            // The checkpoint may already include a later compaction; see `CheckpointBuild::compact`.
+            // Take the maximum, because the checkpoint that this member started from may already
+            // include a later compaction; see `CheckpointBuild::compact`.
             Control::Compact(at) => self.compacted = self.compacted.max(*at),
             Control::Alarm { member, alarm, on } => {
                 self.alarms.set(*alarm, *member, *on);
@@ -146,8 +148,8 @@ impl ControlState {
         }
     }
 
-    /// Returns the control records that rebuild this state. Those of the leases are produced one
-    /// at a time, because a list of them would take more memory than the leases do.
+    /// Returns the control records that rebuild this state. The lease records are produced lazily,
+    /// because collecting them would take more memory than the leases themselves.
     pub fn controls(&self) -> impl Iterator<Item = Control> {
         let version = self.map.version();
         let ranges = self.map.starts().to_vec();
@@ -179,7 +181,8 @@ impl ControlState {
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
         }
-        // The roster comes after the version, because `change` ignores it under an older version.
+        // The roster must follow the cluster version, because `change` ignores a roster until the
+        // cluster version supports one.
         if !self.roster.is_empty() {
             controls.push(Control::Roster(self.roster.clone()));
         }

@@ -6,12 +6,14 @@
 //! requests. A single-member cluster needs no confirmation.
 //!
 //! ```text
-//! each core   Confirm ─▶ core 0       for its requests up to a sequence number
-//! core 0      queries the other members, in one round for all cores; one round at a time
-//! core 0      Confirmed ─▶ each core  releases the replies to these requests
+//! who         does                    meaning
+//! each core   Confirm ─▶ core 0       "confirm my requests up to this sequence number"
+//! core 0      starts a round          asks the other members once, on behalf of all cores
+//! core 0      Confirmed ─▶ each core  a quorum has responded; the core releases those replies
 //! ```
 //!
-//! This module is core 0's side. Each core holds its replies in `core::pending`.
+//! This module is core 0's side, which runs one round at a time. Each core holds its replies in
+//! `core::pending`.
 
 use cored_store::types::CoreId;
 
@@ -24,9 +26,10 @@ use crate::engine::{core::Core, turn::Effects};
 pub struct ConfirmationRounds {
     /// The number of the latest round.
     number: u64,
-    /// The cores waiting for the current round and for the next, each with the sequence number that
-    /// it needs confirmed.
+    /// The cores that the round in flight will confirm, each with the sequence number that it asked
+    /// for. Empty if no round is in flight.
     running: Vec<(CoreId, u64)>,
+    /// Like `running`, for the next round.
     waiting: Vec<(CoreId, u64)>,
 }
 
@@ -46,7 +49,8 @@ impl ConfirmationRounds {
         }
     }
 
-    /// Handles a quorum's confirmation of the rounds up to `number`.
+    /// Called when a quorum has confirmed the rounds up to `number`. Notifies the cores in
+    /// `running`, unless the confirmation is a late one for an earlier round.
     pub fn ended(&mut self, core: &mut Core, number: u64, fx: &mut Effects) {
         if number >= self.number {
             for (to, upto) in std::mem::take(&mut self.running) {

@@ -21,9 +21,9 @@ pub struct Health {
     pub why_leader_lost: Option<&'static str>,
     /// Whether the core has the data to serve clients.
     pub is_open: bool,
-    /// The current watermark if it is expected to advance, because this leader has unfinished
-    /// records or an epoch is pending. Otherwise `None`, so that an idle member does not look
-    /// stalled.
+    /// The current watermark, but only while it should be advancing: when this leader has
+    /// unfinished records, or an epoch is pending. Otherwise `None`, so that an idle member does
+    /// not look stalled.
     pub awaited_watermark: Option<Position>,
     /// Whether lane 0 has a later term than the last epoch that this member has applied (R6).
     pub is_epoch_pending: bool,

@@ -11,10 +11,10 @@ use crate::engine::transfer::disk_comparison::DiskComparison;
 use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
 
-/// How long a log must be idle before the commit indexes get a write of their own. A cluster with a
-/// few writes per second thus needs none. The delay is shorter than the idle time after which the
-/// WAL writes a seal (see `docs/storage.md`), so that one seal covers both the entries and the
-/// commit indexes.
+/// How long a log must be idle before the commit indexes are logged in a write of their own. With a
+/// few client writes per second, the next entries carry them before that. The delay is shorter than
+/// the idle time after which the WAL writes a seal (see `docs/storage.md`), so that one seal covers
+/// both the entries and the commit indexes.
 const COMMIT_DELAY_MS: u64 = 800;
 
 /// Tracks which of this core's records are durable, and what waits for those that are not.
@@ -36,7 +36,8 @@ pub struct LogWriter {
     members_version: u64,
     /// The turn that logged the commit of `members_version`.
     members_turn: u64,
-    /// All lanes' terms and votes are durable once this turn is.
+    /// The last turn that logged a hard state. Once that turn is durable, so are all lanes' terms
+    /// and votes.
     hard_state_turn: u64,
     /// Whether the disk was stalled at the last Raft tick; see [`LogWriter::is_stalled`].
     was_stalled: bool,
@@ -113,15 +114,16 @@ impl LogWriter {
         }
     }
 
-    /// Logs the commit index immediately, instead of with the next entry, because lane 0 has
-    /// committed this membership version.
+    /// Called when lane 0 has committed membership `version`. Logs the commit indexes immediately,
+    /// instead of with the next entries.
     pub fn log_members(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
         self.log_commits(core, fx);
         self.members_version = version;
         self.members_turn = self.turn;
     }
 
-    /// The latest membership version that this log records as committed, if that is durable.
+    /// The latest membership version that this log records as committed, or `None` until that
+    /// record is durable.
     pub fn durable_members_version(&self) -> Option<u64> {
         if self.is_durable(self.members_turn) { Some(self.members_version) } else { None }
     }
@@ -130,9 +132,10 @@ impl LogWriter {
         self.unpersisted.front().is_none_or(|oldest| oldest.turn > turn)
     }
 
-    /// Whether a follower may send `message` before its entries are durable. The response to a
-    /// heartbeat confirms reads, which would otherwise wait for writes. It promises only the term.
-    /// A member whose disk has stalled falls silent, so that it does not keep a leader in place.
+    /// Whether a follower may send `message` before its entries are durable (R4). Only a heartbeat
+    /// response may, because the leader needs it to confirm reads, which should not wait for a
+    /// disk. It says nothing about entries, so only the term must be durable. A member whose disk
+    /// has stalled sends none early, so that it stops counting toward the leader's quorum.
     fn may_overtake_entries(&self, message: &RaftMessage) -> bool {
         message.msg_type == MessageType::MsgHeartbeatResponse
             && self.is_durable(self.hard_state_turn)
@@ -152,7 +155,8 @@ impl LogWriter {
     }
 
     /// Logs the commit indexes once the log has been idle for [`COMMIT_DELAY_MS`]. Usually the next
-    /// entries carry them instead. A single-member cluster does not need them.
+    /// entries carry them instead. A single member skips this: after a restart it elects itself,
+    /// which commits all its entries.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) {
         let has_paused = self.is_idle() && core.now_ms() >= self.persisted_ms + COMMIT_DELAY_MS;
         if core.members.is_alone {
@@ -193,9 +197,10 @@ impl LogWriter {
         }
     }
 
-    /// On the coordinator, tells `member` if it has been removed, which makes it exit. This member
-    /// must then never need its vote again, even after a restart, so the message is sent only once
-    /// the new membership is durable in this member's own log.
+    /// On the coordinator, sends the membership to `member` if it has been removed, which makes it
+    /// exit. The message waits until this member's log durably records the membership as committed.
+    /// Otherwise this member could restart with the old membership, and need the vote of a member
+    /// that has exited (R14).
     pub fn notify_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
         let is_logged = self.members_version >= core.members.configuration.version;
         if core.is_coordinator() && is_logged && core.members.voters.excludes(member) {
@@ -205,7 +210,8 @@ impl LogWriter {
         }
     }
 
-    /// Processes the pending output of one lane's Raft group.
+    /// Processes the pending output of one lane's Raft group. Returns `None` if the group has no
+    /// ready.
     pub fn drain(
         &mut self,
         core: &mut Core,
@@ -239,6 +245,7 @@ impl LogWriter {
                     self.comparison.logged(lane_index, index, self.turn, now_ms);
                 }
             }
+            // A record without an entry index is a hard state.
             if out.stored.iter().any(|stored| stored.entry_index().is_none()) {
                 self.hard_state_turn = self.turn;
             }
@@ -269,14 +276,16 @@ impl LogWriter {
         self.comparison.tick(core, self.was_stalled, fx);
     }
 
-    /// Whether no write has completed within an election timeout. Records also queue behind the
-    /// previous write, so a slow disk does not count as stalled while writes keep completing.
+    /// Whether a write is pending, and none has completed within an election timeout. The timeout
+    /// restarts with each completed write. Otherwise a disk that is merely slow would count as
+    /// stalled, because records also wait for the write before theirs.
     pub fn is_stalled(&self, now_ms: u64, raft_tick_ms: u64) -> bool {
         let timeout_ms = ELECTION_TICKS as u64 * raft_tick_ms;
         let Some(oldest) = self.unpersisted.front() else { return false };
         now_ms >= oldest.since_ms.max(self.persisted_ms) + timeout_ms
     }
 
+    /// Called when this member steps down as leader.
     pub fn leave(&mut self) {
         self.comparison.leave();
     }

@@ -4,8 +4,9 @@
 //! A turn is [`Engine::begin`], one [`Engine::step`] per [`Input`], then [`Engine::flush`]. These
 //! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
 //! effects: it appends records to the log, sends messages to other cores and members, and delivers
-//! responses. The simulation runs the same code from a seed. Between two turns, all cores may change
-//! their role together; see [`Engine::wants_role_change`].
+//! responses. The simulation runs the same code from a seed. Between two turns, all cores may
+//! change their role together; see [`Engine::wants_role_change`]. A request takes one of these
+//! paths:
 //!
 //! ```text
 //! request ─▶ dispatch ─▶ (any core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
@@ -15,8 +16,9 @@
 //!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
 //! ```
 //!
-//! The modules, from the lowest layer to the highest. Each may use only those listed before it
-//! (`tests/tidy/main.rs`). A protocol's module holds both its coordinator and its per-core side.
+//! The table lists the modules from the lowest layer to the highest, row by row. Each may use only
+//! those listed before it (`tests/tidy/main.rs`). A protocol's module holds both its coordinator
+//! side and its per-core side.
 //!
 //! ```text
 //! bottom      peer_message  messages between members   stats         sizes and counters
@@ -125,7 +127,8 @@ pub struct Engine {
     /// Approximate chunk size for range moves.
     chunk_bytes: usize,
     timers: Timers,
-    /// Limit on the bytes of all lanes' entries, above which none is kept for unresponsive members.
+    /// The leader keeps entries for unresponsive members only while all lanes' entries in memory
+    /// take at most this many bytes.
     kept_bytes_max: u64,
     /// Replaces `kept_bytes_max` while another member is copying this member's checkpoint.
     copied_bytes_max: u64,
@@ -207,8 +210,8 @@ impl Engine {
         self.core.begin_turn();
     }
 
-    /// Whether watch streams may move between cores. A core's watcher limit does not apply to those
-    /// that move there, so moves require that all cores' watchers together are within that limit.
+    /// Whether watch streams may move between cores. Moved watchers bypass the receiving core's
+    /// limit, so moves are allowed only while all of the member's watchers would fit on one core.
     pub fn may_move_watchers(&self) -> bool {
         self.core.order.activity().watchers() <= self.watches.hub.config().watchers_max
     }
@@ -285,9 +288,8 @@ impl Engine {
         self.core.events_sent(fx);
         self.reports.usage(&mut self.core);
         self.core.lanes.deactivate_settled();
-        // `Watches::advance` may have changed the revision that watchers wait for, and the
-        // watermark may already have reached it. Reads of keys that just moved here may also be
-        // pending.
+        // Check again for work: the watermark may already have reached the revision that watchers
+        // wait for after `Watches::advance`, and reads of keys that just moved here may be queued.
         let is_settled =
             self.update_awaited() && self.work.is_empty() && !self.core.value_reads.has_ready();
         let has_entries = self
@@ -313,7 +315,7 @@ impl Engine {
         self.core.is_leading() && !self.core.is_changing_role()
     }
 
-    /// The role, which is the same on all cores whenever any of them is in a turn.
+    /// The member's role. All cores change it together, between turns (R7).
     pub fn role(&self) -> Role {
         self.core.role()
     }
@@ -331,9 +333,10 @@ impl Engine {
     /// The users and roles by which this core may authorize callers, or `None` while they are
     /// unknown (R13). Once known, they stay known.
     ///
-    /// A core knows them once it is open (serves clients). Before that, its state is from some
-    /// point in its log, where authentication may still be disabled. A member without a leader uses
-    /// the users from before its restart, if it has ever served and its logs prove them committed.
+    /// A core knows them once it is open (serves clients). Before that, it is still replaying its
+    /// log, and may not have reached the record that enabled authentication. As an exception, a
+    /// member that has waited in vain for a leader uses the users from before its restart, provided
+    /// that it has served before and its logs prove those users to be committed.
     #[inline]
     pub fn auth(&self) -> Option<&Arc<auth::Store>> {
         let core = &self.core;
@@ -345,7 +348,7 @@ impl Engine {
         if core.is_open() || has_earlier_users() { Some(&core.control.auth) } else { None }
     }
 
-    /// Whether this core serves clients, but the voters that have not `exited` are not a quorum.
+    /// Whether this core serves clients, but so many voters have `exited` that no quorum is left.
     pub fn has_outlived_quorum(&self, exited: &BTreeSet<u64>) -> bool {
         self.core.is_open() && !self.core.members.has_quorum_without(exited)
     }
@@ -364,8 +367,8 @@ impl Engine {
         self.core.control.version
     }
 
-    /// The version of a membership that this member would still know after a power loss, or `None`
-    /// while it is logging one. Only core 0 has the latest.
+    /// The latest membership version that this member would still know after a power loss, or
+    /// `None` while a newer one is being logged. The result is up to date only on core 0.
     pub fn durable_members_version(&self) -> Option<u64> {
         self.log.durable_members_version()
     }
@@ -436,7 +439,7 @@ impl Engine {
         settled.map(|state| (state.lane(), &state.shard))
     }
 
-    /// The position at which [`Engine::control`] is the state. For the simulation.
+    /// This core's position, which [`Engine::control`] reflects. For the simulation.
     pub fn position(&self) -> Position {
         self.core.position()
     }

@@ -10,20 +10,20 @@ use crate::engine::turn::{Effects, LogEvent};
 /// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
 
-/// Fewer operations or requests than this hardly affect the balancer, so the load report of such a
-/// core may be late.
+/// A core counts as busy once it has had this many requests or key operations since its last load
+/// report. A smaller load hardly affects the balancer, so its report may be late.
 const BUSY_OPERATIONS: u64 = 100;
 
 /// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
 /// charge, clients could create unlimited leases.
 const LEASE_MEMORY_BYTES: usize = 256;
 
-/// Changes since the last reports.
+/// What this core has accumulated since it last reported its load and its bytes in use.
 #[derive(Default)]
 pub struct Reports {
     /// Requests since the last load report.
     pub requests: u64,
-    /// The busy time since then.
+    /// The time that this core was busy since the last load report.
     pub busy_us: u64,
     load_due_ms: u64,
     /// The last reported size of the leases.
@@ -31,11 +31,12 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// Tells the stall detector that this core is alive, and reports its load, if any, to the
-    /// coordinator in the first tick of each second. Returns whether this is that tick.
+    /// Tells the stall detector that this core is alive. In the first tick of each second, also
+    /// reports the core's load to the coordinator. Returns whether this is such a first tick.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
-        // A core whose value reads are stuck does not count as alive. A transaction that waits for
-        // a value can block all writes, so no stalled write would reveal the faulty disk.
+        // A core whose value reads have stalled does not count as alive. The check for stalled log
+        // writes would miss this disk fault: a transaction that waits for a value can block all
+        // writes, so that nothing is written to the log.
         if core.value_reads.take_progress() {
             core.order.activity().note_tick(core.id);
         }
@@ -52,7 +53,8 @@ impl Reports {
         }
         let requests = std::mem::take(&mut self.requests);
         let busy_us = std::mem::take(&mut self.busy_us);
-        // Moving keys would not relieve a core that has neither requests nor operations on keys.
+        // Skip the report if the core had neither requests nor operations on keys. Even if it is
+        // busy, moving keys would not relieve it.
         if requests > 0 || !loads.is_empty() {
             core.send(CoreId(0), moves::Message::Load { requests, busy_us, loads }, fx);
         }

@@ -5,13 +5,14 @@ use cored_store::types::Revision;
 /// One core's statistics. Counters start at 0 on every startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreStats {
-    /// Memory for versions plus this core's share of the checkpoint's blocks, including indexes and other
-    /// overhead.
+    /// The memory for versions and for this core's share of the checkpoint's blocks, including
+    /// indexes and other overhead.
     pub allocated_bytes: usize,
-    /// The disk space that it would take to delete the keys that no checkpoint has yet.
+    /// The disk space needed to delete the keys that were created since the last checkpoint. A
+    /// deletion writes log records and tombstones before it frees any space.
     pub recovery_bytes: u64,
     /// `dbSize`: bytes of keys and values, including the garbage in segments. Overhead is excluded,
-    /// because operators read the difference from `bytes_in_use` as what defragmentation would free.
+    /// because operators expect defragmentation to free `bytes - bytes_in_use`.
     pub bytes: usize,
     /// `dbSizeInUse`: the part of `bytes` that is not garbage.
     pub bytes_in_use: i64,
@@ -22,7 +23,7 @@ pub struct CoreStats {
     pub collected: u64,
     /// Bytes of keys and values put.
     pub put_bytes: u64,
-    /// Values of the checkpoint that were found in the cache, and that were read from the disk.
+    /// Lookups of the checkpoint's values that hit the cache, and lookups that needed the disk.
     pub cache_hits: u64,
     pub cache_misses: u64,
     /// Events sent to watchers.
@@ -34,7 +35,7 @@ pub struct CoreStats {
     pub raft_applied: u64,
     /// Whether this member's disk is full. Set only on lane 0's core.
     pub is_disk_full: bool,
-    /// Whether the checkpoint has lost a value. Set only on lane 0's core.
+    /// Whether a value in the checkpoint is corrupt or missing. Set only on lane 0's core.
     pub is_corrupt: bool,
     /// During a downgrade, whether this member still has data that the older release cannot read.
     /// Set only on lane 0's core.

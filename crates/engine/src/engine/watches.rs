@@ -21,8 +21,9 @@ use crate::engine::{
 /// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
 
-/// The deliveries (events × watchers) that wait for the watermark are limited to this many times
-/// `Limits::turn_deliveries`. Events with few watchers are exempt.
+/// Limits the *deliveries* (one per event and watcher) that are queued in the hub until the
+/// watermark reaches them. The limit is this many times `Limits::turn_deliveries`, the budget of
+/// one turn. Events with few watchers are queued even above the limit.
 const PENDING_TURNS: usize = 4;
 
 pub(super) struct Watches {
@@ -51,7 +52,8 @@ impl Watches {
     }
 
     /// Passes the shards' events to the hub. If too many deliveries are queued, an event with many
-    /// watchers is replaced by a placeholder, which makes them read its revision from the history.
+    /// watchers is replaced by an overflow marker, which makes those watchers catch up from the
+    /// history.
     pub(super) fn matched(&mut self, core: &Core, mut events: Vec<MatchedEvent>) {
         let queued = self.hub.pending_deliveries() / PENDING_TURNS;
         for MatchedEvent { event, watchers } in &mut events {
@@ -60,8 +62,9 @@ impl Watches {
                 *event = Event::overflow(event.revision);
             }
         }
-        // Watchers read an incomplete event from the history. They have not fallen behind, so a pin
-        // protects them from compaction.
+        // For a placeholder, or an event that lacks its previous value, the watchers must read the
+        // revision from the history. They have not fallen behind, so a compaction must not cancel
+        // them. Pin the history that they need.
         for MatchedEvent { event, .. } in &events {
             let is_incomplete = event.is_placeholder() || event.lacks_previous;
             if is_incomplete && let Some(pin) = core.order.pins().pin(event.revision.prev()) {
@@ -80,7 +83,8 @@ impl Watches {
         fx: &mut Effects,
     ) {
         if !core.is_open() {
-            // This core does not know the current revision yet.
+            // This core does not know the current revision yet, so defer the input. If the stream
+            // closes first, its deferred inputs are dropped.
             if let WatchInput::Close = input {
                 return self.early.retain(|(other, _)| *other != stream);
             }
@@ -127,8 +131,8 @@ impl Watches {
         }
     }
 
-    /// Sends the events up to the watermark from the start of this turn, all of which were in this
-    /// core's queue by then (R11).
+    /// Sends clients the events up to the watermark that was loaded at the start of this turn. All
+    /// those events had reached this core's queue by then, so none is skipped (R11).
     pub(super) fn advance(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
         if !core.is_open() {
             return;
@@ -213,6 +217,7 @@ impl Watches {
                 Action::Unregister { watcher } => self.unregister(core, watcher, fx),
                 Action::History { watcher, range, from, prev_kv: previous, max_bytes, pin } => {
                     let through = core.turn_watermark();
+                    // The shards divide the size limit among them.
                     let max_bytes = max_bytes / core.control.map.split(&range).len().max(1);
                     let read = ShardRead::History { from, through, previous, max_bytes, pin };
                     let result = reads.begin(core, watcher, &range, read, fx);
@@ -243,7 +248,8 @@ impl Watches {
         }
     }
 
-    /// Removes everything above revision `at`, because it may become void.
+    /// Called when a leader steps down. Drops the hub's events above revision `at`, because they
+    /// may become void.
     pub(super) fn drop_above(&mut self, at: Revision) {
         self.hub.drop_above(at);
     }

@@ -1,9 +1,10 @@
 //! The *cut* of a lane at a position: the last entry that the state at that position contains
 //! (R16).
 //!
-//! It is the lane's last entry of the position's epoch that ends at or below the position, or else
-//! the epoch's barrier. All members therefore compute the same cuts for a position, and no cut
-//! falls as the position grows.
+//! An entry *completes* a position if it holds that position's record, or the last part of that
+//! record. The cut at position n is the lane's last entry that belongs to n's epoch and completes
+//! positions, but none above n. If there is no such entry, the cut is the epoch's barrier. All
+//! members therefore compute the same cuts for n, and a cut never moves back as n grows.
 
 use std::collections::VecDeque;
 
@@ -17,8 +18,9 @@ use super::{CommittedEntry, Cut};
 #[derive(Debug)]
 pub struct Cuts {
     current: Cut,
-    /// The later committed entries that complete a position, in order. Barriers, memberships and
-    /// all parts of a large revision but the last complete none.
+    /// The committed entries after `current` that can become the cut, in log order. An entry
+    /// qualifies if it completes a position. Barriers, memberships and the non-final parts of a
+    /// large revision do not.
     later: VecDeque<Candidate>,
 }
 
@@ -44,15 +46,24 @@ impl Cuts {
         self.later.is_empty()
     }
 
-    /// Adds the lane's next committed entry. A leader that knows the entry's last position passes
-    /// it as `known`, so that its records need not be decoded.
+    /// Notes the lane's next committed entry, and keeps it as a candidate if it completes a
+    /// position. A leader that knows the last position in the entry passes it as `known`, so that
+    /// the records need not be decoded.
     pub fn committed(&mut self, entry: &CommittedEntry, known: Option<Position>) {
+        // Finds the last position that the entry completes, if any.
         let decode = || {
-            let completed = redo::records_in(&entry.data).filter_map(|record| match record {
-                RecordRef::Write { writes, .. } if !writes.is_last_part() => None,
-                record => record.at(),
-            });
-            completed.last()
+            let mut last = None;
+            for record in redo::records_in(&entry.data) {
+                if let RecordRef::Write { writes, .. } = &record
+                    && !writes.is_last_part()
+                {
+                    continue;
+                }
+                if let Some(at) = record.at() {
+                    last = Some(at);
+                }
+            }
+            last
         };
         debug_assert!(known.is_none() || known == decode(), "the leader's position is wrong");
         let cut = Cut { index: entry.index, term: entry.term };
@@ -61,15 +72,19 @@ impl Cuts {
         }
     }
 
-    /// Moves to the cut at position `at` of `epoch`, which W must have reached.
+    /// Advances to the cut at position `at`, and returns it. `epoch` is the epoch of `at`, and the
+    /// watermark must have reached `at`.
     pub fn advance(&mut self, lane: LaneId, epoch: &Epoch, at: Position) -> Cut {
         let term = epoch.number;
+        // In a new epoch, the cut starts at the epoch's barrier.
         if self.current.term < term {
             self.current = Cut { index: epoch.barriers[usize::from(lane.0)], term };
         }
         let is_passed = |entry: &mut Candidate| (entry.cut.term, entry.last) <= (term, at);
         while let Some(Candidate { cut, .. }) = self.later.pop_front_if(is_passed) {
             probe_if("a cut passes an entry of an earlier epoch", cut.term < term);
+            // Drop an entry of an earlier epoch, whether its records were applied or are void. It
+            // precedes this epoch's barrier, so using it would move the cut back.
             if cut.term == term {
                 self.current = cut;
             }

@@ -12,7 +12,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum LogRecordKind {
-    /// An entry. It replaces all earlier entries from its index on.
+    /// A Raft entry. It replaces any previously logged entries with the same or a higher index.
     Entry = 1,
     /// Term, vote and commit index.
     HardState = 2,
@@ -113,8 +113,8 @@ impl Cut {
 
 /// The state of a lane, rebuilt from its records in the log.
 ///
-/// Once [`RecoveredLane::finish`] has succeeded, the entries are consecutive and directly follow the
-/// cut. The records come from the disk, so a violation is a [`CorruptLane`] and not a panic.
+/// Once [`RecoveredLane::finish`] has succeeded, the entries are consecutive and directly follow
+/// the cut. The records come from the disk, so a violation is a [`CorruptLane`] and not a panic.
 #[derive(Default, Debug)]
 pub struct RecoveredLane {
     /// The latest hard state.
@@ -122,21 +122,22 @@ pub struct RecoveredLane {
     /// The highest commit index in any record.
     commit: u64,
     cut: Cut,
-    /// The last logged entry at or below the cut. `None` if the log has no such entry, for instance
-    /// because its earlier segments were recycled.
+    /// The last logged entry that the checkpoint covers, that is, at or below the cut. `None` if
+    /// the log has no such entry, for instance because its earlier segments were recycled.
     last_covered: Option<Cut>,
     /// All entries after the cut.
     entries: VecDeque<Entry>,
 }
 
 impl RecoveredLane {
-    /// A lane without records, of which a checkpoint contains the entries up to `cut`.
+    /// Starts to recover a lane whose entries up to `cut` are in the checkpoint. Pass its log
+    /// records to [`RecoveredLane::add`] next.
     pub fn new(cut: Cut) -> RecoveredLane {
         RecoveredLane { cut, ..RecoveredLane::default() }
     }
 
     /// Adds the lane's next record. The first entry may have any index, because earlier segments
-    /// may have been recycled. Fails if a later one leaves a gap.
+    /// may have been recycled. Fails if a later entry leaves a gap.
     pub fn add(&mut self, record: &LogRecord) -> Result<(), CorruptLane> {
         let [term, index, commit] = record.fields();
         self.commit = self.commit.max(commit);
@@ -171,6 +172,8 @@ impl RecoveredLane {
             let is_at_cut = self.last_covered.is_some_and(|last| last.index == self.cut.index);
             probe_if("a log ends before the cut of a copied checkpoint", !is_at_cut);
             probe_if("a log conflicts with the cut of a copied checkpoint", is_at_cut);
+            // Any entries after the cut follow an entry that was replaced, so they are not
+            // committed.
             self.entries.clear();
         }
         let commit = self.state.commit;
@@ -186,15 +189,15 @@ impl RecoveredLane {
         Ok(())
     }
 
-    /// Whether the log ends before the cut or has another entry there, which can happen with a
-    /// checkpoint from another member. Nothing in the log from there on was committed, so the lane
-    /// restarts empty after the cut, in a new log (R16).
+    /// Whether the log ends before the cut, or has an entry with a different term at the cut. Both
+    /// can happen with a checkpoint copied from another member. The log then has no committed entry
+    /// after the cut, so the lane restarts empty from the cut, in a new log (R16).
     pub fn needs_rewrite(&self) -> bool {
         self.last_covered.is_some_and(|last| last != self.cut)
     }
 
-    /// Fails if the log has another entry at the cut. In a single-member cluster, that means
-    /// corruption.
+    /// Fails if the log's entry at the cut has a different term than the checkpoint says. A single
+    /// member never copies a checkpoint, so there this means corruption.
     pub fn check_cut(&self) -> Result<(), CorruptLane> {
         match self.last_covered {
             Some(Cut { index, term }) if index == self.cut.index && term != self.cut.term => {
@@ -204,14 +207,15 @@ impl RecoveredLane {
         }
     }
 
-    /// The records that recover this lane from a new log. The last one is its hard state.
+    /// The records to write to a new log, so that this lane can be recovered from it: all entries
+    /// after the cut, and then the hard state.
     pub fn records(&self) -> impl DoubleEndedIterator<Item = LogRecord> {
         let commit = self.committed();
         let entries = self.entries.iter().map(move |entry| LogRecord::entry(entry, commit));
         entries.chain([LogRecord::hard_state(&self.state, commit)])
     }
 
-    /// Drops the entries of later terms than `term`.
+    /// Drops the entries whose term is above `term`.
     pub fn truncate_after(&mut self, term: u64) {
         self.entries.retain(|entry| entry.term <= term);
     }
@@ -224,8 +228,12 @@ impl RecoveredLane {
         self.entries.push_back(entry);
     }
 
-    /// The logged commit index, clamped to the entries present. It can exceed the last entry if a
-    /// crash lost the log's tail, and be below the cut if the checkpoint came from another member.
+    /// The commit index to resume from: the highest logged one, clamped to the range from the cut
+    /// to the last entry.
+    ///
+    /// The logged index can exceed the last entry, because each entry of a batch carries the same
+    /// commit index, and a crash can lose the end of the batch. The logged index can also be below
+    /// the cut, if the checkpoint was copied from another member.
     pub fn committed(&self) -> u64 {
         self.commit.clamp(self.cut.index, self.last_index())
     }
@@ -296,16 +304,16 @@ impl Storage {
         }
     }
 
-    /// Appends the members that needed evicted entries, and hence a checkpoint, since the last
-    /// call.
+    /// Moves to `out` the members that have needed evicted entries since the last call. They must
+    /// copy a checkpoint.
     pub(super) fn take_behind(&mut self, out: &mut Vec<u64>) {
         while let Some(member) = self.behind.get_mut().pop_first() {
             out.push(member);
         }
     }
 
-    /// Returns up to about `bytes_max` of entries after `index`, or `None` if some have been
-    /// evicted.
+    /// Returns the entries after `index`, up to about `bytes_max` in total, or `None` if some of
+    /// them have been evicted.
     pub(super) fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         let skip = usize::try_from(index.checked_sub(self.evicted_index)?).ok()?;
         let mut bytes = 0;
@@ -328,7 +336,8 @@ impl Storage {
         self.bytes
     }
 
-    /// Whether the term or vote has changed. The commit index alone needs no record.
+    /// Whether `state` must be logged, because its term or vote has changed. A new commit index
+    /// alone needs no record.
     pub(super) fn must_store(&self, state: &HardState) -> bool {
         (state.term, state.vote) != (self.state.term, self.state.vote)
     }
@@ -424,7 +433,8 @@ impl raft::Storage for Storage {
         Ok(self.last())
     }
 
-    /// Checkpoints are not sent as Raft snapshots. Instead, member `to` is instructed to copy one.
+    /// raft-rs calls this when member `to` needs evicted entries. Checkpoints are not sent as Raft
+    /// snapshots, so this only notes the member, which is later told to copy a checkpoint.
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
         self.behind.borrow_mut().insert(to);
         Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))

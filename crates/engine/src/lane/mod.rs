@@ -35,7 +35,8 @@ pub use log::{CorruptLane, Cut, HEAD_BYTES, LogRecord, LogRecordKind, RecoveredL
 pub use text::describe;
 pub use validate::Contradiction;
 
-/// The election timeout: for this many ticks after a heartbeat, a voter supports no other member.
+/// The election timeout. For this many ticks after a heartbeat, a voter ignores requests for its
+/// vote, except in a leadership transfer.
 pub const ELECTION_TICKS: usize = 10;
 
 /// The cluster's members, by Raft ID.
@@ -107,7 +108,7 @@ pub struct ProposalRejected;
 /// - A new term or vote is logged before the entries that arrive with it.
 /// - The member starts a campaign only while all its entries are durable.
 ///
-/// A message that would break them is ignored or returns a [`Contradiction`].
+/// A message that would break these invariants is ignored, or returns a [`Contradiction`].
 pub struct Group {
     lane: LaneId,
     node: RawNode<log::Storage>,
@@ -143,8 +144,8 @@ impl Group {
             max_inflight_msgs: limits.raft_in_flight,
             max_size_per_msg: limits.raft_message_bytes,
             max_committed_size_per_ready: limits.raft_committed_bytes,
-            // Requests are throttled before they take a revision (R3). If raft-rs dropped a
-            // proposal later, its revision would leave a gap.
+            // No limit here, because a proposal already has its revision: if raft-rs dropped it,
+            // that revision would be a gap (R3). Requests are throttled before they take one.
             max_uncommitted_size: raft::NO_LIMIT,
             // Followers learn the commit index from the next entries, or through
             // [`Group::commit_to`].
@@ -184,7 +185,8 @@ impl Group {
             && self.last().is_ahead_of(Cut { index: message.index, term: message.log_term })
     }
 
-    /// Whether `message` is a pre-vote request from the leader, which has therefore stepped down.
+    /// Whether `message` is a pre-vote request from the member that this one follows. A leader
+    /// never campaigns, so that member must have stepped down.
     pub fn is_resignation(&self, message: &Message) -> bool {
         message.msg_type == MessageType::MsgRequestPreVote
             && message.term > self.term()
@@ -201,8 +203,9 @@ impl Group {
     }
 
     /// Campaigns in `term`, which this member won in lane 0. Voters may grant their vote even if
-    /// they still have a leader. Does nothing and returns false if this member voted for another in
-    /// that term, has a higher term, or has entries that are not yet durable.
+    /// they still have a leader. Does nothing and returns false if this member is not a voter, has
+    /// voted for another member in `term`, is in a higher term, or has entries that are not yet
+    /// durable.
     pub fn campaign_in(&mut self, term: u64) -> bool {
         let raft = &mut self.node.raft;
         let voted_for_other = raft.term == term && raft.vote != INVALID_ID && raft.vote != raft.id;
@@ -255,6 +258,7 @@ impl Group {
                 self.observe(&message);
                 // raft-rs fails only for senders outside the configuration.
                 let _ = self.node.step(message);
+                // The message may have brought entries that were already reported as committed.
                 self.commit_to(self.reported_commit);
             }
             Validation::Ignored => {}
@@ -269,8 +273,8 @@ impl Group {
         Cut { index: log.last_index(), term: log.last_term() }
     }
 
-    /// Returns up to about `bytes_max` of entries after `index`, or `None` if they are no longer in
-    /// memory.
+    /// Returns the entries after `index`, up to about `bytes_max` in total, or `None` if they are
+    /// no longer in memory.
     pub fn above(&self, index: u64, bytes_max: usize) -> Option<Vec<CommittedEntry>> {
         // New entries appear here only after the next `drain` has moved them into the storage.
         let entries = self.node.store().above(index, bytes_max)?;
@@ -290,8 +294,8 @@ impl Group {
     /// Appends `entries`, which follow `previous` in another voter's log, and truncates conflicting
     /// local entries. Lane 0's leader calls this before campaigning here in `term`.
     ///
-    /// Returns whether the entries were accepted, which requires that `theirs`, that voter's last
-    /// entry, is still ahead of ours.
+    /// `theirs` is the last entry in that voter's log. The entries are accepted only if it is still
+    /// ahead of our last entry. Returns whether they were accepted.
     pub fn append_missing(
         &mut self,
         term: u64,
@@ -302,7 +306,8 @@ impl Group {
         if self.is_leader() || self.term() > term || !theirs.is_ahead_of(self.last()) {
             return false;
         }
-        // Stop accepting messages from earlier leaders, which may rely on a truncated entry.
+        // Move to `term` first, so that messages from earlier leaders are rejected. Those leaders
+        // may count on this member having an entry that is about to be truncated.
         self.node.raft.become_follower(term, INVALID_ID);
         let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
         let log = &mut self.node.raft.raft_log;
@@ -319,9 +324,10 @@ impl Group {
         log.maybe_append(previous.index, previous.term, 0, &entries).is_some()
     }
 
-    /// Advances the commit index to `commit.index`, as reported by the leader of `commit.term`, now
-    /// or when the entries arrive. Does so only if our last entry is from that term, which proves
-    /// that our log matches the leader's.
+    /// Notes that the leader of `commit.term` has committed the entries up to `commit.index`. The
+    /// local commit index advances as far as the entries are here, and further when the rest
+    /// arrive. It advances only if our last entry is from that term, which proves that our log
+    /// matches the leader's.
     pub fn commit_to(&mut self, commit: Cut) {
         if commit.is_ahead_of(self.reported_commit) {
             self.reported_commit = commit;
@@ -395,7 +401,8 @@ impl Group {
         self.debug_assert_invariants();
     }
 
-    /// Evicts entries up to `index` from memory, as far as they were [applied](Group::applied).
+    /// Evicts the entries up to `index` from memory, except those not yet
+    /// [applied](Group::applied).
     pub fn evict(&mut self, index: u64) {
         let applied = self.node.raft.raft_log.applied;
         self.node.mut_store().evict(index.min(applied));
@@ -461,16 +468,17 @@ impl Group {
         self.node.apply_conf_change(&change).expect("a configuration always has a voter");
     }
 
-    /// Builds the message that acknowledges all entries up to the commit index to the leader, after
-    /// this member has copied a checkpoint.
+    /// Builds an append response that acknowledges the committed entries, or returns `None` if
+    /// there is no leader. After this member has copied a checkpoint, this tells the leader that it
+    /// no longer needs one.
     pub fn acknowledgement(&self) -> Option<Message> {
         Some(Message {
             msg_type: MessageType::MsgAppendResponse,
             from: self.node.raft.id,
             to: self.leader()?,
             term: self.term(),
-            // Acknowledge only durable entries: the others can commit ones that are not durable
-            // here.
+            // Acknowledge only durable entries. A quorum of the other members can commit an entry
+            // before it is durable here.
             index: self.commit_index().min(self.node.raft.raft_log.persisted),
             ..Message::default()
         })
@@ -500,8 +508,9 @@ impl Group {
             let entries = ready.take_entries();
             // A change of only the commit index needs no record, since the next entries carry it.
             if self.node.store().must_store(&state) {
-                // Log a commit index below the new entries. If a crash loses them, recovery would
-                // otherwise treat the entries that they overwrite as committed.
+                // Keep this record's commit index below the new entries, which are logged after it.
+                // A crash may keep the record but lose them. Recovery would otherwise treat the old
+                // entries at those indexes as committed.
                 let before = entries.first().map_or(u64::MAX, |first| first.index - 1);
                 probe_if("a new term arrives with committed entries", before < commit);
                 out.stored.push(LogRecord::hard_state(&state, commit.min(before)));

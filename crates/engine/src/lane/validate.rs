@@ -41,7 +41,8 @@ pub enum Contradiction {
         lane: u16,
         index: u64,
         term: u64,
-        /// The term of this or a later entry at the leader.
+        /// The term of the leader's entry at `index`. If the message did not include that entry,
+        /// the term of a later one.
         theirs: u64,
     },
     /// This member has every entry the leader committed, yet a record is missing.
@@ -49,14 +50,14 @@ pub enum Contradiction {
         "the leader has committed a record after position {after}, and no log of this member has it"
     )]
     Missing { after: Position },
-    /// The leader's epoch would void positions that this member knows to be in the history, or
-    /// differs from this member's epoch with the same number.
+    /// The leader's epoch would void positions that this member knows to be in the history. Or the
+    /// leader and this member have different epochs with the same number.
     #[error(
         "epoch {epoch} of the leader contradicts epoch {last} here, so a member has lost data, or the members began with different data"
     )]
     Epoch {
         epoch: u64,
-        /// The preceding epoch.
+        /// The latest epoch that this member had before.
         last: u64,
     },
 }
@@ -76,6 +77,8 @@ impl Group {
         match message.msg_type {
             // raft-rs itself ignores messages from an older term.
             _ if message.term < raft.term => Validation::Valid,
+            // A term has only one leader, so no correct peer sends these in a term that this member
+            // leads.
             MessageType::MsgAppend | MessageType::MsgHeartbeat if leads => Validation::Ignored,
             MessageType::MsgAppend => self.check_append(message),
             MessageType::MsgHeartbeat => self.check_heartbeat(message),
@@ -90,6 +93,7 @@ impl Group {
         Cut { index, term: term.expect("entries that no checkpoint has are kept") }
     }
 
+    /// Checks that an append is well-formed, and that it agrees with the entries committed here.
     fn check_append(&self, message: &Message) -> Validation {
         let previous = Cut { index: message.index, term: message.log_term };
         let latest = message.entries.last().map_or(previous.term, |latest| latest.term);
@@ -122,8 +126,8 @@ impl Group {
         Validation::Contradicts(Contradiction::Differs { lane: self.lane.0, index, term, theirs })
     }
 
-    /// A heartbeat carries the last entry this member acknowledged in the leader's term; see
-    /// [`Group::attach_match_index`].
+    /// Checks that this member still has the last entry that it acknowledged in the leader's term.
+    /// The heartbeat names that entry; see [`Group::attach_match_index`].
     fn check_heartbeat(&self, message: &Message) -> Validation {
         let named = Cut { index: message.index, term: message.log_term };
         let last = self.last_index();
@@ -139,9 +143,10 @@ impl Group {
     /// Validates a follower's append response on the leader.
     fn check_response(&self, message: &Message) -> Validation {
         let is_sound = if message.reject {
-            // A rejection at or below the match index is stale, or the follower has lost entries
-            // and will find out from the next heartbeat. raft-rs would simply resend the lost
-            // entries, although a quorum may have depended on them.
+            // Ignore a rejection at or below the match index. Either it is stale, or the follower
+            // has lost acknowledged entries. In that case raft-rs would resend them and hide the
+            // loss, although a quorum may have depended on them. The follower instead detects the
+            // loss from the next heartbeat.
             message.index > self.matched(message.from) && message.reject_hint <= message.index
         } else {
             message.index <= self.last_index()

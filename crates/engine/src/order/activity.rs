@@ -1,5 +1,5 @@
-//! What cores publish about themselves without waking another thread. No other data depends on it,
-//! so all accesses are relaxed.
+//! Facts that the cores publish for other threads to poll, so that no message or wakeup is needed.
+//! No other data depends on them, so all accesses are relaxed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -12,7 +12,7 @@ pub struct Activity {
     has_ticked: Box<[AtomicBool]>,
     /// The core that has all keys, or `usize::MAX` while high load has spread them over several.
     pub core_with_keys: Arc<AtomicUsize>,
-    /// The total weight of all cores' watchers, in the units of `HubConfig::watchers_max`.
+    /// The total weight of all cores' watchers: what they count toward `HubConfig::watchers_max`.
     watchers: AtomicUsize,
 }
 
@@ -28,7 +28,7 @@ impl Activity {
 
     /// Updates one core's share of the watchers' total weight from `before` to `now`.
     pub fn change_watchers(&self, before: usize, now: usize) {
-        // Wraps around for a decrease.
+        // For a decrease, the difference wraps around, and adding it subtracts.
         self.watchers.fetch_add(now.wrapping_sub(before), Relaxed);
     }
 

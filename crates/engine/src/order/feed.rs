@@ -30,7 +30,8 @@ impl Feed {
         &self.0.control
     }
 
-    /// Appends a record, which must happen before W can reach `at`. Only one clone may append.
+    /// Appends the record with position `at`. The caller must do so before W can reach `at`. Only
+    /// one cursor, the coordinator's, may append.
     pub fn append(&mut self, at: Position, control: Control) {
         let node = Node::new(at, control);
         let linked = self.0.next.set(Arc::clone(&node));
@@ -38,7 +39,8 @@ impl Feed {
         self.0 = node;
     }
 
-    /// Moves to the next record if its position is at most `upto`, and returns that place.
+    /// Advances to the next record if its position is at most `upto`, and returns a cursor that
+    /// points to that record.
     pub fn next(&mut self, upto: Position) -> Option<Feed> {
         let next = self.0.next.get()?;
         if next.at > upto {

@@ -59,7 +59,8 @@ impl Leader {
         self.successor.store(member.unwrap_or(ANY), Relaxed);
     }
 
-    /// Like [`Leader::hand_to`], but yields to a pending request. Returns whether there was none.
+    /// Like [`Leader::hand_to`], but does nothing if another request is pending. Returns whether
+    /// this request was recorded.
     pub fn offer_to(&self, member: u64) -> bool {
         self.successor.compare_exchange(0, member, Relaxed, Relaxed).is_ok()
     }

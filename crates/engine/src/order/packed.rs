@@ -1,9 +1,10 @@
-//! Packs a [`Position`] into one word, so that one `fetch_add` takes both a revision and a
-//! position, and one load reads both.
+//! Packs a [`Position`] into one word, so that its two counts, the revision and the number of
+//! control records, can be advanced with one `fetch_add` and read with one load.
 //!
 //! The word is `revision + 2³² · others`, modulo 2⁶³, where `others` counts the control records.
-//! Both counts wrap, so a word is decoded as the position nearest to a *reference*, which stays
-//! close to the watermark. Every position in use is less than 2³⁰ records from the reference.
+//! Many positions thus share a word. A word is decoded as the one nearest to a *reference*
+//! position, which stays close to the watermark. That is unambiguous, because every position in use
+//! is less than 2³⁰ records from the reference.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
@@ -16,7 +17,8 @@ pub const CONTROL: u64 = 1 << 32;
 /// A sentinel that no position packs to.
 pub const NONE: u64 = u64::MAX;
 
-/// The reference moves when it is this many records behind, so its cache line is rarely written.
+/// The reference is updated only when it is this many records behind the watermark, so that its
+/// cache line is rarely written.
 const DRIFT_MAX: u64 = 1 << 20;
 
 pub fn pack(at: Position) -> u64 {
@@ -24,8 +26,8 @@ pub fn pack(at: Position) -> u64 {
     (at.revision.0 as u64).wrapping_add(at.others << 32) & (u64::MAX >> 1)
 }
 
-/// A position near all those in use. Its two counts are independent of each other, so all accesses
-/// are relaxed.
+/// The position relative to which words are decoded. It only has to be near all positions in use. A
+/// reader may therefore see one count updated and the other not, and all accesses are relaxed.
 #[derive(Debug)]
 pub struct Reference {
     revision: AtomicI64,

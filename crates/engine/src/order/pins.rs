@@ -18,17 +18,20 @@ pub struct Pins(Mutex<PinState>);
 
 #[derive(Debug, Default)]
 struct PinState {
-    /// All readers of a revision share one pin. A transaction can have thousands of them.
+    /// The readers' pins, by revision. All readers of a revision share one pin, because a single
+    /// transaction can have thousands of reads.
     readers: BTreeMap<Revision, Weak<Revision>>,
     /// When `readers` reaches this size, the entries of dropped pins are removed.
     prune_at: usize,
+    /// The pin of the checkpoint in progress, if any.
     checkpoint: Weak<Revision>,
     /// The revision of the latest compaction.
     compacted: Revision,
-    /// How many cores are *behind*: they still have compacted versions that a pin has kept from
-    /// being collected. A checkpoint with such versions counts as one more core.
+    /// How many cores are *behind*: they still have compacted versions, which a pin has kept them
+    /// from collecting. If the checkpoint contains such versions, it counts as one more core.
     cores_behind: usize,
-    /// Versions visible only below this revision may have been removed on some core.
+    /// The oldest revision that is still readable. Some core may have removed versions that are
+    /// visible only at earlier revisions.
     collected: Revision,
 }
 
@@ -49,7 +52,8 @@ impl Pins {
         Some(pin)
     }
 
-    /// Like [`Pins::pin`], but it is never revoked. There is one checkpoint at a time.
+    /// Like [`Pins::pin`], but the pin is never revoked. It replaces the previous checkpoint's pin,
+    /// since only one checkpoint is in progress at a time.
     pub fn pin_for_checkpoint(&self, at: Revision) -> Option<Pin> {
         let mut state = self.lock();
         if at < state.collected {
@@ -60,15 +64,16 @@ impl Pins {
         Some(pin)
     }
 
-    /// Whether a pin at `at` was revoked. A shard must check this in the step that reads there.
+    /// Whether a pin at `at` was revoked. A shard must check this in the same step in which it
+    /// reads at `at`, because it may collect garbage between steps.
     pub fn is_revoked(&self, at: Revision) -> bool {
         at < self.lock().collected
     }
 
     /// Returns whether the store may grow to `bytes`. A negative quota means no limit.
     ///
-    /// At the quota, this revokes the readers' pins that keep garbage. Until that garbage is
-    /// collected, the store may exceed its quota by a quarter.
+    /// If `bytes` reaches the quota, revokes the readers' pins that keep garbage from being
+    /// collected. While such garbage remains, the store may exceed its quota by a quarter.
     pub fn make_space(&self, bytes: i64, quota_bytes: i64) -> bool {
         if quota_bytes < 0 || bytes < quota_bytes {
             return true;

@@ -1,7 +1,8 @@
 //! A member's role, and the requests to change it (R7).
 //!
-//! Cores make requests during their turns. They read the resulting role while all of them wait for
-//! each other, so they all read the same role, and a request never has to be withdrawn or reset.
+//! Cores request a role during their turns. They read the resulting role only while all of them
+//! wait for each other, when no request can arrive, so they all read the same role. Each request
+//! names a term, and a later term supersedes it, so no request has to be withdrawn or reset.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, PoisonError};
@@ -13,18 +14,21 @@ use crate::lane::Cut;
 /// What all cores of a member do with committed entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// They apply them in order, as far as the leader allows (R8). The initial role.
+    /// The cores apply the entries in order, as far as the leader allows (R8). This is the initial
+    /// role.
     Following,
-    /// They lead this epoch. Writes are applied when they are evaluated, so commits apply nothing.
+    /// The member leads the epoch with this number. It applies each write when it evaluates it, so
+    /// nothing is left to apply when the entry commits.
     Leading(u64),
 }
 
-/// The latest requests. Both terms only increase.
+/// The latest request to lead and the latest request to follow. Both fields are Raft terms, and
+/// only increase.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RoleRequests {
     /// The latest epoch that the member was ready to lead.
     ready: u64,
-    /// The latest term in which it lost a lane.
+    /// The latest term in which the member lost the leadership of a lane.
     lost: u64,
 }
 
@@ -40,7 +44,8 @@ impl RoleRequests {
 pub struct RoleChanges {
     ready: AtomicU64,
     lost: AtomicU64,
-    /// For each lane, the last entry that is fully applied when a leader has stepped down.
+    /// Each lane's cut at the time when this member stepped down as leader. As a follower, it
+    /// resumes applying entries after these cuts.
     cuts: Mutex<Vec<Cut>>,
 }
 

@@ -8,8 +8,9 @@ use cored_store::tenants::MeterTable;
 
 use super::pins::Pins;
 
-/// A counter that all cores update and all connections read. Aligned to 128 bytes because x86
-/// fetches cache lines in pairs. No other data depends on it, so all accesses are relaxed.
+/// The member's use of space and memory, which all cores update and all connections read. Aligned
+/// to 128 bytes because x86 fetches cache lines in pairs. No other data depends on these values, so
+/// all accesses are relaxed.
 #[repr(align(128))]
 #[derive(Debug)]
 pub struct Usage {
@@ -49,7 +50,8 @@ impl Usage {
         self.quota_bytes.store(bytes, Relaxed);
     }
 
-    /// Whether `bytes` more fit within the quota, if necessary by [revoking pins](Pins::make_space).
+    /// Whether another `bytes` fit within the quota. May [revoke pins](Pins::make_space) to make
+    /// room.
     pub fn make_space(&self, bytes: i64) -> bool {
         let wanted = self.bytes_in_use().saturating_add(bytes);
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
@@ -69,9 +71,13 @@ impl Usage {
         self.spare_memory_bytes.store(bytes, Relaxed);
     }
 
-    /// The value for `Limits::deleted_key_bytes`. A deletion holds two copies of its keys, and must
-    /// satisfy 2 × key bytes + index size ≤ 1.5 × `index_bytes_max`. The right side is three
-    /// quarters of the memory that the smallest member has beyond its fixed needs.
+    /// The value for `Limits::deleted_key_bytes`, which bounds the memory of a request's range
+    /// deletions.
+    ///
+    /// A deletion holds two copies of its keys. These and the index may together take 1.5 ×
+    /// `index_bytes_max`, which is three quarters of the memory that the smallest member has beyond
+    /// its fixed needs. The limit applies to half of that sum (key bytes + index size / 2), so it
+    /// is 0.75 × `index_bytes_max`.
     pub fn deleted_key_bytes(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }
@@ -82,17 +88,18 @@ impl Usage {
         (self.index_bytes_max.load(Relaxed) / 8) as usize
     }
 
-    /// The lowest known limit on the index's size among the members; `u64::MAX` until one is set.
+    /// The limit on the index's size: the lowest among the members whose limits this member knows.
+    /// `u64::MAX` until it is set.
     pub fn index_bytes_max(&self) -> u64 {
         self.index_bytes_max.load(Relaxed)
     }
 
-    /// Sets the lowest limit on the index among the members, as far as this one knows them.
     pub fn set_index_bytes_max(&self, bytes: u64) {
         self.index_bytes_max.store(bytes, Relaxed);
     }
 
-    /// Whether this member's memory is full. Only the resulting alarm rejects writes.
+    /// Whether this member's memory is full. This flag rejects no writes by itself. It leads to a
+    /// `NOSPACE` alarm, which does.
     pub fn is_memory_full(&self) -> bool {
         self.is_memory_full.load(Relaxed)
     }

@@ -49,8 +49,11 @@ impl AwaitedPosition {
     }
 }
 
-/// The packed positions up to which a follower's core was sent its records, and has applied them.
-/// If the two are equal, the core does not hold W back, and both may be too old to unpack.
+/// The progress of one core on a follower, as packed positions. The coordinator has sent the core
+/// its records up to `sent`, and the core has applied them up to `applied`.
+///
+/// If the two are equal, the core is idle and does not hold W back. They must not be unpacked then,
+/// because they may be too far behind the reference.
 #[derive(Debug, Default)]
 struct CoreProgress {
     sent: AtomicU64,
@@ -73,13 +76,14 @@ const STALL_REPORT_MS: u64 = 500;
 /// - Epoch 0 is never served: it means that the member does not lead.
 #[derive(Debug)]
 pub struct Order {
-    /// The latest position that the leader has taken, or that a follower has dispatched. It is
-    /// [packed](packed), like `watermark` and `bounds`.
+    /// On the leader, the latest position taken. On a follower, the latest position *dispatched*:
+    /// sent to the cores that must apply its record. It is [packed](packed), like `watermark` and
+    /// `bounds`.
     counter: CachePadded<AtomicU64>,
     /// The published watermark W.
     watermark: CachePadded<AtomicU64>,
-    /// Leader only: for each core, a position before all its unfinished ones; [`NONE`] if there are
-    /// none.
+    /// Leader only: each core's *bound*, a position before all those that it has taken but not
+    /// finished. [`NONE`] if it has no unfinished position.
     bounds: Box<[CachePadded<AtomicU64>]>,
     /// Followers only: the progress of each core.
     applying_cores: Box<[CachePadded<CoreProgress>]>,
@@ -89,9 +93,10 @@ pub struct Order {
     epoch: CachePadded<AtomicU64>,
     /// For each core, the lowest position that it is waiting for.
     awaited: Box<[CachePadded<AwaitedPosition>]>,
-    /// The start of the feed, for each core that has not taken it yet.
+    /// Cursors at the start of the feed of control records. Each core takes one at startup.
     feeds: Mutex<Vec<Feed>>,
-    /// Set while a checkpoint needs the cuts of a position that W may pass.
+    /// Set while a checkpoint is being frozen. The lanes' cuts then do not advance with W, because
+    /// the checkpoint needs the cuts at its own position.
     holds_cuts: AtomicBool,
     /// Leader only: for each lane, the commit index and the index that every member has replicated.
     committed: Box<[CachePadded<AtomicU64>]>,
@@ -107,7 +112,8 @@ pub struct Order {
     copied_until_ms: AtomicU64,
     /// Until this time, one of this member's logs counts as stalled.
     stalled_until_ms: AtomicU64,
-    /// The large revision (R12) being applied part by part, and when this report expires.
+    /// The large revision (R12) that is being applied part by part. It counts as being applied
+    /// until W reaches it, but at most until `applying_until_ms`.
     applying_revision: AtomicI64,
     applying_until_ms: AtomicU64,
     /// When a follower last received or applied a part of a large revision.
@@ -184,8 +190,8 @@ impl Order {
         self.take(core, packed::CONTROL).next_control()
     }
 
-    /// Advances the counter and returns its previous value. The core gets a bound *before* that, so
-    /// that the watermark never passes a position that was just taken.
+    /// Advances the counter and returns its previous value. If the core has no bound, it first
+    /// publishes one, so that the watermark cannot pass the position that it is about to take.
     fn take(&self, core: CoreId, step: u64) -> Position {
         let bound = &self.bounds[usize::from(core.0)];
         // Only this core writes the bound, so the load and store need not be atomic together.
@@ -198,12 +204,14 @@ impl Order {
     }
 
     /// Publishes the *bound* of `core`: the position before its oldest unfinished one, or `None` if
-    /// all are finished. Must be called in every turn: the bound from taking a position is too low
-    /// if another core took one at the same moment.
+    /// all are finished. Must be called in every turn, because the bound that `take` publishes is
+    /// only provisional. It is too low if another core took a position at the same moment.
     ///
-    /// If the bound has changed, advances the leader's watermark as far as all bounds allow, and
-    /// returns whether it has moved. The counter is loaded before the bounds. A position taken in
-    /// between is above the loaded counter, so a stale bound for its core does no harm.
+    /// If the bound has changed, advances the leader's watermark as far as all bounds allow.
+    /// Returns whether the watermark has moved.
+    ///
+    /// The counter is loaded before the bounds. If another core takes a position in between, its
+    /// new bound may be missed. That is safe, because its position is above the loaded counter.
     pub fn hold(&self, core: CoreId, bound: Option<Position>) -> bool {
         let published = &self.bounds[usize::from(core.0)];
         let word = bound.map_or(NONE, pack);
@@ -229,15 +237,17 @@ impl Order {
         has_moved
     }
 
-    /// On a follower, records that all records up to `upto` are dispatched, and that `cores` have
-    /// been sent some of those since the last call. Returns whether the watermark has moved.
+    /// On a follower, notes that all records up to `upto` have been sent to the cores that must
+    /// apply them. `cores` are the cores that were sent a record since the last call. Returns
+    /// whether the watermark has moved.
     pub fn dispatch(&self, cores: impl Iterator<Item = CoreId>, upto: Position) -> bool {
         let before = self.counter.load(SeqCst);
         debug_assert!(self.unpack(before) <= upto, "records are dispatched in order");
         for core in cores {
             let CoreProgress { sent, applied } = &*self.applying_cores[usize::from(core.0)];
-            // An idle core's `applied` is outdated, so raise it to just before the new records. That
-            // is no race, because a core that has applied everything does not write to `applied`.
+            // An idle core's `applied` may be far behind, so raise it to the position just before
+            // the new records. This store cannot race with the core, which does not write to
+            // `applied` while it has nothing to apply.
             if applied.load(SeqCst) == sent.load(SeqCst) {
                 applied.store(before, SeqCst);
             }
@@ -255,9 +265,9 @@ impl Order {
         self.advance_follower()
     }
 
-    /// Raises a follower's W to the lowest `applied` among the cores with unapplied records, or
-    /// else to the counter. Loads the counter first, so that records dispatched meanwhile are above
-    /// it.
+    /// Raises a follower's W to the lowest `applied` among the cores with unapplied records, or to
+    /// the counter if there are none. The counter is loaded first, so that W cannot pass a record
+    /// that is dispatched during the loop.
     fn advance_follower(&self) -> bool {
         let mut lowest = self.counter();
         for core in &self.applying_cores {
@@ -271,8 +281,10 @@ impl Order {
     }
 
     /// Sets the position that `core` is waiting for, if any. Before it sleeps, the core must call
-    /// this and then load the watermark once more, or it could miss its wakeup. The extra load also
-    /// makes it harmless if another core sees only one half of the new position.
+    /// this and then load the watermark once more, or it could miss its wakeup.
+    ///
+    /// The position is written with two stores. Another core may see only one of them and fail to
+    /// wake this core, but the extra load of the watermark covers that case too.
     pub fn await_from(&self, core: CoreId, at: Option<Position>) {
         let AwaitedPosition { revision, others } = &*self.awaited[usize::from(core.0)];
         let at = at.unwrap_or(Revision::MAX.into());
@@ -297,8 +309,11 @@ impl Order {
         self.feeds.lock().expect("nothing panics with the lock").pop().expect("one for each core")
     }
 
-    /// Stops all lanes' cuts from advancing, or lets them advance again. A core checks the flag
-    /// after it has loaded W, so no held cut is beyond a W that is loaded after this call.
+    /// Stops all lanes' cuts from advancing, or lets them advance again.
+    ///
+    /// A core loads W, then checks this flag, and only then advances its cuts to that W. If the
+    /// caller sets the flag and then loads W, no cut is therefore beyond the position that it has
+    /// loaded.
     pub fn hold_cuts(&self, holds: bool) {
         self.holds_cuts.store(holds, SeqCst);
     }
@@ -317,7 +332,7 @@ impl Order {
         self.replicated[usize::from(lane.0)].store(index, SeqCst);
     }
 
-    /// Returns each lane's commit index, and each lane's fully replicated index.
+    /// Returns each lane's commit index, and each lane's highest index that all members have.
     pub fn commits(&self) -> (Arc<[u64]>, Arc<[u64]>) {
         let load = |indexes: &[CachePadded<AtomicU64>]| {
             indexes.iter().map(|index| index.load(SeqCst)).collect()
@@ -325,7 +340,8 @@ impl Order {
         (load(&self.committed), load(&self.replicated))
     }
 
-    /// Starts following, with everything up to W applied on all cores.
+    /// Called when a leader steps down. Resets the counter to W, up to which all cores have applied
+    /// everything, so that the member can continue from there as a follower.
     pub fn follow(&self) {
         self.counter.store(pack(self.position()), SeqCst);
     }

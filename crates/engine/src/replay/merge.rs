@@ -1,13 +1,18 @@
 //! Merges the committed records of all lanes in the order of their positions (R8).
 //!
 //! ```text
-//! lane 0:  2+1   3+2 (grant)     | 4+3 (epoch 2)       merged:  2+1 3+1 3+2 4+2 4+3 5+3
-//! lane 1:     3+1    4+2  [6+2]  | barrier   5+3       6+2 is void, because 5+2 was lost
+//!          epoch 1                       | epoch 2
+//! lane 0:  2+1       3+2                 | barrier  4+3 (epoch record)
+//! lane 1:       3+1       4+2  6+2       | barrier                      5+3
+//! merged:  2+1  3+1  3+2  4+2            |          4+3                 5+3
 //! ```
 //!
-//! Positions have no gaps, so there is one rule: *take the record with the next position*. Where an
-//! epoch lost a record, nothing but the next epoch's record can have that position (R6). Taking it
-//! skips the rest of the earlier epochs in all lanes, which is all that voiding means.
+//! Position `3+2` is revision 3 after two control records. Here, 6+2 is void because 5+2 was lost.
+//!
+//! Positions have no gaps, so there is one rule: *take the record with the next position*. If an
+//! epoch lost a record, the merge stops there until the next epoch record arrives, which is the
+//! only record that can follow (R6). Taking the epoch record skips the remaining records of earlier
+//! epochs in all lanes. Nothing else is needed to void them.
 //!
 //! Core 0 runs the [`Merge`], and receives the committed entries of all lanes.
 
@@ -34,8 +39,9 @@ pub struct OutOfOrder {
 pub struct Merge {
     /// The position of the last record taken.
     at: Position,
-    /// The epoch of `at`, followed by those whose epoch records were received but not taken yet. An
-    /// epoch's `resume` is P in the design: the last position of the history before it.
+    /// The epoch of `at`, followed by the later epochs whose epoch records were received but not
+    /// taken yet. An epoch's `resume` is the last position of the history before it, called P in
+    /// R6.
     epochs: VecDeque<Epoch>,
     lanes: Vec<Lane>,
     /// The term and revision of each large revision whose last part was received but not taken yet.
@@ -51,8 +57,8 @@ struct Lane {
     last: Cut,
 }
 
-/// The data of the entry that holds a record, and the record's byte range in it. Both are empty for
-/// an epoch record.
+/// The data of the entry that holds a record, and the record's byte range in that data. Both are
+/// empty for an epoch record, which the merge rebuilds from its list of epochs.
 pub type RecordLocation<'a> = (&'a Bytes, Range<usize>);
 
 /// The place of a record in a lane's `entries`.
@@ -96,10 +102,11 @@ impl Merge {
 
     /// Adds a lane's next committed entries.
     ///
-    /// # Errors
-    /// If they record an epoch that would void known positions, which clients may have seen, or
-    /// that differs from the one with the same number and so belongs to another history. The
-    /// merge is then unusable.
+    /// If the entries contain an epoch record that contradicts this history, after which the merge
+    /// is unusable. There are two cases:
+    ///
+    /// - The epoch would void positions that are known here, and that clients may have seen.
+    /// - A different epoch with the same number is known here.
     pub fn push(&mut self, lane: LaneId, entries: &[CommittedEntry]) -> Result<(), OutOfOrder> {
         for entry in entries {
             let last = &mut self.lanes[usize::from(lane.0)].last;
@@ -135,19 +142,20 @@ impl Merge {
         Ok(())
     }
 
-    /// The merge after taking every record up to the first gap. O(records).
+    /// Returns a copy of this merge that has taken every record up to the first gap. O(records).
     pub fn drained(&self) -> Merge {
         let mut merge = self.clone();
         merge.step(Position::MAX, |_, _| true);
         merge
     }
 
-    /// Passes the next records to `visit`, until it returns false. Returns true if it stopped
-    /// instead at `upto` or at a record that has not been received.
+    /// Takes the next records in order, and passes each to `visit`. Returns false if `visit`
+    /// stopped it by returning false. Returns true if it reached `upto`, or if the next record has
+    /// not been received.
     ///
-    /// If a completely received large revision follows `upto`, all its parts but the last are
-    /// visited too. No epoch can void them, and followers thus apply them at the same time as the
-    /// leader (R12).
+    /// One kind of record above `upto` is visited too. If the next position is a large revision
+    /// whose parts have all been received, its non-final parts are visited. No epoch can void that
+    /// revision any more, so a follower can apply the parts while the leader does (R12).
     pub fn step(
         &mut self,
         upto: Position,
@@ -158,8 +166,9 @@ impl Merge {
             if epoch.resume != self.at {
                 return true;
             }
-            // Wait for the epoch's barrier in every lane. The cuts of its positions are those
-            // barriers or later entries, and a cut must be in this member's log (R16).
+            // Take the epoch record only once the epoch's barrier was received in every lane. From
+            // here on, each lane's cut is that barrier or a later entry, and a cut must be in this
+            // member's log (R16).
             let has_barriers = self.lanes.iter().all(|lane| lane.last.term >= epoch.number);
             probe_if("an epoch record arrives before a barrier", !has_barriers);
             if self.at >= upto || !has_barriers || !self.has_received(&epoch.barriers) {
@@ -194,7 +203,9 @@ impl Merge {
             let at = record.at().expect("the next record has a position");
             match record {
                 RecordRef::Write { writes, .. } if !writes.is_last_part() => {
-                    // Only the last part advances the position. The others wait until it is received.
+                    // Only the last part of a large revision advances the position. The earlier
+                    // parts are not taken until the last one is received, because the revision
+                    // could still become void.
                     if !self.complete.contains(&(term, at.revision)) {
                         probe("a large revision lacks its last part");
                         break;
@@ -223,7 +234,8 @@ impl Merge {
 struct Head<'a> {
     entries: &'a VecDeque<CommittedEntry>,
     offset: Offset,
-    /// The record at `offset` and the offset after it, unless the lane has no more in this epoch.
+    /// The record at `offset`, and the offset after it. `None` if the lane has no further record in
+    /// this epoch.
     record: Option<(RecordRef<'a>, Offset)>,
 }
 
@@ -244,7 +256,8 @@ impl<'a> Head<'a> {
         }
     }
 
-    /// Moves to the first record of `term` whose position is above `taken`.
+    /// Moves to the first record of `term` whose position is above `taken`. Skips the entries of
+    /// earlier terms, whose records are applied or void, and memberships, which have no position.
     fn read(&mut self, term: u64, taken: Position) {
         while let Some(entry) = self.entries.get(self.offset.entry)
             && entry.term <= term

@@ -1,12 +1,16 @@
 //! Lets a member continue alone after the rest of its cluster is lost.
 //!
-//! As in any single-member cluster, everything in its logs counts as committed: the latest entries
-//! may have been acknowledged, and no one is left to ask. Only what cannot be ordered is dropped:
-//! the epochs after the end of the gap-free history.
+//! As in any single-member cluster, everything in the member's logs counts as committed: the latest
+//! entries may have been acknowledged, and no other member is left to ask. Only the epochs that
+//! begin after a gap are dropped, because their records can never be applied.
+//!
+//! In this example, revision 4 was logged in lane 1, but never reached this member. Epoch 2
+//! continues from revision 4, so it is dropped in both lanes:
 //!
 //! ```text
-//! lane 0:  2  3 | epoch 2 with P = 4  5        4 was logged in lane 1, and never arrived here. Nothing above it
-//! lane 1:       | 6                            can be used, so epoch 2 is dropped in both lanes
+//!          epoch 1           | epoch 2
+//! lane 0:  2  3              | epoch record  5
+//! lane 1:        (4 missing) |                  6
 //! ```
 
 use cored_store::redo::{self, Configuration, Record};
@@ -19,8 +23,8 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
     recovery.memberships.iter().map(|members| members.version).max().unwrap_or(0)
 }
 
-/// Returns the lanes without the unusable epochs, and with `configuration` committed, whose only
-/// member is this one. They must replace the logs atomically.
+/// Drops the unusable epochs from all lanes, and commits `configuration` in lane 0. Its only member
+/// must be this one. The caller must atomically replace the logs with the returned lanes.
 pub fn force_new_cluster(recovery: Recovery, configuration: &Configuration) -> Vec<RecoveredLane> {
     let Recovery { start, mut lanes, .. } = recovery;
     let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + 1;

@@ -26,8 +26,8 @@ pub enum RecoverError {
     /// The recorded epochs contradict each other or the checkpoint.
     #[error(transparent)]
     Epoch(#[from] OutOfOrder),
-    /// The gap-free history ends at `held`, before an epoch that resumed from `served`. Clients may
-    /// have seen the missing records.
+    /// A later epoch continued from position `served`, but the gap-free history here ends earlier,
+    /// at `held`. Clients may have seen the missing records.
     #[error("positions up to {served} were served, checkpoint and logs hold those up to {held}")]
     Lost { served: Position, held: Position },
 }
@@ -48,10 +48,12 @@ impl RecoverError {
 pub struct CheckpointState {
     /// The position whose state the checkpoint holds.
     pub at: Position,
-    /// Each lane's cut at that position. The checkpoint contains no entry of an unlisted lane.
+    /// Each lane's cut at that position, indexed by lane. If a lane is beyond the end of this list,
+    /// the checkpoint contains none of its entries.
     pub lanes: Vec<Cut>,
     pub control: ControlState,
-    /// The membership has no position, so it may have been committed after `at`.
+    /// The membership when the checkpoint was made. A membership has no position, so it may have
+    /// been committed after `at`.
     pub members: Option<Configuration>,
 }
 
@@ -90,14 +92,14 @@ impl CheckpointState {
     }
 }
 
-/// What a member's logs say about its clients' view before the restart. It must never serve an
-/// older state than that, even without a leader (R15).
+/// What clients may have seen from this member before the restart, according to its logs. The
+/// member must never serve an older state than that, even without a leader (R15).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CommittedState {
     /// The end of the gap-free history among the entries that are known to be committed.
     pub proven: Position,
-    /// The epoch and the end of the gap-free history among all entries. A member exposes only what
-    /// is durable in its own logs, so clients have seen no more than this.
+    /// The end of the gap-free history among all entries, committed or not, as (epoch, position). A
+    /// member exposes only what is durable in its own logs, so clients have seen no more than this.
     pub exposed: (u64, Position),
     /// Whether a serializable read gives the same result at `proven` and at `exposed`.
     pub is_all_proven: bool,
@@ -155,7 +157,8 @@ impl Recovery {
         let CheckpointState { at, control, .. } = checkpoint.clone();
         let cuts: Vec<_> = lanes.iter().map(RecoveredLane::cut).collect();
 
-        // Merge the entries known to be committed first, and then see what the others change.
+        // First merge the entries that are known to be committed. Then merge the remaining entries,
+        // and check whether any of them changes what clients can see.
         let mut held = Merge::new(at, control.epoch.clone(), &cuts);
         push_upto(&mut held, &lanes, RecoveredLane::committed)?;
         held.step(Position::MAX, |_, _| true);
@@ -172,8 +175,9 @@ impl Recovery {
         let exposed = (held.epoch().number, held.at());
         let committed = CommittedState { proven, exposed, is_all_proven, is_auth_proven };
 
-        // The next epoch takes its number from lane 0's next term, which must therefore exceed
-        // every lane's term and every earlier epoch's number.
+        // An epoch's number is lane 0's term, and the other lanes must be won in the same term
+        // (R5). Raise lane 0's term, so that its next term exceeds every lane's term and every
+        // earlier epoch's number.
         let term = lanes.iter().map(RecoveredLane::term).fold(held.last_epoch().number, u64::max);
         lanes[0].raise_term(term);
         let start = InitialState { at, control, cuts, members, committed };
@@ -184,8 +188,8 @@ impl Recovery {
     /// were other members, since they can supply what is missing.
     ///
     /// # Errors
-    /// [`RecoverError::Lost`], or [`RecoverError::Lane`] if the checkpoint and a log disagree at the
-    /// cut.
+    /// [`RecoverError::Lost`] if a record is missing, or [`RecoverError::Lane`] if the checkpoint
+    /// and a log disagree at the cut.
     pub fn check_complete(self) -> Result<Recovery, RecoverError> {
         if self.memberships.iter().any(|membership| membership.members.len() > 1) {
             return Ok(self);
@@ -253,7 +257,8 @@ fn changes_auth(record: &RecordRef<'_>) -> bool {
     matches!(record, RecordRef::Other(Record::Control { control: Control::Auth(_), .. }))
 }
 
-/// Whether clients can see a record's effect without a leader.
+/// Whether a record changes anything that a member serves without a leader, such as the result of a
+/// serializable read.
 fn is_visible(record: &RecordRef<'_>) -> bool {
     match record {
         RecordRef::Write { writes, .. } => writes.is_last_part(),

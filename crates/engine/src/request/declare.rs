@@ -1,7 +1,8 @@
 //! The macros behind the [table of requests](super::table). They know no particular request.
 
-/// Declares all requests, in one section per [`Route`](super::Route). A row is
-/// `Name { fields } -> reply, responder, cost;`, and its two expressions can use the fields.
+/// Declares all requests, in one section per [`Route`](super::Route). A row is `Name { fields } ->
+/// reply, responder, cost;`. `reply` is the reply's type. `responder` and `cost` are expressions
+/// that can use the fields, and become the results of the methods `responder` and `cost_bytes`.
 ///
 /// Each row becomes a variant of `Request`, a variant of its section's enum, and a
 /// [`TypedRequest`](super::TypedRequest).
@@ -33,7 +34,8 @@ macro_rules! requests {
                 }
             }
 
-            /// How many bytes the request can add to the store, or `None` if no alarm forbids it.
+            /// How many bytes the request can add to the store. `None` for a request that is
+            /// allowed under every alarm, such as a read.
             pub fn cost_bytes(&self) -> Option<u64> {
                 match self {
                     $($(Request::$name $(($inner))? $({ $($field),+ })? => $cost,)+)+
@@ -53,7 +55,8 @@ macro_rules! requests {
     };
 }
 
-/// Declares the enum of a section, so that its handler's `match` is exhaustive.
+/// Declares an enum with only the requests of one section, so that the section's handler can
+/// `match` exhaustively. A section that names `Request` itself gets no enum of its own.
 macro_rules! subset {
     (Request $($variants:tt)+) => {};
     ($name:ident $($variants:tt)+) => {

@@ -1,5 +1,5 @@
 //! The engine's requests and replies. Requests have passed `api::validate` and are well-formed, so
-//! only the state of the store can cause a rejection. `table` declares all of them.
+//! only the state of the store can cause a rejection. The `table` module declares all requests.
 
 #[macro_use]
 mod declare;
@@ -74,20 +74,24 @@ pub(crate) enum Route {
 pub(crate) enum Responder {
     /// This member, from local data.
     This,
-    /// Like `This`, but the request can take minutes, so a leadership transfer does not wait for it.
+    /// Like `This`, but the request can take minutes, so a leadership transfer does not wait for
+    /// it.
     ThisSlowly,
     /// This member, once it has applied a revision confirmed by the leader.
     ThisConfirmed,
     /// The leader, which confirms its leadership before it replies (R4).
     Leader,
-    /// The leader. The request usually takes a position, and then needs no confirmation.
+    /// The leader, for a write. A write that takes a position needs no confirmation of leadership
+    /// (R4).
     LeaderWriting,
 }
 
-/// A batch of consecutive revisions from the source cluster, and its other state.
+/// What a standby imports from its source cluster in one request: a batch of consecutive revisions,
+/// and changes to the source's leases, users and limits.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Import {
-    /// The epoch in which the caller started replicating. The import is rejected in any other.
+    /// The epoch in which the caller started replicating. The import is rejected in any other
+    /// epoch.
     pub epoch: u64,
     /// The first revision's number. The import is rejected unless this is the next revision here.
     pub first: Revision,
@@ -95,20 +99,22 @@ pub struct Import {
     pub revisions: Vec<Chunks>,
     /// All users and roles, if they have changed on the source.
     pub users: Option<Arc<auth::Store>>,
-    /// Leases with their granted TTL at the source in seconds, or 0 if they are gone there. They take
-    /// effect before the revisions.
+    /// Leases, each with the TTL in seconds that the source granted, or 0 if the source no longer
+    /// has the lease. They are granted here before the revisions are applied.
     pub leases: Vec<(LeaseId, i64)>,
     /// All of the source's limits per user and prefix. `None` leaves the local ones unchanged.
     pub limits: Option<Vec<Limit>>,
-    /// Replaces the record that identifies the source. Once that record says that the two histories
-    /// have diverged, imports with `revisions`, `users` or `source` are rejected.
+    /// If set, replaces the record that identifies the source. Once that record says that the
+    /// standby's history has diverged from the source's, every import that sets `revisions`,
+    /// `users` or `source` is rejected.
     pub source: Option<Arc<SourceRecord>>,
     /// Whether this is the last import, which promotes the standby. Ignored if `users` is set.
     pub is_last: bool,
 }
 
 impl Request {
-    /// The key, if the request concerns exactly one. Most do, and they need no list of ranges.
+    /// The request's key, if it concerns exactly one. Most requests do, and this spares them
+    /// building a list of ranges.
     pub(crate) fn sole_key(&self) -> Option<&[u8]> {
         match self {
             Request::Put(put) => Some(&put.key),
@@ -118,7 +124,8 @@ impl Request {
         }
     }
 
-    /// Whether its reply can depend on a write to this member's disk. A lease renewal does not.
+    /// Whether the reply may have to wait for a write to this member's disk. The reply to a lease
+    /// renewal does not.
     pub fn writes_to_disk(&self) -> bool {
         match self {
             Request::Alarm(alarm) => alarm.action() != pb::alarm_request::AlarmAction::Get,
@@ -168,7 +175,8 @@ impl Request {
         }
     }
 
-    /// The number of its puts that have `ignore_value`.
+    /// The number of puts in the request that have `ignore_value`, and so keep the key's existing
+    /// value.
     #[inline]
     pub fn kept_values(&self) -> usize {
         match self {
@@ -178,8 +186,8 @@ impl Request {
         }
     }
 
-    /// The bytes that the request may write within `allowance`, including the existing values that
-    /// its puts with `ignore_value` write again.
+    /// The most bytes that the request can write. This includes the existing values that puts with
+    /// `ignore_value` write again, up to what `allowance` permits.
     pub fn written_bytes(&self, allowance: Allowance) -> usize {
         let Some(cost_bytes) = self.cost_bytes() else { return 0 };
         cost_bytes as usize + cost::kept_bytes(self.kept_values(), allowance)
@@ -245,14 +253,16 @@ pub struct Reply<B = ReplyBody> {
 }
 
 impl Reply {
-    /// Converts the body to its request's [reply type](TypedRequest::Reply). Panics with any other.
+    /// Converts the body to `B`, the request's [reply type](TypedRequest::Reply). Panics if the
+    /// body is of another type.
     pub fn typed<B: TypedReply>(self) -> Reply<B> {
         Reply { revision: self.revision, body: B::from_body(self.body) }
     }
 }
 
-/// The result of a request. A message's header is absent or empty, and the caller must replace it.
-/// The headers of the operations inside a transaction contain only the revision.
+/// The result of a request. In the protobuf responses, the header is absent or empty, and the
+/// caller must fill it in. The headers of the operations inside a transaction contain only the
+/// revision.
 #[derive(Clone, Debug)]
 pub enum ReplyBody {
     Range(RangeReply),
@@ -301,7 +311,7 @@ replies! {
 }
 
 impl ReplyBody {
-    /// Whether this can be the reply to `request`. Replies from other members are checked with it.
+    /// Whether this can be the reply to `request`. Used to validate replies from other members.
     pub fn matches(&self, request: &Request) -> bool {
         match (request, self) {
             (Request::LeaseKeepAlive { ids }, ReplyBody::Ttls(all)) => all.len() == ids.len(),
@@ -349,7 +359,7 @@ pub struct RangeReply {
 /// The engine's part of a status response.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StatusReply {
-    /// Bytes allocated for keys, values and their versions.
+    /// `dbSize`: the bytes of keys and values in all versions, including garbage.
     pub db_bytes: i64,
     /// The part of `db_bytes` that is not garbage.
     pub db_in_use_bytes: i64,
@@ -357,7 +367,7 @@ pub struct StatusReply {
     pub raft_term: u64,
     /// Entries appended, summed over all lanes.
     pub raft_index: u64,
-    /// Entries applied, summed over all lanes.
+    /// Entries committed, summed over all lanes. Clients see this as the applied index.
     pub raft_applied_index: u64,
     /// The leader's ID, or 0 if unknown.
     pub leader: u64,
@@ -366,7 +376,8 @@ pub struct StatusReply {
     pub has_newer_formats: bool,
     /// The active alarms, by kind and member.
     pub alarms: Vec<pb::AlarmMember>,
-    /// All members, ordered by ID, with their [`Request::Publish`] data.
+    /// All members, ordered by ID, with the attributes that each has published
+    /// ([`Request::Publish`]).
     pub members: Vec<pb::Member>,
 }
 
@@ -379,8 +390,8 @@ pub enum CheckpointResult {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DefragmentResult {
     Done,
-    /// Garbage is left: no file with garbage can be rewritten, because its live data exceeds the
-    /// free disk space.
+    /// Some garbage remains. Every file that still has garbage holds more live data than fits in
+    /// the free disk space, so none can be rewritten.
     NoRoom,
     /// A checkpoint has failed. The member retries it, and then continues the defragmentation.
     CheckpointFailed,

@@ -39,7 +39,8 @@ pub struct LargeRange {
 }
 
 impl LargeRange {
-    /// A slice for the encoded rows of `keys`, with no limit on their number or size.
+    /// Creates a request for the next rows of `keys`, in encoded form. It sets no limit on their
+    /// number, and allows large rows.
     pub fn slice(&self, keys: KeyRange) -> Slice {
         Slice {
             request: Arc::clone(&self.request),
@@ -71,7 +72,7 @@ pub struct Slice {
 /// The form in which a [`Slice`] returns its rows.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SliceOutput {
-    /// Only their encoded length.
+    /// No rows, only their encoded length in [`SliceReply::bytes`].
     Length,
     /// [`SliceReply::kvs`], in key order.
     Encoded,
@@ -91,15 +92,17 @@ pub struct SortBounds {
 pub struct SliceReply {
     /// The number of live keys that the slice scanned, before filtering.
     pub keys: usize,
-    /// The number of rows that pass the filters. Except with encoded output, this includes rows
-    /// beyond `rows_max`. With sorted output, it includes all rows above the lower bound.
+    /// The number of scanned rows that pass the filters. With encoded output, the scan stops at
+    /// `rows_max` rows; with the other outputs, it counts further. With sorted output, only rows
+    /// after [`SortBounds::after`] are counted, and the upper bound is ignored.
     pub rows: usize,
-    /// The encoded length of the first `rows_max` rows, or of all `rows` with sorted output.
+    /// The encoded length of the first `rows_max` rows. With sorted output, the length of all rows
+    /// counted in `rows`.
     pub bytes: u64,
     /// For [`SliceOutput::Encoded`]: `kvs` fields as in [`RangeReply`](super::RangeReply).
     pub kvs: BytesMut,
-    /// For [`SliceOutput::Sorted`], in no particular order. Includes values despite `keys_only`
-    /// when sorting by value.
+    /// For [`SliceOutput::Sorted`]: the selected rows, in no particular order. When sorting by
+    /// value, they include their values even if the request has `keys_only`.
     pub sorted: Vec<KeyValue>,
     /// Bytes of rows that were copied or compared.
     pub cost_bytes: usize,

@@ -1,5 +1,11 @@
-//! The table of requests. It declares each request once: its fields, its reply, which core and
-//! which member serve it, and how much it can grow the store. Its tag on the wire is below.
+//! The table of requests. It declares each request once, in a row of the form
+//! `Name { fields } -> reply, responder, cost;`.
+//!
+//! - The row's section says which core serves the request; see `Route`.
+//! - `responder` says which member serves it; see `Responder`.
+//! - `cost` is how many bytes it can add to the store, or `None` if no alarm can forbid it.
+//!
+//! The requests' tags on the wire follow the table.
 
 use std::sync::Arc;
 
@@ -44,16 +50,17 @@ requests! {
         /// Reply once the leader has confirmed that the request's permit is current (R13). Unlike
         /// `ReadIndex`, it does not wait for this member to catch up.
         ConfirmPermit -> (), Leader, None;
-        /// Compare the roster with the membership, as this core knows them.
+        /// List the members, and the roster's entries that have no member yet (R18). The reply
+        /// comes from this core's state.
         Roster -> Vec<RosterEntry>, This, None;
         /// Run [`Request::HashContent`] or [`Request::HashKv`] on another member.
         PeerHash {
             member: u64,
-            /// The revision to hash, which the requester has reached.
+            /// The revision to hash. This member has already reached it.
             revision: i64,
             /// How long to wait for that member's response.
             within_ms: u64,
-            /// Whether to run [`Request::HashContent`].
+            /// Whether to run [`Request::HashContent`] instead of [`Request::HashKv`].
             hashes_content: bool,
         } -> HashReply, ThisSlowly, None;
     }
@@ -71,7 +78,7 @@ requests! {
             id: LeaseId,
             /// The TTL in seconds, already raised to the minimum.
             ttl_s: i64,
-            /// The caller, toward whose limit the lease counts.
+            /// The calling user. The lease counts toward this user's limit on leases.
             user: Option<Arc<str>>,
         } -> i64, LeaderWriting, Some(cost::LEASE_BYTES);
         /// Revoke a lease and delete its keys, in one revision unless there are too many (R9).
@@ -89,7 +96,8 @@ requests! {
         /// Compute etcd's HashKV digest. Revision 0 means the current one.
         HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
         Hash -> HashReply, ThisSlowly, None;
-        /// Like [`Request::HashKv`], with a hash that detects a difference whatever the values are.
+        /// Like [`Request::HashKv`], but with a stronger hash. HashKV is a CRC, which cannot tell
+        /// certain values apart.
         HashContent { revision: i64 } -> HashReply, ThisSlowly, None;
         /// List alarms, or raise or clear one and return it. The action has been validated.
         Alarm(alarm: pb::AlarmRequest) -> Vec<pb::AlarmMember>, Leader, None;
@@ -101,7 +109,8 @@ requests! {
         Checkpoint -> CheckpointResult, ThisSlowly, None;
         /// Like [`Request::Checkpoint`], and remove the garbage from the files.
         Defragment -> DefragmentResult, ThisSlowly, None;
-        /// Publish a member's name and client URLs. The other fields have their defaults.
+        /// Publish a member's name and client URLs. Apart from these and its ID, the fields of
+        /// `member` are unset.
         Publish(member: pb::Member) -> (), Leader, None;
         /// Start a downgrade, or cancel it with `None`.
         Downgrade { to: Option<Release> } -> (), Leader, None;
@@ -112,10 +121,13 @@ requests! {
     }
 }
 
-// The tags of forwarded requests; see `codec`. Those after `never` have no encoding. Each member
-// reads slices for its own clients, at a locally pinned revision. `PeerHash` is sent as `HashKv` or
-// `HashContent`, and `ConfirmPermit` as `ReadIndex`, whose permit a leader of release 0.4 checks
-// too.
+// The tags of the requests that are sent to other members; see `codec`. `Members` uses the tags of
+// `MemberChange` below. The requests after `never` have no encoding:
+// - `PeerHash` is sent as `HashKv` or `HashContent`.
+// - `ConfirmPermit` is sent as `ReadIndex`. That also works with a leader of release 0.4, which
+//   checks the permit of a `ReadIndex`.
+// - The others stay on the member that made them. A `Slice`, for example, reads at a revision that
+//   is pinned only there.
 variants! { Request {
     1 Range(range),
     2 Put(put),
@@ -160,5 +172,6 @@ variants! { MemberChange {
     28 Apply(roster),
 } }
 
-// For callers that pass on requests of any kind.
+// Makes `Request` itself a `TypedRequest`, with the untyped `ReplyBody` as its reply. This is for
+// callers that pass on requests of any kind.
 typed!(ReplyBody, Request, request => request);

@@ -1,6 +1,6 @@
 //! The stateless checks that every request passes before it reaches the engine, whether it comes
-//! from a client or from another member. They run in etcd's order, so that a request with two
-//! mistakes gets the same error.
+//! from a client or from another member. They run in the same order as in etcd, so a request that
+//! fails several checks gets the same error as from etcd.
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn;
@@ -21,9 +21,9 @@ pub enum InvalidRequest {
 
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 
-/// Maximum transaction nesting depth, including the outermost level. Each level nests two messages,
-/// and prost's recursion limit is 100. Responses, which members exchange, nest one deeper than
-/// requests.
+/// Maximum transaction nesting depth, including the outermost level. It keeps messages within
+/// prost's recursion limit of 100. Each level nests two messages, and a response is one message
+/// deeper than its request. Responses must fit too, because members decode each other's.
 pub const TXN_LEVELS_MAX: usize = 49;
 
 pub fn range(request: &pb::RangeRequest) -> Result<(), InvalidRequest> {
@@ -59,7 +59,7 @@ fn operations(
     if longest > max_txn_ops || levels == 0 {
         return Err(InvalidRequest::TooManyOps);
     }
-    // A nested transaction gets whatever its parent leaves of the operation limit.
+    // As in etcd, this level's longest list counts against the limit of its nested transactions.
     let ops_left = max_txn_ops - longest;
     for compare in &request.compare {
         reject_if(compare.key.is_empty(), InvalidRequest::EmptyKey)?;

@@ -6,12 +6,13 @@
 //! leases in its first claim.
 //!
 //! To prevent starvation, an operation's *first* claim also queues behind earlier conflicting
-//! claims that are still waiting. Its later claims do not, since those waiters may be waiting for
-//! this very operation.
+//! claims that are still waiting. Its later claims do not, because the waiting claims may be
+//! blocked by a latch that this operation already holds.
 //!
-//! This cannot deadlock. An operation without latches blocks only later operations without latches.
-//! An operation with latches waits for a key above all that it holds, and that key's holder can
-//! only wait for a still higher key. Keys ascend along every wait chain, so there are no cycles.
+//! This cannot deadlock. An operation that holds no latch blocks only later operations that hold
+//! none either. An operation that holds latches waits only for a key above all of its own keys, and
+//! the holder of that key can only wait for a still higher key. Keys thus ascend along every chain
+//! of waiting operations, so there are no cycles.
 //!
 //! Clients can cause any number of claims to wait, so nothing scans the queue: conflicts are found
 //! through an index, and a waiting claim is rechecked only when its blocker is released.
@@ -137,7 +138,8 @@ impl<W> Latches<W> {
         self.is_idle() || self.index.blocker(claim, None, ClaimKind::First, u64::MAX).is_none()
     }
 
-    /// Whether an operation holds a latch that conflicts with `claim`.
+    /// Whether an operation holds a latch that conflicts with `claim`. Unlike `may_pass`, this
+    /// ignores waiting claims.
     pub fn is_held(&self, claim: &Claim) -> bool {
         self.index.blocker(claim, None, ClaimKind::Later, u64::MAX).is_some()
     }
@@ -160,13 +162,15 @@ impl<W> Latches<W> {
         }
     }
 
-    /// Whether [`Latches::next_granted`] may return a waiter.
+    /// Whether some waiting claims must be rechecked. If not, [`Latches::next_granted`] returns
+    /// `None`.
     pub fn has_unchecked(&self) -> bool {
         !self.unchecked.is_empty()
     }
 
-    /// Grants the next unblocked claim and returns its waiter. After each release, call this until
-    /// it returns `None`. Other calls may come in between.
+    /// Grants the next unblocked claim, and returns its operation (`None` for a single-shard write)
+    /// and its waiter. After each release, call this until it returns `None`. Other methods may be
+    /// called between those calls.
     pub fn next_granted(&mut self) -> Option<(Option<ClaimId>, W)> {
         while let Some(number) = self.unchecked.pop_first() {
             let ClaimEntry { id, claim, kind, .. } = &self.claims[&number];
@@ -208,7 +212,7 @@ impl<W> Latches<W> {
         self.claims.insert(number, entry);
     }
 
-    /// Removes a claim, and schedules those it blocked for a recheck.
+    /// Removes a claim, and schedules the claims that it blocked for a recheck.
     fn remove(&mut self, number: u64) {
         let gone = self.claims.remove(&number).expect("a claim is removed once");
         self.index.change(&gone.claim, |claims| claims.remove(number));
@@ -219,7 +223,8 @@ impl<W> Latches<W> {
 }
 
 impl ClaimIndex {
-    /// Calls `change` for each key range and lease of `claim`.
+    /// Calls `change` on the index entry of each key range and lease of `claim`. Entries are
+    /// created as needed, and removed once they are empty.
     fn change(&mut self, claim: &Claim, change: impl Fn(&mut Claims)) {
         for range in claim.ranges.iter().filter(|range| !range.is_empty()) {
             let claims = self.ranges.entry(range);
@@ -241,8 +246,8 @@ impl ClaimIndex {
         }
     }
 
-    /// Returns the number of a claim that blocks claim `number` of operation `id`. A claim that is
-    /// not queued yet passes `u64::MAX`, so that all waiting claims count as earlier.
+    /// Returns the number of a claim that blocks claim `number` of operation `id`. For a claim that
+    /// is not queued yet, `number` is `u64::MAX`, so that all waiting claims count as earlier.
     fn blocker(
         &self,
         claim: &Claim,
@@ -251,6 +256,7 @@ impl ClaimIndex {
         number: u64,
     ) -> Option<u64> {
         let blocker = |claims: &Claims| claims.blocker(id, kind, number);
+        // Two claims on the same lease conflict if at least one of them revokes it.
         let revoked = claim.binds.iter().chain(&claim.revokes);
         let revoked = revoked.filter_map(|lease| self.revokes.get(lease));
         let bound = claim.revokes.iter().filter_map(|lease| self.binds.get(lease));
@@ -283,8 +289,9 @@ impl Claims {
         self.held.remove(&number);
     }
 
-    /// Returns one of these claims that blocks claim `number` of operation `id`. Prefers the latest
-    /// waiting claim, since it will probably be released last.
+    /// Returns one of these claims that blocks claim `number` of operation `id`. Prefers the last
+    /// claim that waits ahead of `number`. That one will probably be released last, which saves
+    /// rechecks.
     fn blocker(&self, id: Option<ClaimId>, kind: ClaimKind, number: u64) -> Option<u64> {
         let earlier = match kind {
             ClaimKind::First => self.waiting.range(..number).next_back(),

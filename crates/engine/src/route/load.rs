@@ -1,7 +1,8 @@
 //! Measures the load on keys: shards sample their operations, and the coordinator combines the
 //! samples of one second.
 //!
-//! This load is counted in operations, because timing each of them would cost too much.
+//! The load is measured as a number of operations, not as time, because timing each operation would
+//! cost too much.
 
 use bytes::Bytes;
 use cored_store::types::KeyRange;
@@ -9,16 +10,17 @@ use cored_store::types::KeyRange;
 /// The most keys in one [`Load`].
 pub const SAMPLES_MAX: usize = 1024;
 
-/// The lowest limit on a shard's samples per second, however many ranges the map has.
+/// A shard may take at least this many samples per second, however many ranges the map has.
 const SAMPLES_MIN: usize = 128;
 
-/// The target for all shards' samples of one second together, which the coordinator sorts.
+/// About how many samples all shards together take per second. The coordinator has to sort them.
 const SAMPLES_TOTAL: usize = 4096;
 
 /// Sampled keys are truncated to this length, which is enough to find their range.
 pub const SAMPLE_BYTES_MAX: usize = 256;
 
-/// A summary has one key per this many operations, so that it is small at low load.
+/// The summary that a follower sends to the leader has one key per this many operations, so that it
+/// is small at low load.
 const OPERATIONS_PER_SUMMARY_KEY: usize = 32;
 
 /// Reading this many keys of a range costs about as much as one more operation.
@@ -74,8 +76,9 @@ impl Sampler {
         self.load.operations
     }
 
-    /// Takes the load since the last call, if there was any. The more `ranges` the range map has,
-    /// the fewer samples are taken from now on.
+    /// Takes the load since the last call, if there was any. `ranges` is the number of ranges in
+    /// the range map. It divides `SAMPLES_TOTAL` to give this shard's limit on samples until the
+    /// next call.
     pub fn take(&mut self, ranges: usize) -> Option<Load> {
         self.distance = 1;
         self.until_next = 1;
@@ -112,7 +115,8 @@ impl Sampler {
 /// How several [`Load`]s together are distributed over the key space.
 #[derive(Debug, Default)]
 pub struct Distribution {
-    /// The sampled keys in ascending order, each with the operations up to and including its own.
+    /// The sampled keys in ascending order, each with a running total: the number of operations
+    /// that this sample and all earlier ones represent.
     samples: Vec<(Bytes, f64)>,
 }
 
@@ -153,7 +157,8 @@ impl Distribution {
         rest.map(|(key, _)| &key[..]).take_while(|key| range.contains(key))
     }
 
-    /// One load with evenly spaced quantiles as its keys. `None` if there are no operations.
+    /// Condenses the distribution into one `Load`, which a follower sends to the leader. Its keys
+    /// are evenly spaced quantiles of the samples. `None` if there are no operations.
     pub fn summary(&self) -> Option<Load> {
         let &(_, operations) = self.samples.last()?;
         let count = (operations as usize / OPERATIONS_PER_SUMMARY_KEY).clamp(1, SAMPLES_MAX);

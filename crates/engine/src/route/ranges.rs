@@ -1,7 +1,8 @@
 //! The range map: sorted boundaries, each the first key of a range and the lane that owns it.
 //!
-//! It is part of the control state, and so the same on all members at a position (R10). A range may
-//! move while a request is on its way, so each shard rechecks that it owns the keys.
+//! The map is part of the control state, so all members have the same map at a given position
+//! (R10). A range may move while a request is on its way to a shard, so each shard rechecks that it
+//! owns the request's keys.
 
 use std::collections::BTreeSet;
 
@@ -81,7 +82,8 @@ impl RangeMap {
             .collect()
     }
 
-    /// The first [subrange](RangeMap::split) of `range`, which may be empty. O(log ranges).
+    /// The first [subrange](RangeMap::split) of `range`, or `range` itself if it is empty. O(log
+    /// ranges).
     pub fn first_subrange(&self, range: &KeyRange) -> KeyRange {
         let slot = self.slot(self.slot_of(&range.start));
         slot.intersect(range).unwrap_or_else(|| range.clone())
@@ -95,7 +97,8 @@ impl RangeMap {
         if whole { Some(self.owner(slot)) } else { None }
     }
 
-    /// The lane that would give `range` to lane `to`, or `None` if that is not a valid move.
+    /// The current owner of `range`, if moving the range to lane `to` is valid. Returns `None` if
+    /// the range is empty, has several owners, or already belongs to `to`.
     pub fn source(&self, range: &KeyRange, to: LaneId) -> Option<LaneId> {
         let from = self.sole_owner(range)?;
         if from == to || range.is_empty() { None } else { Some(from) }
@@ -105,6 +108,7 @@ impl RangeMap {
         self.sole_owner(range) == Some(lane)
     }
 
+    /// The ranges that `lane` owns, in key order.
     pub fn of_lane(&self, lane: LaneId) -> impl Iterator<Item = KeyRange> + '_ {
         let owned = move |at: &usize| self.owner(*at) == lane;
         (0..self.starts.len()).filter(owned).map(|at| self.slot(at))

@@ -8,8 +8,8 @@ use cored_store::watch::{Event, MatchedEvent, WatcherId};
 
 use super::{KeyBounds, Shard};
 
-/// Comparing this many bytes of a key with a watcher's range takes as long as a *delivery*: passing
-/// one event to one watcher.
+/// A *delivery*, the unit of a turn's budget for events, is passing one event to one watcher.
+/// Comparing this many bytes of a key with a watcher's range takes about as long as one delivery.
 const DELIVERY_KEY_BYTES: usize = 256;
 
 /// Events for the cores whose clients watch the keys, in the order of the changes.
@@ -43,7 +43,7 @@ impl OutgoingEvents {
 
 impl Shard {
     /// Applies changes of revision `at` that were evaluated elsewhere, each with its sub-revision.
-    /// `part` is their place in a large revision.
+    /// `part` is set if the changes are one part of a large revision (R12).
     pub fn apply(
         &mut self,
         at: Revision,
@@ -62,7 +62,7 @@ impl Shard {
         }
     }
 
-    /// Applies one change decoded from a batch.
+    /// Applies one change, which borrows its bytes from a record, and creates its event.
     pub fn apply_ref(
         &mut self,
         at: VersionId,
@@ -154,8 +154,9 @@ impl Shard {
         // Do not use the key's latest version: a transaction can write a key and then delete it.
         let version = self.store.version_at(key, at).expect("just applied");
         let before = if wants_previous { self.store.before(key, at) } else { None };
-        // Omit the previous value if this turn's budget for those is used up, or if it is not in
-        // memory: a change cannot wait for the disk. Watchers that need it read the history.
+        // Omit the previous value if this turn's budget for previous values is used up. Also omit
+        // it if it is not in memory, because applying a change cannot wait for the disk. Watchers
+        // that need the omitted value read the event from the history.
         let complete = match before {
             Some(_) if outgoing.previous_bytes > self.limits.turn_previous_bytes => None,
             Some(before) => {
@@ -172,8 +173,11 @@ impl Shard {
         outgoing.push(&event);
     }
 
-    /// Builds a version's event, including the previous version if `previous` is set. Returns `None`
-    /// if a value is missing. Also returns the size of the keys and values.
+    /// Builds the event for a version that is read from the history, and returns it with the size
+    /// of its keys and values. The event is `None` if a value must first be read from the disk.
+    ///
+    /// If `previous` is set, the event includes the key's previous version. The caller's pin keeps
+    /// the revisions from `pinned` on readable for that, even if they are compacted.
     pub(super) fn past_event(
         &self,
         version: VersionRef<'_>,

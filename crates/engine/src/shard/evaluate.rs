@@ -28,8 +28,8 @@ pub struct Context<'a> {
     /// The store's size, to check a write against the quota.
     pub usage: &'a Usage,
     pub compacted: Revision,
-    /// The latest revision a client can know of: the watermark, or the highest revision applied
-    /// here.
+    /// The latest revision that a client can know of: the watermark or the highest revision applied
+    /// here, whichever is higher.
     pub current: Revision,
     pub allowance: Allowance,
 }
@@ -39,14 +39,17 @@ pub struct Outcome {
     pub body: ReplyBody,
     /// The request's position, if it wrote anything.
     pub at: Option<Position>,
-    /// The bytes of the existing values that puts with `ignore_value` have stored again.
+    /// The size of the values that puts with `ignore_value` have copied into their new versions.
     pub kept_bytes: i64,
 }
 
 impl Shard {
     /// Writes one key. Calls `take` to allocate the position, and appends the redo record to
-    /// `batch`. On error, and with `None` for a [missing](cored_store::mvcc::Store::load) value,
-    /// nothing has changed and no revision was taken.
+    /// `batch`.
+    ///
+    /// Returns `Ok(None)` if it needs a value that is [not in
+    /// memory](cored_store::mvcc::Store::load) (R17). In that case and on error, nothing has
+    /// changed and no position was taken.
     pub fn put(
         &mut self,
         put: &pb::PutRequest,
@@ -109,8 +112,8 @@ impl Shard {
         std::mem::take(&mut self.work_keys)
     }
 
-    /// Whether a request may delete more keys, counting all branches, than one turn can process
-    /// (one chunk, R12). Reads at most one chunk of keys.
+    /// Whether a request could delete more keys than one turn can process (one chunk, R12). The
+    /// deletions in all branches of a transaction are added up. Reads at most one chunk of keys.
     pub fn has_large_delete(&mut self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {
@@ -130,7 +133,8 @@ impl Shard {
         is_large
     }
 
-    /// Runs a transaction whose keys all belong to this shard. Otherwise like [`Shard::put`].
+    /// Runs a transaction whose keys all belong to this shard. The arguments and results are as for
+    /// [`Shard::put`].
     pub fn txn(
         &mut self,
         request: &pb::TxnRequest,
@@ -195,7 +199,8 @@ impl Shard {
     }
 }
 
-/// Whether either branch of a request deletes a range that can hold keys.
+/// Whether a request deletes a non-empty key range, as opposed to a single key. For a transaction,
+/// all branches count.
 pub fn has_range_delete(request: &Request) -> bool {
     let mut is_range = |delete: &pb::DeleteRangeRequest| {
         delete.range_end == b"\0"[..] || delete.range_end > delete.key

@@ -73,13 +73,14 @@ impl Shard {
         &self.store
     }
 
-    /// Provides the values that an operation lacked, for its next attempt; see [`Store::hold`].
+    /// Provides values that were read from the disk for an operation's next attempt (R17); see
+    /// [`Store::hold`].
     pub fn hold(&mut self, values: HeldValues) {
         self.store.hold(values);
     }
 
-    /// Drops the values held for an operation, and returns those that it lacked; see
-    /// [`Store::end_attempt`].
+    /// Called after each attempt of an operation. Drops the values that were provided for it, and
+    /// returns the values that it needed but did not find in memory; see [`Store::end_attempt`].
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
         self.store.end_attempt()
@@ -100,7 +101,8 @@ impl Shard {
         self.store.set_tenants(tenants);
     }
 
-    /// Counts about `keys_max` more keys toward their prefixes; see [`Store::count_prefixes`].
+    /// Continues counting the usage of the limited prefixes, by about `keys_max` keys; see
+    /// [`Store::count_prefixes`].
     pub fn count_prefixes(&mut self, keys_max: usize) {
         self.store.count_prefixes(keys_max);
     }
@@ -153,9 +155,9 @@ impl Shard {
         self.sampler.operations()
     }
 
-    /// Removes a chunk of `range` and all its watchers, to move them to another shard. Also returns
-    /// whether this was the last chunk. Checkpointed versions do not move, since the new owner
-    /// reads them in place.
+    /// Removes the next chunk of the keys in `range`, and all of the range's watchers, to move them
+    /// to another shard. Also returns whether this was the last chunk. Checkpointed versions do not
+    /// move, since the new owner reads them in place.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (MoveChunk, bool) {
         let chunk = self.store.export(range, max_bytes);
         let (leases, all) = self.attached.take(range, LEASES_MAX);
@@ -199,8 +201,8 @@ impl Shard {
         });
     }
 
-    /// Replaces the copies of some long leased keys by references into the checkpoint; see
-    /// [`lease::AttachedKeys::share`].
+    /// Saves memory in the lease index: replaces its copies of the next few long keys by references
+    /// into the checkpoint. Called once per turn after a swap; see [`lease::AttachedKeys::share`].
     pub fn share_leased_keys(&mut self) {
         self.attached
             .share(self.limits.copied_key_bytes, |key| self.store.checkpoint()?.held_key(key));
@@ -218,8 +220,10 @@ impl Shard {
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
-        // A partial checkpoint keeps the blocks that its predecessor has merged, so sharing resumes
-        // after them. Visiting their keys again would delay the keys that keep old blocks in memory.
+        // The lease index refers to long keys inside the old blocks, which keeps those blocks in
+        // memory. `share_leased_keys` must therefore visit the keys again. In a partial checkpoint,
+        // the blocks before `earlier.merged_end()` are unchanged. Skip their keys, so that the
+        // replaced blocks are freed sooner.
         match self.store.checkpoint() {
             Some(earlier) if checkpoint.is_partial() => {
                 self.attached.restart_sharing(earlier.merged_end())

@@ -1,6 +1,9 @@
 //! Reads from one shard at one revision: ranges, history, and rows for cross-shard transactions.
-//! Range rows are encoded directly into the response. If a value is [missing](cored_store::mvcc::Store::load),
-//! a read continues to find the others that it needs, and its result is incomplete.
+//! Range rows are encoded directly into the response.
+//!
+//! If a value is [not in memory](cored_store::mvcc::Store::load), the read continues in order to
+//! find the other values that it lacks. Its result is then incomplete, and it runs again once those
+//! values have been read from the disk (R17).
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
@@ -20,15 +23,16 @@ use crate::request::{ReadLimits, Slice, SliceOutput, SliceReply, SortBounds};
 /// Approximate size of the rows in one slice.
 pub const SLICE_BYTES: usize = 256 << 10;
 
-/// A slice copies a larger row only if [`Slice::allows_large_rows`] is set.
+/// A slice copies a row above this size only if [`Slice::allows_large_rows`] is set.
 const LARGE_ROW_BYTES: usize = 4 << 20;
 
 /// A history read skips at most this many versions of keys outside its range.
 const SKIPPED_MAX: usize = 1 << 16;
 
-/// Limit on the steps (keys read) to count a range, which then takes 1 to 2 ms. A count at a past
-/// revision must undo the later changes. The limit suffices for about 60,000 creations and
-/// deletions in memory, or 15,000 writes to the range in the checkpoint.
+/// Limit on the steps (keys read) to count the keys of a range. This many steps take 1 to 2 ms.
+/// They are needed for a count at a past revision, which must undo the changes made since then. The
+/// limit suffices to undo about 60,000 creations and deletions in the in-memory layers, or 15,000
+/// writes to the range in the checkpoint.
 const COUNT_STEPS_MAX: usize = 16 << 10;
 
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
@@ -57,10 +61,11 @@ pub struct RangeTooLarge {
 /// Whether a shard applies a range request's limit and sort order itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
-    /// It does, because it owns the whole range.
+    /// The shard owns the whole range, so it applies the limit and the sort order.
     Whole,
-    /// It does not, because results from several shards are merged first. In key order without
-    /// filters, only the first `rows_max` rows are needed. With 0, only the count is.
+    /// The shard owns a part of the range. The limit and the sort order are applied later, once the
+    /// rows of all shards are merged. An unsorted, unfiltered request needs only the first
+    /// `rows_max` rows of this shard. If `rows_max` is 0, only the count is needed.
     Part { rows_max: usize },
 }
 
@@ -119,15 +124,16 @@ impl Shard {
             Coverage::Part { rows_max } => rows_max,
             Coverage::Whole => page_rows(request),
         };
-        // The balancer is told only about reads that return rows. A shard that just counts its keys
-        // for a page would have to do that wherever its range is.
+        // Do not report a read to the balancer if this shard only counts its keys for a page that
+        // other shards fill. Moving the range would not avoid that count.
         if rows_max > 0 || coverage == Coverage::Whole {
             self.sampler.record(&keys.start);
         }
         let mut steps = COUNT_STEPS_MAX;
         let Some(found) = self.store.count_within(keys, at, &mut steps) else {
-            // The client's core now counts the keys in slices. Start an empty count here, which
-            // each slice extends, so that the following pages need not count again.
+            // Counting takes too long for one step, so the client's core will count the keys in
+            // slices. Remember a count of 0 for the empty range at the start. Each slice extends
+            // that range and its count, so that later pages need not count again.
             let start = KeyRange { start: keys.start.clone(), end: Some(keys.start.clone()) };
             self.store.remember_count(start, at, 0);
             return Err(RangeTooLarge { count: None });
@@ -149,7 +155,8 @@ impl Shard {
             ScanEnd { fits: wanted == 0, next: None }
         };
         self.sampler.read(rows.rows);
-        // The client will probably ask for the rest of the range, whose count is known now.
+        // The client will probably ask for the next page, so remember how many keys remain. If the
+        // start of that page is unknown, remember the count of the whole range.
         if wanted < found && keys.as_single().is_none() {
             let (start, count) = match next {
                 Some(next) if fits => (next, found - wanted),
@@ -160,7 +167,7 @@ impl Shard {
         if fits { Ok(rows) } else { Err(RangeTooLarge { count: Some(count) }) }
     }
 
-    /// Adds the first `wanted` rows, at least one.
+    /// Adds the first `wanted` rows in key order. `wanted` must be at least 1.
     fn add_first_rows(
         &self,
         request: &pb::RangeRequest,
@@ -190,8 +197,8 @@ impl Shard {
             }
             rows.rows < wanted
         };
-        // Examine up to twice the key limit, because the scan also counts keys that do not exist at
-        // revision `at`.
+        // Let the scan examine twice as many keys as a step may return, because it also examines
+        // keys that do not exist at revision `at`.
         let next = self.store.scan_some(keys, at, 2 * ReadLimits::RANGE.keys, &mut add);
         // If the scan reached its key limit before it found `wanted` rows, the range must be read
         // in slices. `next` is `None` if the scan reached the end of the range.
@@ -252,7 +259,8 @@ impl Shard {
         reply
     }
 
-    /// Measures the next rows in key order, and with `encodes` also returns them.
+    /// Counts the next rows in key order, and computes their encoded size. If `encodes` is set,
+    /// also returns the encoded rows.
     fn slice_by_key(&self, slice: &Slice, encodes: bool) -> SliceReply {
         let mut reply = SliceReply::default();
         let keys_max = ReadLimits::RANGE.keys;
@@ -282,7 +290,8 @@ impl Shard {
         SliceReply { next, cost_bytes: reply.kvs.len(), ..reply }
     }
 
-    /// Scans the next keys, and returns the rows that sort first among those `between` the bounds.
+    /// Scans the next keys for a request with a sort order. Of the rows that sort strictly between
+    /// the two bounds, returns the first `slice.rows_max`, in no particular order.
     fn slice_sorted(&self, slice: &Slice, between: &SortBounds) -> SliceReply {
         let order = RowOrder::of(&slice.request);
         let limits = ReadLimits::RANGE;
@@ -322,8 +331,10 @@ impl Shard {
     }
 
     /// Returns the events in `range` from version `from` through revision `through`, up to about
-    /// `limits`. Splits a revision only if it is large. Previous values are available from `pinned`
-    /// on, even if that is compacted.
+    /// `limits`. The reply ends within a revision only if that revision is large.
+    ///
+    /// If `previous` is set, the events include previous values. The caller's pin keeps the
+    /// revisions from `pinned` on readable for that, even if they are compacted.
     pub fn history(
         &self,
         range: &KeyRange,
@@ -343,8 +354,9 @@ impl Shard {
                 revision = version.modified;
                 revision_events = 0;
             }
-            // A full reply ends before the next revision. A revision is split only if it alone
-            // reaches the key limit, or takes the reply over four chunks beyond the byte limit.
+            // A full reply normally ends between two revisions. It ends within a revision only if
+            // that revision alone reaches the key limit, or if the reply exceeds the byte limit by
+            // more than four chunks.
             let is_large = revision_events >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
             let is_full = count >= limits.keys || bytes > limits.bytes;
             if is_large || (is_full && revision_events == 0) {
@@ -378,13 +390,15 @@ impl Shard {
         state.leases.extend(leases.filter(|lease| context.leases.contains(**lease)));
         let before = reads.work_keys();
         reads.visit_shard(&self.store, owned);
-        // A paused step has listed one chunk of keys to delete, so add those to its cost.
+        // A step pauses after it has listed a full chunk of keys to delete. Add those keys to its
+        // cost.
         let listed = if reads.is_paused() { self.limits.chunk_writes } else { 0 };
         reads.work_keys() - before + listed
     }
 }
 
-/// How many rows, in key order, can contribute to the response.
+/// How many rows must be read, in key order, to build the response. That is the request's limit,
+/// unless the request only counts (0), or sorts, filters or has no limit (`usize::MAX`).
 pub fn page_rows(request: &pb::RangeRequest) -> usize {
     match usize::try_from(request.limit) {
         _ if request.count_only => 0,

@@ -23,8 +23,8 @@ type CheckResult = Result<(), AuthError>;
 pub struct Permit(u64);
 
 impl Permit {
-    /// The permit for the member's internal requests, which is always valid. No handler may name
-    /// it; `tests/tidy/main.rs` checks that.
+    /// The permit for the member's internal requests, which is always valid. The handlers of client
+    /// calls must not use it; `tests/tidy/main.rs` checks that.
     pub const MEMBER: Permit = Permit(u64::MAX);
 
     /// The wire encoding. It maps [`Permit::MEMBER`] to 0 because small numbers encode compactly.
@@ -70,7 +70,7 @@ impl Store {
     ///
     /// # Errors
     /// - [`AuthError::UserEmpty`] if the caller is unauthenticated.
-    /// - [`AuthError::OldRevision`] if users or roles have changed since it authenticated.
+    /// - [`AuthError::OldRevision`] if users or roles have changed since the caller was identified.
     /// - [`AuthError::PermissionDenied`] otherwise.
     pub fn check(
         &self,
@@ -117,7 +117,9 @@ impl Store {
         }
     }
 
-    /// Whether `who`, who may have been identified at an earlier auth revision, may watch `range`.
+    /// Whether `who` may watch `range` with its current permissions. A watch stream outlives
+    /// changes to users and roles, so `who` may be from an earlier auth revision, as long as its
+    /// token is still valid.
     pub fn may_watch(&self, who: Option<&Principal>, range: &KeyRange) -> bool {
         if !self.enabled {
             return true;
@@ -127,7 +129,8 @@ impl Store {
             return false;
         }
         let now = Principal { user: Arc::clone(user), revision: self.revision };
-        // In requests, a zero byte means the lowest key as `key`, and unbounded as `range_end`.
+        // Convert the range to the form of a request. There, a `key` of "\0" is the lowest key, and
+        // a `range_end` of "\0" means unbounded.
         let key = if range.start.is_empty() { b"\0" } else { range.start.as_slice() };
         let end = range.end.as_deref().unwrap_or(b"\0");
         self.check(Some(&now), Access::Read, key, end).is_ok()
@@ -174,8 +177,8 @@ impl Store {
         Err(if permit.was_auth_disabled() { AuthError::UserEmpty } else { AuthError::OldRevision })
     }
 
-    /// The keys that the caller may not access. A request that names a lease is rejected if any of
-    /// them is attached to the lease.
+    /// The keys that the caller may not access. A request that names a lease is rejected if one of
+    /// these keys is attached to that lease.
     pub fn forbidden(&self, who: Option<&Principal>, access: Access) -> ForbiddenKeys {
         if self.check_admin(who).is_ok() {
             return ForbiddenKeys::default();

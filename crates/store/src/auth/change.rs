@@ -127,7 +127,7 @@ impl Store {
         }
         let root = self.user(ROOT).ok_or(AuthError::RootUserNotExist)?;
         reject_if(!root.has_role(ROOT), AuthError::RootRoleNotExist)?;
-        // The only change that does not increment the auth revision.
+        // As in etcd, enabling auth is the only change that does not increment the auth revision.
         Ok(Some(Auth { enabled: true, ..self.noop_record() }))
     }
 
@@ -162,8 +162,9 @@ impl Store {
 
     /// Grants a permission, or updates the type of an existing one with the same range.
     ///
-    /// etcd can miss the existing permission if another one has the same start key. It then keeps
-    /// both, so an intended downgrade has no effect.
+    /// This differs from etcd, which can miss the existing permission if another one has the same
+    /// start key. etcd then keeps both the old and the new permission, so an attempt to reduce
+    /// access has no effect.
     fn grant_permission(
         &self,
         role: &str,
@@ -206,6 +207,7 @@ impl Store {
         Auth { roles: vec![(role.name.clone(), Some(role))], ..self.next_record() }
     }
 
+    /// A record that changes nothing.
     pub fn noop_record(&self) -> Auth {
         Auth { enabled: self.enabled, revision: self.revision, ..Auth::default() }
     }

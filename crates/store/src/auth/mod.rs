@@ -26,11 +26,12 @@ use permissions::{Permissions, UserPermissions};
 /// The name of the user that must exist before auth can be enabled, and of the superuser role.
 pub const ROOT: &str = "root";
 
-/// The memory of a user, a role, a permission or a granted role, without its names and keys.
+/// The approximate memory of one user, role, permission or grant of a role, excluding its names and
+/// keys.
 const ENTRY_BYTES: usize = 256;
 
-/// Every change logs a whole user or role, so one record is limited to `1 / RECORD_SHARE` of the
-/// memory for all users and roles.
+/// One user or role may take at most `1 / RECORD_SHARE` of the memory limit for all users and
+/// roles, because every change to it logs the whole user or role.
 const RECORD_SHARE: usize = 8;
 
 /// The caller of a request, as identified by its token or client certificate.
@@ -42,7 +43,8 @@ pub struct Principal {
     pub revision: u64,
 }
 
-/// An etcd `simple` (non-JWT) token. Its issuer broadcasts it so that all members accept it.
+/// An etcd `simple` (non-JWT) token. The member that issues it broadcasts it, so that all members
+/// accept it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct IssuedToken {
     pub token: String,
@@ -118,8 +120,8 @@ struct Role {
     bytes: usize,
     /// The largest combined length of `key` and `range_end` among the role's permissions.
     longest_range_bytes: usize,
-    /// The role's merged key ranges, computed lazily and shared by the users whose largest role it
-    /// is.
+    /// The role's merged key ranges, computed lazily. All users for whom this is their largest role
+    /// share them; see `UserPermissions`.
     permissions: OnceLock<Arc<Permissions>>,
 }
 
@@ -149,8 +151,8 @@ pub struct User {
     record: authpb::User,
     /// The auth revision at which the password was set. Older tokens are invalid.
     since: u64,
-    /// The union of the permissions of the user's roles, computed lazily. Changing a role
-    /// invalidates it by replacing the [`User`].
+    /// The union of the permissions of the user's roles, computed lazily. When one of the roles
+    /// changes, the whole [`User`] is replaced, which clears this cache.
     permissions: OnceLock<UserPermissions>,
 }
 
@@ -237,8 +239,9 @@ impl Store {
         false
     }
 
-    /// Whether `change` would take users and roles beyond about `bytes_max` of memory, or has a
-    /// record larger than an eighth of that. A change that adds no memory is always allowed.
+    /// Whether `change` would make all users and roles take more than about `bytes_max` of memory,
+    /// or its record is larger than an eighth of `bytes_max`. A change that adds no memory is
+    /// always allowed.
     pub fn would_exceed(&self, change: &Auth, bytes_max: usize) -> bool {
         let mut changed = self.clone();
         changed.apply(change);
@@ -332,12 +335,12 @@ impl Store {
     }
 }
 
-/// The approximate memory of a user. Its name is also the key of its entry.
+/// The approximate memory of a user. The name counts twice, because it is also the key in the map.
 fn user_bytes(user: &authpb::User) -> usize {
     user.name.len() + user.encoded_len() + ENTRY_BYTES * (1 + user.roles.len())
 }
 
-/// The approximate memory of a role. Its name is also the key of its entry.
+/// The approximate memory of a role. The name counts twice, because it is also the key in the map.
 fn role_bytes(role: &authpb::Role) -> usize {
     role.name.len() + role.encoded_len() + ENTRY_BYTES * (1 + role.key_permission.len())
 }

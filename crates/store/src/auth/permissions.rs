@@ -16,12 +16,15 @@ pub enum Access {
     Write,
 }
 
-/// A user's permissions, in two parts, so that a large role does not take its memory once per user.
+/// A user's permissions. They are kept in two parts, so that a large role is in memory only once,
+/// however many users have it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UserPermissions {
     /// The permissions of the user's largest role, shared with the role's other users.
     shared: Arc<Permissions>,
-    /// The permissions of the other roles, [extended](KeySet::extend_with_touching) with `shared`.
+    /// The permissions of the user's other roles. Each range is
+    /// [extended](KeySet::extend_with_touching) by the ranges of `shared` that overlap or touch its
+    /// ends.
     own: Permissions,
 }
 
@@ -47,8 +50,9 @@ impl UserPermissions {
         UserPermissions { shared, own }
     }
 
-    /// The approximate memory of `own` for a user with these roles. Extending a range can replace
-    /// its bounds with longer keys from the largest role.
+    /// The approximate memory of `own` for a user with these roles. That is the size of all roles
+    /// but the largest, plus what extending their ranges can add: it may replace each range's
+    /// bounds with longer keys from the largest role.
     pub(super) fn own_bytes(mut roles: Vec<&Role>) -> usize {
         let Some(largest) = take_largest(&mut roles) else { return 0 };
         let bytes: usize = roles.iter().map(|role| role.bytes).sum();
@@ -108,8 +112,8 @@ fn take_largest<'a>(roles: &mut Vec<&'a Role>) -> Option<&'a Role> {
 fn grant(keys: &mut KeySet, key: &[u8], range_end: &[u8]) {
     // An empty key can no longer be granted, but very old stores may contain such permissions.
     if !key.is_empty() {
-        // As a request, the range from "\0" to "\0" starts at the empty key. A permission starts at
-        // "\0" itself, so keep `key` as the start.
+        // `from_request` turns the range from "\0" to "\0" into one that starts at the empty key. A
+        // permission with these bounds starts at "\0" itself, so keep `key` as the start.
         keys.add(KeyRange { start: key.to_vec(), ..KeyRange::from_request(key, range_end) });
     }
 }

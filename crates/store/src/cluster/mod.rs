@@ -97,9 +97,10 @@ pub enum IdentityError {
     OtherIncarnation,
     /// It previously participated with a different data directory.
     Replaced,
-    /// It has no data, and its directory ID is not in the membership. If it really is new, the
-    /// leader will add the ID. One member cannot decide that: the others may have admitted it with
-    /// another directory while this one was down.
+    /// It is a voter without data, and the membership has no directory ID for it. If it really is
+    /// starting for the first time, the leader will record its directory ID. A single member cannot
+    /// decide that: while it was down, the others may have admitted the same voter with another
+    /// directory, which has since been lost (R14).
     Unlisted,
 }
 
@@ -127,17 +128,20 @@ pub fn check_data_identity(
     }
 }
 
-/// Whether the local membership `list` may be sent to `member`, whose membership is older. A member
-/// without data would adopt the incarnation ID in `list` and then be treated as part of the
-/// cluster, so it must pass [`check_data_identity`] first.
+/// Whether the local membership `list` may be sent to `member`, whose membership is older.
+///
+/// `member` must pass [`check_data_identity`] first. Otherwise a member without data would adopt
+/// the incarnation ID in `list`, and then be treated as part of the cluster. A `list` without an
+/// incarnation ID is never sent to a member that has one.
 pub fn may_share(list: &Configuration, member: u64, theirs: DataIdentity) -> bool {
     (list.incarnation != 0 || theirs.incarnation == 0)
         && check_data_identity(list, member, theirs).is_ok()
 }
 
 /// Creates a member that joins an existing cluster. As in etcd, its ID also depends on the Unix
-/// time, so a removed member can be replaced by one with the same URLs. Unlike etcd's seconds,
-/// `now_ns` allows that immediately. `peer_urls` must be sorted.
+/// time, so a removed member can be replaced by one with the same URLs. etcd uses seconds; with
+/// nanoseconds, the replacement gets a new ID even within the same second. `peer_urls` must be
+/// sorted.
 pub fn joining(peer_urls: Vec<String>, is_learner: bool, now_ns: u128) -> pb::Member {
     let id = member_id(&peer_urls, &now_ns.to_string());
     pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..pb::Member::default() }

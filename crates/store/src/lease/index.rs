@@ -10,8 +10,9 @@ use bytes::Bytes;
 
 use crate::types::{KeyRange, LeaseId};
 
-/// The budget of one call to [`AttachedKeys::share`]. Each key costs one step, and a long key
-/// another `max(256, length / 256)`. A call thus visits at most 16 long keys, or about 1 MiB.
+/// The budget of one call to [`AttachedKeys::share`], in steps. Visiting a key costs one step.
+/// Looking up a long key in the checkpoint costs another `max(256, length / 256)`. A call thus
+/// looks up at most 16 long keys, or about 1 MiB of keys.
 const SHARE_STEPS: usize = 4096;
 
 /// A key and its lease.
@@ -22,7 +23,7 @@ pub type Binding = (AttachedKey, LeaseId);
 #[derive(Clone, Debug)]
 pub enum AttachedKey {
     Copied(Arc<[u8]>),
-    /// A slice of a checkpoint's block, which it keeps in memory.
+    /// A slice of a checkpoint's block. The whole block stays in memory as long as this key does.
     Held(Arc<Bytes>),
 }
 
@@ -33,7 +34,7 @@ impl AttachedKey {
         AttachedKey::Held(Arc::new(key))
     }
 
-    /// Does not copy the key.
+    /// Returns the key as `Bytes`, without copying it.
     pub fn to_bytes(&self) -> Bytes {
         match self {
             AttachedKey::Copied(key) => Bytes::from_owner(Arc::clone(key)),
@@ -84,9 +85,10 @@ impl Eq for AttachedKey {}
 
 /// A two-way map between leases and a shard's keys.
 ///
-/// The key-to-lease map saves a write from looking up the key's previous lease in the
-/// [store](crate::mvcc::Store). Both maps share the key bytes. Once a long key is in a checkpoint,
-/// they [refer to those bytes](AttachedKeys::share) instead of a copy.
+/// The map from keys to leases saves a write from looking up the key's previous lease in the
+/// [store](crate::mvcc::Store). Both directions share one copy of each key. Once a long key is in a
+/// checkpoint, that copy is [replaced by a reference](AttachedKeys::share) to the checkpoint's
+/// bytes.
 ///
 /// Invariant: `keys` and `leases` hold the same pairs, so a key has at most one lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -128,8 +130,8 @@ impl AttachedKeys {
         debug_assert!(previous.is_none(), "a key is attached to two leases");
     }
 
-    /// Makes [`AttachedKeys::share`] go back to `from`, because the keys from there on are in new
-    /// blocks.
+    /// Called when a new checkpoint has replaced the blocks of the keys at and after `from`. Makes
+    /// [`AttachedKeys::share`] continue at `from`, unless it has not got that far yet.
     pub fn restart_sharing(&mut self, from: &[u8]) {
         let is_before = self.unshared.as_ref().is_some_and(|next| next[..] <= *from);
         if !self.is_empty() && !is_before {
@@ -141,8 +143,9 @@ impl AttachedKeys {
         self.unshared.is_some()
     }
 
-    /// Replaces the next few keys longer than `copied_bytes_max` with the equal bytes that `find`
-    /// returns, if any. That frees their copy, or their reference to the previous checkpoint.
+    /// Makes the next few keys that are longer than `copied_bytes_max` refer to the current
+    /// checkpoint. `find` returns a key's bytes in that checkpoint, if it is there. This frees the
+    /// key's own copy, or its reference to a block of the previous checkpoint.
     pub fn share(&mut self, copied_bytes_max: usize, find: impl Fn(&[u8]) -> Option<Bytes>) {
         let Some(from) = self.unshared.take() else { return };
         let mut steps = 0;
@@ -191,7 +194,8 @@ impl AttachedKeys {
         match lease {
             None => self.leases.range::<[u8], _>(range.bounds()).next().is_some(),
             Some(lease) => {
-                // The start may be long, so it is copied only if a key of the lease is before it.
+                // Seeking to `range.start` requires a copy of that key, which may be long. So seek
+                // only if the lease's first key is before the range.
                 let mut first = self.keys(lease).next();
                 if first.is_some_and(|key| key[..] < range.start[..]) {
                     first = self.keys_from(lease, range.start[..].into()).next();

@@ -15,11 +15,14 @@ pub struct LoggedLease {
     pub left_s: i64,
 }
 
-/// Invariants: every lease in `owners` exists, and `owned` and `owners_bytes` summarize `owners`.
+/// All existing leases, and the users who own them.
+///
+/// Invariants: every lease in `owners` is in `leases`. `owned` and `owners_bytes` are derived from
+/// `owners`, and always match it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     leases: BTreeMap<LeaseId, LoggedLease>,
-    /// The user toward whose limit a lease counts, if any.
+    /// The owner of each lease that has one. A lease counts toward its owner's limit on leases.
     owners: BTreeMap<LeaseId, Bytes>,
     /// The number of leases in `owners` for each user; never 0.
     owned: BTreeMap<Bytes, usize>,
@@ -37,8 +40,9 @@ impl Table {
         self.leases.insert(lease, logged);
     }
 
-    /// Rebuilds the trees with full nodes. Insertions in order, as from a checkpoint, leave them half
-    /// empty, so the leases would take more memory than before a restart.
+    /// Rebuilds the B-trees with full nodes. Loading a checkpoint inserts the leases in order,
+    /// which leaves the nodes half empty. Without this, the leases would take more memory after a
+    /// restart than before.
     pub fn shrink_to_fit(&mut self) {
         self.leases = std::mem::take(&mut self.leases).into_iter().collect();
         self.owners = std::mem::take(&mut self.owners).into_iter().collect();
@@ -77,7 +81,8 @@ impl Table {
         self.owners.iter().map(|(lease, user)| (*lease, user))
     }
 
-    /// The bytes of the owners' names. The table and a checkpoint have the name once for each lease.
+    /// The total length of the owners' names. A name counts once for each of its leases, because
+    /// both this table and a checkpoint store it that often.
     pub fn owners_bytes(&self) -> usize {
         self.owners_bytes
     }

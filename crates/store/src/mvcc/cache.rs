@@ -1,8 +1,8 @@
 //! The member's cache of the values that are stored in checkpoint files.
 //!
-//! All cores and background threads share it. Its policy (S3-FIFO) admits a new value on probation,
-//! so a scan does not displace the values that are read repeatedly. Nothing depends on a hit: a
-//! cache of size 0 only makes reads slower.
+//! All cores and background threads share it. Its policy (S3-FIFO) evicts a new value early unless
+//! it is read again, so a scan does not displace the values that are read repeatedly. Correctness
+//! never depends on a hit: a cache of size 0 only makes reads slower.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::stored_value::{StoredValue, ValueId};
 use super::version::block_bytes;
 
-/// The memory of an entry apart from its value, including its share of the evicted IDs that the
-/// policy remembers.
+/// The memory of an entry apart from its value. It includes the entry's share of the list of
+/// recently evicted IDs, which S3-FIFO keeps.
 const ENTRY_BYTES: u64 = 128;
 
-/// Each partition has its own lock.
+/// The cache is split into this many partitions, each with its own lock.
 const PARTITIONS: usize = 64;
 
-/// How often a core tries a lock that another thread holds before it counts the lookup as a miss.
-/// All attempts together take about as long as an insertion.
+/// How many times a core tries to take a partition's lock before it treats the lookup as a miss.
+/// All attempts together take about as long as another thread holds the lock for an insertion.
 const LOCK_ATTEMPTS: usize = 32;
 
 pub struct ValueCache(Cache<ValueId, Arc<[u8]>, Memory, FixedState>);
@@ -52,12 +52,12 @@ impl ValueCache {
         self.0.capacity()
     }
 
-    /// Evicts values if necessary. Blocks.
+    /// Evicts values if necessary. Waits for the partitions' locks.
     pub fn set_capacity(&self, bytes: u64) {
         self.0.set_capacity(bytes);
     }
 
-    /// The memory in use. Blocks.
+    /// The memory in use. Waits for the partitions' locks.
     pub fn bytes(&self) -> u64 {
         self.0.weight()
     }
@@ -67,8 +67,8 @@ impl ValueCache {
         ENTRY_BYTES + block_bytes(value_bytes as usize + 2 * size_of::<usize>()) as u64
     }
 
-    /// A lookup for use on a core. It reports a miss rather than wait for a lock, whose holder may
-    /// have been preempted.
+    /// A lookup for use on a core. It reports a miss rather than wait for a lock, because the
+    /// thread that holds the lock may have been preempted.
     #[inline]
     pub(super) fn get(&self, id: ValueId) -> Option<Arc<[u8]>> {
         for _ in 0..LOCK_ATTEMPTS {
@@ -80,7 +80,7 @@ impl ValueCache {
         None
     }
 
-    /// A lookup that blocks, and does not count as a use for the eviction policy.
+    /// A lookup that waits for the lock, and does not count as a use for the eviction policy.
     pub(super) fn peek(&self, value: &StoredValue) -> Option<Arc<[u8]>> {
         self.0.peek(&value.id())
     }

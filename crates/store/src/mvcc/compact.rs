@@ -9,8 +9,8 @@ use crate::types::Revision;
 
 /// The progress of garbage collection.
 ///
-/// Every key with a version before `next` has been collected: of its versions below
-/// `upto`, only the latest remains, and only if it is live and the key has no version at `upto`.
+/// `upto` is the collection bound. Every key with an active version before `next` has had its
+/// garbage below `upto` removed; see [`Store::collect`].
 #[derive(Default)]
 pub(super) struct GcProgress {
     upto: Revision,
@@ -39,14 +39,19 @@ impl Store {
     /// Collects garbage for about `budget` steps of at most a microsecond each. Returns whether
     /// more remains.
     ///
-    /// Collects up to `upto`, capped at the last compaction. Of a key's versions below that
-    /// revision, only the latest is kept, unless it is a tombstone. All versions at exactly that
-    /// revision are kept, including tombstones, because a watch may start there. Only versions
-    /// written since the last collection are visited.
+    /// The collection bound becomes `upto`, capped at the last compaction. All versions at exactly
+    /// the bound are kept, including tombstones, because a watch may start there. Of a key's
+    /// versions below the bound, at most the latest is kept, and only if the key has no version at
+    /// the bound. If that latest version is a tombstone, it is kept only to shadow a value in a
+    /// lower layer.
+    ///
+    /// Only the active layer is collected, and only the versions from the previous bound on are
+    /// visited.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         let upto = upto.min(self.compacted);
         if upto > self.collected.upto {
-            // Revisit the old bound: all versions at it were kept, and some are garbage now.
+            // Go back to the previous bound. All versions at that revision were kept, and the
+            // higher bound can make some of them garbage.
             self.collected.next = self.collected.next.min((self.collected.upto, 0));
             self.collected.upto = upto;
             self.checkpoint.measure(upto);
@@ -97,6 +102,7 @@ impl Store {
         let last_older = if older > 0 { versions.get(older - 1) } else { None };
         // Whether the key was live just before `upto`, if this layer has a version that old.
         let was_live = last_older.map(Version::is_live);
+        // If the key has a version at or below `upto` here, no read reaches its lower version.
         if superseded || was_live.is_some() {
             self.active.set_hidden_garbage(slot);
         }

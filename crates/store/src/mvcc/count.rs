@@ -2,8 +2,9 @@
 //!
 //! The total is a sum over the layers. Each layer adds its own live keys, and subtracts those of
 //! its keys that are live in the layers below, because those layers count them already.
-//! At an older revision, the creations and deletions since then are undone. Updates do not change
-//! a count.
+//!
+//! A count at an older revision starts from the latest count, and undoes the creations and
+//! deletions since that revision. Updates do not change a count.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -26,8 +27,8 @@ impl Store {
         self.count_within(range, at, &mut steps).expect("there is no limit")
     }
 
-    /// Like [`Store::count`], but deducts its cost from `steps`, and returns `None` if they run
-    /// out. A step reads one key, which takes about 100 ns.
+    /// Like [`Store::count`], but deducts its cost from the budget `steps`, and returns `None` if
+    /// the budget runs out. A step is the cost of reading one key, about 100 ns.
     pub fn count_within(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<usize> {
         if let Some(key) = range.as_single() {
             return Some(usize::from(self.get_at(key, at).is_some()));
@@ -42,8 +43,8 @@ impl Store {
         Some(usize::try_from(live).unwrap_or(0))
     }
 
-    /// The count of the `known` range if it began at `start`. Counts only the keys between the two
-    /// starts.
+    /// Derives the count from `start` to the end of the `known` range from the known count. Only
+    /// the keys between `start` and the known range's start have to be counted.
     fn adjust_count(
         &self,
         known: &KnownCount,
@@ -62,8 +63,9 @@ impl Store {
         Some(known.count as i64 + change)
     }
 
-    /// Like [`Store::count`], but charges its steps. If they do not fit in the turn of `meter`, it
-    /// counts only the first keys, and also returns the rest of the range.
+    /// Like [`Store::count`], but charges its steps to `meter`. If the budget for this turn is too
+    /// small, it counts only the first keys, and also returns the part of the range that remains to
+    /// be counted.
     pub fn count_metered(
         &self,
         range: &KeyRange,
@@ -111,7 +113,8 @@ impl Store {
         Some(live)
     }
 
-    /// The part of `range` whose frozen versions the checkpoint does not have, if there is one.
+    /// The part of `range` in which frozen versions must be counted, if any. A partial checkpoint
+    /// already includes the frozen versions of the keys before its `merged_end`.
     fn unmerged<'a>(&self, range: &'a KeyRange) -> Option<Cow<'a, KeyRange>> {
         let start = self.checkpoint.merged_end();
         if start <= &range.start[..] {

@@ -1,5 +1,5 @@
 //! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
-//! only once. The value must be loaded, except for `kv_len` and `value_len`.
+//! only once. All methods except `kv_len` and `value_len` panic if the value is not loaded.
 
 use bytes::BufMut;
 use cored_proto::mvccpb::KeyValue;

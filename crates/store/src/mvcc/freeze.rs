@@ -1,11 +1,12 @@
 //! A store's side of checkpointing: freezing the active layer, and swapping in the new checkpoint.
 //! During the build, a *partial* checkpoint can replace the old one. It includes the frozen
-//! versions only of the keys before its `merged_end`.
+//! versions only for the keys that sort before its `merged_end` key.
 //!
 //! ```text
-//! freeze at R   active          →  frozen up to R, active above
-//! swap          old             →  partial checkpoint; any number of times
-//! swap          frozen, old     →  checkpoint at R
+//! step                         replaces                        with
+//! freeze at revision R         active layer                    frozen (up to R) + active (above R)
+//! partial swap (0 or more)     checkpoint                      partial checkpoint
+//! final swap                   frozen layer + checkpoint       checkpoint at R
 //! ```
 
 use std::sync::Arc;
@@ -16,12 +17,14 @@ use super::frozen::FrozenView;
 use super::layer::Layer;
 use crate::types::{KeyRange, LeaseId, Revision};
 
-/// The data that a new checkpoint replaced. Dropping the last reference is slow.
+/// The data that a new checkpoint replaced. It is returned so that the caller can drop it on
+/// another thread, because freeing it is slow.
 #[derive(Debug)]
 pub struct ReplacedLayers {
     /// The layer that this store froze.
     pub layer: Arc<Layer>,
-    /// The remaining references to frozen layers, including those of other stores.
+    /// The frozen layers that this store was reading. After a range move, they include layers that
+    /// other stores froze.
     pub referenced: Vec<Arc<Layer>>,
     pub checkpoint: Option<Arc<Checkpoint>>,
 }
@@ -56,8 +59,9 @@ impl Store {
         self.frozen.as_ref().map(|frozen| &frozen.layer)
     }
 
-    /// Replaces the frozen layer and the old checkpoint with the one built from them, and returns
-    /// both. A [partial](Checkpoint::is_partial) checkpoint replaces only the old one.
+    /// Replaces the frozen layer and the old checkpoint with the checkpoint built from them, and
+    /// returns what was replaced. A [partial](Checkpoint::is_partial) checkpoint replaces only the
+    /// old checkpoint, and the frozen layer stays.
     ///
     /// # Panics
     /// If no layer was frozen at the checkpoint's revision.

@@ -4,14 +4,15 @@
 //! reference to the layer instead, restricted to the range (a *part*):
 //!
 //! ```text
-//!                        store A                  store B
-//! freeze                 all keys → layer A       all keys → layer B
-//! [m, p) moves to B      [, m)    → layer A       [, m)    → layer B
-//!                        [p, )    → layer A       [m, p)   → layer A
-//!                                                 [p, )    → layer B
+//! event                  store A reads             store B reads
+//! freeze                 all keys → layer A        all keys → layer B
+//! [m, p) moves to B      [, m)    → layer A        [, m)    → layer B
+//!                        [p, )    → layer A        [m, p)   → layer A
+//!                                                  [p, )    → layer B
 //! ```
 //!
-//! The layers themselves keep disjoint keys, so the checkpoint build is unaffected.
+//! Each key's frozen versions stay in exactly one layer, so moves do not affect the checkpoint
+//! build.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -26,10 +27,12 @@ use crate::types::{KeyRange, Revision};
 /// - No part's layer has a version above `at`.
 /// - `parts` are sorted and disjoint.
 /// - Unless `is_shared`, the only part is all of `layer`.
-/// - If `is_shared`, every part has a key. Discarding a range without keys therefore never drops the
-///   last reference to a layer, which would block the core.
+/// - If `is_shared`, every part has a key. Removing a range without keys therefore never removes a
+///   whole part. Removing a part could drop the last reference to its layer, and freeing a layer
+///   would block the core.
 pub(super) struct FrozenView {
-    /// The layer that this store froze. Its memory counts for this store, whoever reads it.
+    /// The layer that this store froze. Its memory is attributed to this store, even if other
+    /// stores read it.
     pub(super) layer: Arc<Layer>,
     /// The frozen versions are at or below this revision, those of the active layer above.
     pub(super) at: Revision,
@@ -73,7 +76,8 @@ impl FrozenView {
         &rest[..rest.partition_point(|part| part.range.overlaps(range))]
     }
 
-    /// Removes and returns the parts of `range` that have keys. O(parts · log n).
+    /// Removes `range` from this view, for a range move. Returns the removed parts, omitting those
+    /// without keys. O(parts · log n).
     pub(super) fn cut(&mut self, range: &KeyRange) -> Vec<FrozenPart> {
         let inside = self.overlapping(range).iter().filter_map(|part| part.restricted_to(range));
         let inside: Vec<FrozenPart> = inside.collect();
@@ -93,7 +97,7 @@ impl FrozenView {
         self.clear(&part.range);
         let index = self.parts.partition_point(|other| other.range.start < part.range.start);
         self.parts.insert(index, part);
-        // Rejoin the neighbors of a range that has moved back.
+        // Join adjacent parts of the same layer. They arise when a range moves back to this store.
         self.parts.dedup_by(|upper, lower| {
             let joins = Arc::ptr_eq(&lower.layer, &upper.layer)
                 && lower.range.end.as_ref() == Some(&upper.range.start);

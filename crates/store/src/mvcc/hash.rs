@@ -1,12 +1,13 @@
 //! The HashKV digest, which matches etcd's for the same history. It covers these bytes:
 //!
 //! ```text
-//! "key"                                  once
-//! main  u64 big-endian                   then for each digested version, in order
-//! '_'
-//! sub   u64 big-endian
-//! 't'                                    tombstones only
-//! mvccpb.KeyValue                        only the key for a tombstone
+//! bytes                      when
+//! "key"                      once, at the start
+//! revision, u64 big-endian   ┐
+//! '_'                        │
+//! sub, u64 big-endian        ├─ one *record* for each digested version, in version ID order
+//! 't', only for a tombstone  │
+//! mvccpb.KeyValue            ┘  (a tombstone's has only the key)
 //! ```
 //!
 //! Each store yields the records for its own keys, and the engine merges all shards by version ID.
@@ -22,16 +23,17 @@ pub const REVISION_KEY_BYTES: usize = 17;
 /// The suffix that marks a tombstone's key.
 pub const TOMBSTONE: u8 = b't';
 
-/// In the budget of [`Store::hash_records`], this many bytes of a value count as one more version.
+/// [`Store::hash_records`] has a budget of versions. Large values take longer to hash, so this many
+/// bytes of a value are charged as one extra version.
 const BYTES_PER_VERSION: usize = 2 << 10;
 
 /// A hash over all shards' [`Store::hash_records`], in version ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Digest {
-    /// What HashKV returns. It cannot distinguish values of equal length that end in their own
-    /// CRC-32C.
+    /// The digest that HashKV returns. It has a weakness: all values of one length that end in
+    /// their own CRC-32C yield the same digest.
     Crc32c(u32),
-    /// What members compare with each other, because it lacks that weakness.
+    /// The digest that members compare with each other, because it lacks the CRC's weakness.
     Xxh3(u64),
 }
 
@@ -70,7 +72,8 @@ pub struct HashWalk {
     compacted: Revision,
     /// The iterator state in the checkpoint, once reading it has started.
     checkpoint: Option<HistoryMerge>,
-    /// The versions before `from` whose values were missing, with their keys.
+    /// The versions before `from` that were skipped because their values were not in memory, each
+    /// with its key. The next call of `hash_records` retries them.
     unloaded: Vec<(VersionId, Vec<u8>)>,
 }
 
@@ -78,12 +81,11 @@ impl HashWalk {
     /// A digest of revisions up to `through`, as HashKV computes it.
     ///
     /// A version at or below `compacted` is included only if it is its key's live version at
-    /// `kept_at`, the request's revision. This makes the digest independent of garbage collection
-    /// progress.
+    /// `kept_at`. This makes the digest independent of garbage collection progress.
     ///
-    /// There is one exception, as in etcd: if the member has no live key at that revision, all
-    /// versions that survive compaction are included. The caller must then pass `compacted` as
-    /// `kept_at`.
+    /// `kept_at` is normally the request's revision. But if the member has no live key at that
+    /// revision, etcd includes all versions that survive the compaction. To match it, the caller
+    /// must then pass `compacted` as `kept_at`.
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
         let from = (Revision::FIRST, 0);
         HashWalk { from, through, kept_at, compacted, checkpoint: None, unloaded: Vec::new() }
@@ -106,8 +108,8 @@ impl HashWalk {
 
 impl Store {
     /// Reads up to `versions_max` more versions, and passes their records to `each` in order.
-    /// Records whose values are [missing](Store::load) are left out. The next call retries only
-    /// those, so they arrive out of order.
+    /// Records whose values are [missing](Store::load) are left out. The next call retries only the
+    /// omitted records, so they reach `each` after records with higher version IDs.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,
@@ -127,7 +129,8 @@ impl Store {
             }
         };
         if !unloaded.is_empty() {
-            // A version can only vanish by a compaction or a range move, which restart the digest.
+            // A version that is no longer found can be ignored. Only a compaction or a range move
+            // removes one, and both restart the digest.
             for (id, key) in &unloaded {
                 if let Some(version) = self.version_at(key, *id) {
                     add(version);
@@ -162,8 +165,8 @@ impl Store {
             walk.checkpoint = Some(history.pause());
         }
         if has_budget {
-            // A frozen layer may hold many versions of other stores' keys, so skip at most
-            // `versions_max` of them.
+            // A frozen layer may hold many versions of other stores' keys. To bound the work of
+            // this call, pause after skipping `versions_max` of them.
             next = self.history_in_memory(&KeyRange::all(), from, through, versions_max, &mut take);
         }
         walk.from = next.unwrap_or((through.next(), 0));

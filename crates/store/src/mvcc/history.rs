@@ -1,5 +1,7 @@
-//! Reads the versions in a key range in write order, including tombstones. An in-memory layer
-//! either scans its revision index, skipping other keys, or merges the keys' version lists.
+//! Reads the versions in a key range in write order, including tombstones.
+//!
+//! An in-memory layer has two ways to do that. It either scans its revision index and skips the
+//! keys outside the range, or merges the version lists of the keys in the range.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,7 +17,8 @@ use crate::types::{KeyRange, Revision};
 /// A range with more keys than this is always read through the revision index, because merging
 /// version lists must first read every key in the range.
 const MERGE_KEYS_MAX: usize = 1024;
-/// The cost of finding a key's first version, in units of one revision index step.
+/// The cost per key of merging version lists, relative to reading one entry of the revision index.
+/// Used to choose the cheaper of the two methods.
 const KEY_COST: usize = 4;
 
 impl Store {
@@ -35,9 +38,9 @@ impl Store {
         self.history_some(range, (from, 0), through, usize::MAX, each);
     }
 
-    /// Like [`Store::history`], but can start in the middle of a revision, and skips at most
-    /// `skipped_max` versions of other keys per layer. Returns the version ID to resume from, or
-    /// `None` when done.
+    /// Like [`Store::history`], but can start in the middle of a revision, and bounds its work: it
+    /// stops once it has skipped `skipped_max` versions of keys outside `range` in one layer.
+    /// Returns the version ID to resume from, or `None` when done.
     pub fn history_some(
         &self,
         range: &KeyRange,
@@ -114,7 +117,7 @@ impl FrozenView {
             }
             let layer = layers[number];
             let entry = layer.slots.get(slot);
-            // A shared layer also holds the keys of other stores.
+            // After a range move, the layer also holds keys that other stores own.
             let is_owned = self.layer_of(entry.key()).is_some_and(|own| Arc::ptr_eq(own, layer));
             let is_wanted = is_owned && range.contains(entry.key());
             Some((id, is_wanted.then_some(entry)))
@@ -197,8 +200,8 @@ impl Layer {
     }
 }
 
-/// Visits the versions that a revision index lists, as [`Store::history_some`] does. An entry of
-/// `None` marks a version of an unwanted key, which counts towards `skipped_max`.
+/// Visits the versions in `indexed`, and stops and returns as [`Store::history_some`] does. An item
+/// without a `KeyEntry` is a version of an unwanted key, and counts towards `skipped_max`.
 fn walk<'a>(
     indexed: impl Iterator<Item = (VersionId, Option<&'a KeyEntry>)>,
     through: Revision,

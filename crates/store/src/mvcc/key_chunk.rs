@@ -49,14 +49,17 @@ impl KeyChunk {
     }
 }
 
+// Asserts at compile time that a chunk is `Send`, because it travels between cores.
 const _: () = {
     const fn is_send<T: Send>() {}
     is_send::<KeyChunk>();
 };
 
 impl Store {
-    /// Removes the first keys in `range` with their versions, exceeding `max_bytes` by at most one
-    /// version. Call it until the range has no [first key](Store::first_key). O(log n) per version.
+    /// Removes and returns the first keys in `range` with their versions. The chunk exceeds
+    /// `max_bytes` by at most one version. O(log n) per version.
+    ///
+    /// Call this repeatedly until [`Store::first_key`] returns `None` for the range.
     ///
     /// Frozen versions are not copied and do not count towards `max_bytes`.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> KeyChunk {

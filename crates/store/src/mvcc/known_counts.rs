@@ -1,12 +1,14 @@
 //! Reuses the counts of ranges, so that each page of a list does not count the rest of it again.
 //!
 //! The count of a range at a committed revision never changes. The pages of a list have the same
-//! revision and the same end, so only the keys between two starts need counting, however many
-//! writes have followed that revision:
+//! revision and the same end key, and differ only in their start keys. A page therefore has to
+//! count only the keys between its start and a remembered one, however many writes have followed
+//! that revision. For a list at revision 7, with 500 keys per page:
 //!
 //! ```text
-//! page 1   [a, z) at 7 has 9,000 keys   returns a … f   remembers that (f, z) at 7 has 8,500
-//! page 2   (f, z) at 7 has 8,500 keys   returns g … k   remembers that (k, z) at 7 has 8,000
+//! page   range    count   returns   remembers
+//! 1      [a, z)   9,000   a … f     (f, z) at 7 has 8,500 keys
+//! 2      (f, z)   8,500   g … k     (k, z) at 7 has 8,000 keys
 //! ```
 
 use std::sync::Arc;
@@ -15,15 +17,15 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use super::Store;
 use crate::types::{KeyRange, Revision};
 
-/// The maximum number of paginated lists whose count a store remembers. The one that has been idle
-/// longest is forgotten.
+/// The maximum number of paginated lists whose count a store remembers. Beyond that, the list that
+/// has been idle longest is forgotten.
 const COUNTS_MAX: usize = 64;
 
 /// A count is not remembered if its range's start and end keys together exceed this size.
 const RANGE_BYTES_MAX: usize = 4096;
 
-/// The highest revision at which a store has created or deleted a key. Other threads read it to
-/// learn that a count from this store is still valid.
+/// The highest revision at which a store has created or deleted a key. Other cores read it to check
+/// whether a count that they got from this store is still valid at a later revision.
 ///
 /// It is raised when the version is applied, and so before the watermark reaches it. A rollback
 /// does not lower it. Versions that arrive in a range move do not raise it.
@@ -54,8 +56,8 @@ pub(super) struct KnownCount {
 }
 
 impl KnownCounts {
-    /// The count at `at` with the same end as `range` and the nearest start, preferably not after
-    /// the start of `range`.
+    /// The best count from which to derive that of `range`. Among the counts at `at` with the same
+    /// end, it is the one that starts closest at or before `range`, or else closest after it.
     pub(super) fn nearest(&self, range: &KeyRange, at: Revision) -> Option<&KnownCount> {
         if let Some((_, known)) = self.preceding(range, at) {
             return Some(known);
@@ -63,7 +65,8 @@ impl KnownCounts {
         self.with_end(range, at).map(|(_, known)| known).min_by_key(|known| &known.range.start)
     }
 
-    /// Of [`KnownCounts::with_end`], the count with the last start at or before that of `range`.
+    /// Among the counts at `at` with the same end as `range`, the one that starts closest at or
+    /// before `range`, with its index.
     fn preceding(&self, range: &KeyRange, at: Revision) -> Option<(usize, &KnownCount)> {
         let before = self.with_end(range, at).filter(|(_, known)| known.range.start <= range.start);
         before.max_by_key(|(_, known)| &known.range.start)
@@ -110,8 +113,9 @@ impl Store {
         counts.push(KnownCount { range, at, count });
     }
 
-    /// Like [`Store::remember_count`], but appends `range` to a remembered range that ends where it
-    /// starts. Does nothing if there is none.
+    /// Adds `range` and its `count` to the remembered range at `at` that ends where `range` starts.
+    /// Does nothing if there is none. Called for each slice of a large range, so that the count of
+    /// the whole range accumulates.
     pub fn extend_count(&mut self, range: KeyRange, at: Revision, count: usize) {
         let is_adjacent =
             |known: &KnownCount| known.at == at && known.range.end.as_ref() == Some(&range.start);

@@ -1,13 +1,18 @@
 //! An in-memory layer of a store, which holds the versions written in a range of revisions.
 //!
+//! A layer consists of three structures. Each key is stored once, in a *slot*, and the two indexes
+//! refer to it by its four-byte slot ID.
+//!
 //! ```text
-//! Index       keys in order          slot, live?, below?  ┐
-//! Revisions   versions in order      slot                 ├─ four-byte slot IDs
-//! Slots       key, its versions      value, create …      ┘
+//! structure   looked up by   each entry holds
+//! Slots       slot ID        a key and its versions
+//! Index       key            the slot ID, and whether the key is live here and in the layers below
+//! Revisions   version ID     the slot ID, and whether the version creates or deletes the key
 //! ```
 //!
-//! For each key, the layer also records its *lower version*: whether the key was live in the layers
-//! below when it was first written here, and the size of that version.
+//! For each key, the layer also describes its *lower version*, the key's latest version in the
+//! layers below: whether that version is live, and its size. Both are recorded when the key is
+//! first written here.
 
 use std::fmt;
 
@@ -28,7 +33,7 @@ use crate::types::{KeyRange, Revision};
 /// - `index` has exactly the keys in `slots`, and `revisions` exactly their versions.
 /// - Version IDs are unique, and those of a key are ascending.
 /// - Every key has a version, and is marked live in `index` unless its latest one is a tombstone.
-///   A caller that removes the last version with `pop_oldest` restores this with `take_entry`.
+///   `pop_oldest` can leave a key without versions. Its caller must then call `take_entry`.
 /// - `heap_bytes` and `logical_bytes` are exact sums, and so zero in an empty layer.
 #[derive(Default)]
 pub struct Layer {
@@ -67,6 +72,7 @@ impl LowerVersion {
     }
 }
 
+// Asserts at compile time that a layer is `Send + Sync`, because other threads read frozen layers.
 const _: () = {
     const fn is_shared<T: Send + Sync>() {}
     is_shared::<Layer>();
@@ -111,8 +117,9 @@ impl Layer {
         self.logical_bytes
     }
 
-    /// How much the keys that were created here add to the next checkpoint's
-    /// [`recovery_bytes`](super::checkpoint::Checkpoint::recovery_bytes), at most.
+    /// An upper bound on the disk space needed to delete the keys that were created in this layer.
+    /// The next checkpoint's [`recovery_bytes`](super::checkpoint::Checkpoint::recovery_bytes)
+    /// grows by at most this much because of them.
     pub(super) fn recovery_bytes(&self) -> u64 {
         self.recovery_bytes
     }
@@ -127,8 +134,8 @@ impl Layer {
         self.index.find(key, &self.slots)
     }
 
-    /// Returns the key's slot, or `Err` with where to insert it. Valid until a key is inserted or
-    /// removed.
+    /// Returns the key's slot, or `Err` with where to insert it. That insert position is valid only
+    /// until a key is inserted or removed.
     #[inline]
     pub(super) fn locate(&self, key: &[u8]) -> Result<SlotId, InsertPath> {
         self.index.locate(key, &self.slots)
@@ -269,7 +276,11 @@ impl Layer {
         }
     }
 
-    /// Marks the key's lower version as garbage, once every reader sees a version in this layer.
+    /// Counts the lower version of the slot's key as garbage. This affects only the size
+    /// accounting.
+    ///
+    /// Called by garbage collection once the key has a version in this layer at or below the
+    /// collection bound, because no read can reach the lower version after that.
     pub(super) fn set_hidden_garbage(&mut self, slot: SlotId) {
         self.hidden.set_garbage(slot);
     }
@@ -296,8 +307,8 @@ impl Layer {
         end: Option<&'a [u8]>,
         relevant_only: bool,
     ) -> LayerCursor<'a> {
-        // The index does not support inverted ranges, so use the empty key as the end: nothing
-        // sorts below it.
+        // The index does not support a range that ends before it starts. Replace such an end with
+        // the empty key: no key sorts before it, so the cursor yields nothing.
         let end = end.map(|end| if end <= start { &[] } else { end });
         let visit = Visit { slots: &self.slots, end, relevant_only };
         LayerCursor { slots: &self.slots, index: self.index.cursor(start, visit) }
@@ -346,7 +357,7 @@ pub(super) struct PushOutcome {
 pub(super) struct PoppedVersion {
     pub(super) key: Box<[u8]>,
     pub(super) version: Version,
-    /// The preceding version, in this layer or below.
+    /// Describes the key's version before the removed one, which is in this layer or below.
     pub(super) lower: LowerVersion,
 }
 

@@ -14,14 +14,15 @@ pub(super) struct LayerMerge<'a> {
     active: LayerCursor<'a>,
     frozen: FrozenCursor<'a>,
     checkpoint: OwnedKeys<'a>,
-    /// The length of the active or frozen key that the last `next` compared with the checkpoint, or
-    /// 0 if there was none. Scans charge it to their budget.
+    /// The length of the active or frozen key that the last `next` compared with the checkpoint's
+    /// next key, or 0 if there was none. Scans charge it to their budget, because long keys are
+    /// slow to compare.
     pub(super) compared_bytes: usize,
 }
 
 impl<'a> LayerMerge<'a> {
-    /// `relevant_only` skips deleted keys where possible. It is valid only when reading the latest
-    /// versions.
+    /// `relevant_only` skips the keys of an in-memory layer that are live neither there nor in the
+    /// layers below. It is valid only when reading the latest versions.
     pub(super) fn new(
         store: &'a Store,
         range: &'a KeyRange,
@@ -89,7 +90,8 @@ impl<'a> LayerMerge<'a> {
         self.compared_bytes = 0;
         let active = self.active.peek();
         let frozen = self.frozen.peek();
-        // `first` has the lowest key of both layers. A layer whose next key is later is left out.
+        // `first` is the entry with the lower of the two layers' next keys. `active` and `frozen`
+        // stay set only if their layer has that key.
         let (first, active, frozen) = match (active, frozen) {
             (None, None) => return self.next_of_checkpoint(at),
             (Some(active), None) => (active, Some(active), None),
@@ -101,9 +103,9 @@ impl<'a> LayerMerge<'a> {
             },
         };
         self.compared_bytes = first.key().len();
-        // The lowest in-memory layer that has the key records whether it is live in the checkpoint.
-        // If it is, the checkpoint cursor has yet to pass it (`is_ahead`), and can usually compare
-        // without reading a key.
+        // The lowest in-memory layer that has the key records whether the key is live in the
+        // checkpoint. If so, the key is still ahead of the checkpoint cursor. Knowing that, the
+        // cursor can usually compare by hints alone, without reading its own key.
         let is_ahead =
             if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
         let order = self.checkpoint.compare(first.key(), is_ahead);
@@ -129,8 +131,8 @@ impl<'a> LayerMerge<'a> {
         Some(visible)
     }
 
-    /// Like [`LayerMerge::next`] for the checkpoint's next key, when no other layer has a version
-    /// at or before `at`.
+    /// Like [`LayerMerge::next`], for the checkpoint's next key. Used when no in-memory layer has a
+    /// version of that key at or before `at`.
     fn next_of_checkpoint(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
         let version = self.checkpoint.peek()?.at(at);
         self.checkpoint.advance();

@@ -4,9 +4,10 @@
 //! since the last compaction. The caller decides which revisions are visible to clients.
 //!
 //! ```text
-//! active       in memory, takes writes              revisions above R          ┐
-//! frozen       in memory, immutable                 above B, up to R           ├─ read top down
-//! checkpoint   on disk, immutable                   up to B                    ┘
+//! layer        location                    revisions
+//! active       in memory, takes writes     above R              ┐
+//! frozen       in memory, immutable        above B, up to R     ├─ read top down
+//! checkpoint   on disk, immutable          up to B              ┘
 //! ```
 //!
 //! B is the revision of the latest checkpoint. The frozen layer exists only while a new checkpoint
@@ -111,12 +112,14 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 /// - A key's version IDs are ascending.
 /// - `highest` is at least the checkpoint's revision and that of every active version.
 /// - The collection bound is at most `compacted`, and neither ever decreases.
-/// - A rollback or a freeze never reaches below the collection bound, or into a lower layer.
+/// - The revision of a rollback or a freeze is never below the collection bound, nor below the
+///   revision of the frozen layer or the checkpoint.
 #[derive(Default)]
 pub struct Store {
     active: Layer,
-    /// The slot that was last found in `active`, which may be stale. An update looks up its key
-    /// four times: to compare it, to write it, and for the two versions in its event.
+    /// Caches the slot that was last found in `active`. It may be stale. The cache pays off because
+    /// an update looks up its key four times: to compare it, to write it, and for the two versions
+    /// in its watch event.
     recent: Cell<SlotId>,
     frozen: Option<FrozenView>,
     checkpoint: OwnedCheckpoint,
@@ -205,8 +208,8 @@ impl Store {
     ) {
         self.tally(key, Some(value.len()));
         let found = self.locate(key);
-        // Version 1 creates the key, so only a later one can shadow a live version in a lower
-        // layer.
+        // Version 1 creates the key, so the key cannot be live in a lower layer, and the lookup
+        // there is skipped.
         let lower = match found {
             Err(_) if version > 1 => LowerVersion::of(self.lower_version(key)),
             _ => LowerVersion::NOTHING,
@@ -251,7 +254,8 @@ impl Store {
         self.before_pinned(key, id, Revision::MAX)
     }
 
-    /// Like [`Store::before`], for a caller whose pin keeps the revisions from `pinned` on readable.
+    /// Like [`Store::before`], for a caller that has pinned revision `pinned`. Revisions from
+    /// `pinned` on stay readable even if they are compacted.
     pub fn before_pinned(
         &self,
         key: &[u8],
@@ -288,7 +292,10 @@ impl Store {
 
     /// Like [`Store::scan`], but charges `meter` for every key that it examines, live or not.
     /// Unless `range` is a single key, value bytes are charged too, because the caller may load
-    /// them. If it pauses because the turn of `meter` is over, it returns the rest of the range.
+    /// them.
+    ///
+    /// The scan pauses when `meter` has used up its budget for this turn. It then returns the part
+    /// of the range that remains to be scanned.
     pub fn scan_metered<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -336,7 +343,8 @@ impl Store {
 
     /// The number of active and frozen versions, including tombstones and garbage.
     ///
-    /// Here and in all sizes, a frozen layer counts for the store that froze it.
+    /// In this and all other sizes, a frozen layer is attributed to the store that froze it, even
+    /// if some of its keys have since moved to another store.
     pub fn versions(&self) -> usize {
         self.active.versions() + self.frozen().map_or(0, |layer| layer.versions())
     }
@@ -349,8 +357,9 @@ impl Store {
             + self.checkpoint.block_bytes()
     }
 
-    /// The bytes that keys created since the last checkpoint will add to the next one's
-    /// [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes), at most. O(1).
+    /// An upper bound on how much the keys created since the last checkpoint will increase the next
+    /// checkpoint's [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes), the disk space
+    /// needed to delete all keys and compact. O(1).
     pub fn recovery_bytes(&self) -> u64 {
         self.active.recovery_bytes() + self.frozen().map_or(0, |layer| layer.recovery_bytes())
     }
@@ -365,7 +374,7 @@ impl Store {
         self.grown_bytes
     }
 
-    /// Key and value bytes of all versions, including garbage that only a checkpoint removes. O(1).
+    /// Key and value bytes of all versions, including garbage that has not been removed yet. O(1).
     pub fn logical_bytes(&self) -> usize {
         self.active.logical_bytes()
             + self.frozen().map_or(0, |layer| layer.logical_bytes())
@@ -374,12 +383,12 @@ impl Store {
 
     /// Key and value bytes of all versions, excluding garbage. O(1).
     ///
-    /// Exact for versions in memory. Garbage in the checkpoint is estimated from averages until the
-    /// next checkpoint removes it.
+    /// Garbage in the active layer still counts until it is collected. Garbage in the checkpoint is
+    /// estimated from averages until the next checkpoint removes it.
     ///
-    /// After frozen versions have moved, one store may subtract garbage that another store counts.
-    /// Until the new checkpoint is swapped in, the result can then be negative, and only the sum
-    /// over the member's stores is meaningful.
+    /// The result can be negative between a range move and the next swap of checkpoints. The moved
+    /// frozen versions still count for their old store, but the new store subtracts them once they
+    /// become garbage. Only the sum over the member's stores is meaningful then.
     pub fn bytes_in_use(&self) -> i64 {
         let net_bytes =
             |layer: &Layer| layer.logical_bytes() as i64 - layer.hidden_garbage_bytes() as i64;
@@ -456,7 +465,8 @@ impl Store {
         self.frozen.is_none() && !self.checkpoint.is_some()
     }
 
-    /// The active layer holds the versions above this revision, the lower layers all others.
+    /// The boundary between the layers: active versions are above this revision, and those of the
+    /// lower layers are at or below it.
     fn floor(&self) -> Revision {
         match &self.frozen {
             Some(frozen) => frozen.at,

@@ -67,8 +67,9 @@ impl OwnedCheckpoint {
         self.checkpoint.as_ref().map_or(Revision::ZERO, |checkpoint| checkpoint.at())
     }
 
-    /// The key before which a partial checkpoint already has the frozen versions. Scans and counts
-    /// must skip them in the frozen layer. Empty unless the checkpoint is partial.
+    /// A partial checkpoint already includes the frozen versions of all keys before this one, so
+    /// scans and counts must skip those keys in the frozen layer. Empty unless the checkpoint is
+    /// partial.
     #[inline]
     pub(super) fn merged_end(&self) -> &[u8] {
         self.checkpoint.as_ref().map_or(&[], |checkpoint| checkpoint.merged_end())
@@ -127,8 +128,8 @@ impl OwnedCheckpoint {
         Some(live)
     }
 
-    /// Visits versions in version ID order until `each` returns false. Returns the ID of the version
-    /// at which that happened, or `None` if all were visited.
+    /// Visits versions in version ID order until `each` returns false. Returns the ID of the
+    /// version at which that happened, or `None` if all were visited.
     pub(super) fn history(
         &self,
         range: &KeyRange,
@@ -229,9 +230,9 @@ fn starting_in(blocks: &[BlockRef], range: &KeyRange) -> std::ops::Range<usize> 
 
 /// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.
 ///
-/// A compaction above all of the block's revisions leaves one version per live key. For an earlier
-/// compaction, the estimate interpolates linearly between `garbage_from` and the block's latest
-/// revision, and assumes that all versions have the same size.
+/// A compaction above all of the block's revisions leaves one version per live key, and the rest is
+/// garbage. For an earlier compaction, the garbage is assumed to grow linearly from `garbage_from`
+/// to the block's latest revision. All versions are assumed to have the same size.
 fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
     if row.garbage_from > compacted || row.versions == 0 {
         return 0;
@@ -267,8 +268,8 @@ impl<'a> OwnedKeys<'a> {
         }
     }
 
-    /// Calls `request` on the cursor. `None` means that the cursor is exhausted, so the call is
-    /// retried in the next owned range.
+    /// Calls `request` on the cursor. If it returns `None`, the cursor is exhausted, and the call
+    /// is retried with a cursor over the next owned range.
     #[inline]
     fn query<T>(
         &mut self,

@@ -17,8 +17,8 @@ const CHUNK_JOINED_MAX: usize = 96;
 
 /// A sorted list of version IDs, stored in chunks.
 ///
-/// Nearly all inserts are at or near the end, so chunks are full and an entry takes 18 bytes, half
-/// as much as in a `BTreeMap`. Insert, remove and seek are O(log n).
+/// Nearly all inserts are at or near the end, so chunks are full. An entry then takes 18 bytes
+/// including overhead, half as much as in a plain `BTreeMap`. Insert, remove and seek are O(log n).
 ///
 /// # Invariants
 /// - IDs are strictly ascending, within and across chunks.
@@ -115,8 +115,8 @@ impl Revisions {
 
     /// The index's memory usage, assuming full chunks.
     pub(super) fn bytes(&self) -> usize {
-        // Each chunk also costs a key and a `Vec` in the map: 40 bytes, or 60 in nodes that are two
-        // thirds full.
+        // The 60 bytes are the chunk's entry in the map: its key and `Vec` take 40 bytes, and the
+        // map's nodes are only about two thirds full.
         let per_chunk = CHUNK_MAX * size_of::<RevisionEntry>() + 16 + 60;
         self.chunks.len() * per_chunk
     }

@@ -3,9 +3,11 @@
 //!
 //! A deleted key stays until a compaction, so in a range that is used as a queue, any number of
 //! dead keys can precede the first live one. A dead key's tombstone and its value can be in
-//! different layers, so no single layer knows that it can be skipped. [Counts](super::count) do,
-//! and they take O(log n). The end of a run is therefore found by bisecting each layer's keys for
-//! the last one before which the count is still zero.
+//! different layers, so no single layer knows that the key can be skipped.
+//!
+//! A [count](super::count) covers all layers, and takes O(log n). A scan therefore finds the end of
+//! a run by *bisection*: a binary search in each layer for the last key such that the count of live
+//! keys from the scan's position up to that key is zero.
 
 use super::merge::LayerMerge;
 use super::step_budget::spend;
@@ -37,7 +39,8 @@ impl Store {
             }
             return None;
         }
-        // The index's flags describe the latest versions, so an older read cannot skip by them.
+        // The index's live flags describe the latest versions, so only a read of the latest
+        // revision may use them to skip keys.
         let relevant_only = at >= self.highest;
         if !self.has_only_active_layer() {
             let keys = LayerMerge::new(self, range, relevant_only);
@@ -112,8 +115,9 @@ impl Store {
         }
     }
 
-    /// Returns a key of `range`, such that no key in `from..key` is live at `at`. Unless `steps`
-    /// run out, it is the first live key, or else the last key.
+    /// Finds where a scan can resume after the run of dead keys that starts at `from`. Returns the
+    /// first key of `range` from there on that is live at `at`, or the last key of `range` if there
+    /// is none. If `steps` run out, it may return an earlier key, but it never skips a live one.
     fn skip_dead<'a>(
         &'a self,
         from: &'a [u8],

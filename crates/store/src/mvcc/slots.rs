@@ -112,8 +112,9 @@ impl Slots {
         self.get(id).key()
     }
 
-    /// Prefetches these keys and their latest versions, so that the CPU loads them in parallel.
-    /// Otherwise the caller would stall on memory twice per key.
+    /// Prefetches these slots and their latest versions by reading them in a tight loop, so that
+    /// the CPU loads them in parallel. Otherwise a scan would have two cache misses in a row for
+    /// each key: one for the slot, and one for the version.
     #[inline]
     pub(super) fn prefetch(&self, ids: &[SlotId]) {
         std::hint::black_box(ids.iter().filter(|id| self.get(**id).is_live()).count());

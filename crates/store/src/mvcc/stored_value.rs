@@ -10,8 +10,8 @@ pub struct StoredValue {
     pub version: VersionId,
 }
 
-/// Identifies a value in memory. Unlike a [`Place`], it stays the same when a checkpoint moves the
-/// value.
+/// Identifies a stored value in the cache and in the other in-memory maps of values. Unlike a
+/// [`Place`], it stays the same when a checkpoint moves the value to another segment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct ValueId(
     /// The revision.
@@ -29,7 +29,7 @@ impl StoredValue {
 }
 
 impl<'a> VersionRef<'a> {
-    /// Where the value is, unless it is loaded.
+    /// Where the value is on disk, or `None` if it is loaded.
     #[inline]
     pub fn stored(&self) -> Option<StoredValue> {
         let Value::Stored(place) = self.value else { return None };

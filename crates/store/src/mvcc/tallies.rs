@@ -1,9 +1,9 @@
 //! Counts a store's live keys and their bytes under each [limited prefix](crate::tenants), and adds
 //! them to the member's meters.
 //!
-//! A *tally* is the count for one prefix. It starts with a scan that is spread over several turns.
-//! Every change to a key that the scan has passed updates the tally. A range move or a rollback
-//! restarts the scan.
+//! A *tally* is the count for one prefix. It is initialized by a scan that is spread over several
+//! turns. A write updates the tally only if the scan has already passed its key, since the scan
+//! will count the later keys itself. A range move or a rollback restarts the scan.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -146,7 +146,8 @@ impl Store {
     }
 
     /// Updates the tallies for a new version of `key`. Must be called before the version is added,
-    /// because it subtracts the latest one. `value_bytes` is `None` for a tombstone.
+    /// because it looks up the key's current version to subtract its size. `value_bytes` is `None`
+    /// for a tombstone.
     #[inline]
     pub(super) fn tally(&self, key: &[u8], value_bytes: Option<usize>) {
         if !self.has_limited_prefixes() {
@@ -161,9 +162,9 @@ impl Store {
         }
     }
 
-    /// Restarts the scans if a new checkpoint may have changed the store's keys. That happens only
-    /// during a range move, when the checkpoint includes versions that have not been handed over
-    /// yet.
+    /// Called after a new checkpoint is swapped in. That normally leaves the store's live keys
+    /// unchanged. The exception is a range whose hand-over is pending: the new checkpoint makes the
+    /// old owner's frozen versions visible in the new owner. The scans then restart.
     pub(super) fn tally_new_checkpoint(&mut self) {
         if self.tallies.awaits_hand_over {
             self.restart_tallies();

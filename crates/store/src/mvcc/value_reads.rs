@@ -1,17 +1,21 @@
 //! How a core gets the values that are stored in checkpoint files, without waiting for the disk.
 //!
-//! An operation runs with the values that are in memory, and the store notes those that are not.
-//! The caller then discards the result, has another thread read them, and runs the operation again.
-//! Each such execution is an *attempt*:
+//! An operation runs with the values that are in memory, and the store records which values were
+//! missing. If any were, the caller discards the result, has another thread read them, and runs the
+//! operation again. Each such execution is an *attempt*. For an operation that needs the values a,
+//! b and c:
 //!
 //! ```text
-//! core     load(a) hits, load(b) and load(c) miss ─▶ end_attempt: holds a, and needs two reads
-//! thread   ValueRead::run
-//! core     hold(a, b, c) ─▶ the operation runs again, and all its loads succeed
+//! thread   call             effect
+//! core     load             a is in the cache; b and c are recorded as missing
+//! core     end_attempt      returns a, and the disk reads for b and c
+//! reader   ValueRead::run   reads b and c
+//! core     hold(a, b, c)    the operation runs again, and all its loads succeed
 //! ```
 //!
-//! An operation can hold its values between attempts, so it completes whatever the cache evicts. A
-//! hot key cannot starve it either, because versions newer than the checkpoint are in memory.
+//! An operation can hold its values between attempts, so it completes even if the cache evicts
+//! them. Frequent writes to its keys cannot cause endless retries either, because versions newer
+//! than the checkpoint are always in memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -24,7 +28,8 @@ use super::checkpoint::{Checkpoint, ReadError};
 use super::stored_value::{StoredValue, ValueId};
 use super::{Store, VersionRef};
 
-/// One attempt requests at most this many values, and stops requesting at this many bytes.
+/// An attempt stops recording missing values once it has this many, or once they total
+/// `MISSING_BYTES_MAX`. Later attempts request the rest.
 const MISSING_MAX: usize = 2048;
 const MISSING_BYTES_MAX: usize = 4 << 20;
 
@@ -33,7 +38,7 @@ const MISSING_BYTES_MAX: usize = 4 << 20;
 const GAP_BYTES_MAX: u64 = 16 << 10;
 const READ_BYTES_MAX: u64 = 256 << 10;
 
-/// Values that an operation keeps in memory.
+/// Values that an operation keeps in memory between attempts.
 #[derive(Debug, Default)]
 pub struct HeldValues(HashMap<ValueId, Arc<[u8]>, FixedState>);
 
@@ -161,7 +166,8 @@ impl Store {
         Some(read(version.with_value(&self.look_up(value)?)))
     }
 
-    /// Like [`Store::read_loaded`], for a caller that cannot wait. A missing value is not noted.
+    /// Like [`Store::read_loaded`], for a caller that cannot wait for the disk. If the value is not
+    /// in the cache, it returns `None` without recording the value as missing.
     #[inline]
     pub fn read_cached<T>(
         &self,
@@ -209,8 +215,9 @@ impl Store {
         self.attempt.is_used.set(true);
     }
 
-    /// Stops holding the attempt's values, and returns the reads for those it lacked, if any. Must
-    /// be called after every operation that loads values, before the checkpoint changes.
+    /// Ends the attempt: the store stops holding its values. If any were missing, returns the disk
+    /// reads for them. Must be called after every operation that loads values, before the
+    /// checkpoint changes.
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
         if !self.attempt.is_used.get() {

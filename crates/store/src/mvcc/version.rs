@@ -88,14 +88,15 @@ impl Header {
 ///
 /// ```text
 /// offset  size  field
-///      0     8  modified   little-endian, like all integers here
-///      8     4  sub        the sub-revision
-///     12     1  flags      1 tombstone · 2 first version (create is modified, version is 1) · 4 has a lease
-///     13    16  create, version   not for a tombstone or a first version
-///      .     8  lease             only with flag 4
+///      0     8  modified          little-endian, like all integers here
+///      8     4  sub               the sub-revision
+///     12     1  flags             TOMBSTONE, FIRST, LEASED
+///     13    16  create, version   omitted with TOMBSTONE or FIRST
+///      .     8  lease             only with LEASED
 ///      .   len  value             up to the end
 /// ```
 ///
+/// `FIRST` marks the version that creates its key: `create` equals `modified`, and `version` is 1.
 /// Most keys are written once and have no lease, so most headers are 13 bytes.
 struct PackedVersion<'a>(&'a [u8]);
 
@@ -190,8 +191,8 @@ impl<'a> PackedVersion<'a> {
     }
 }
 
-/// The size of an allocation of `len` bytes. mimalloc has four size classes for each power of two,
-/// and none is finer than a word.
+/// The memory that an allocation of `len` bytes really takes: `len` rounded up to mimalloc's next
+/// size class. There are four classes between two powers of two, at least 8 bytes apart.
 pub(super) fn block_bytes(len: usize) -> usize {
     let step = (len.next_power_of_two() / 8).max(8);
     (len + step - 1) & !(step - 1)

@@ -6,8 +6,8 @@ use super::{PART, Part, Write, Writes, begin, begin_write};
 use crate::limits::Limits;
 use crate::types::Position;
 
-/// A chunk is full at this size, or at [`Limits::chunk_writes`]. Its last write can exceed the
-/// limit.
+/// A chunk is full once it has this many bytes, or [`Limits::chunk_writes`] writes. A write is
+/// never split, so the last one can make the chunk larger than this.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
 /// Consecutive writes of one revision, encoded as in a record.
@@ -22,7 +22,8 @@ impl Chunk {
         self.count
     }
 
-    /// The encoded writes, which follow [`Chunk::begin_record`].
+    /// The encoded writes. A record consists of the header from [`Chunk::begin_record`] and these
+    /// bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }

@@ -1,5 +1,5 @@
-//! The control records: their fields, their tags, and their text for `cored dump`. What they change
-//! is the engine's concern.
+//! The control records: their fields, their tags, and their text for `cored dump`. This module does
+//! not apply them; the engine does.
 
 use std::fmt;
 
@@ -33,7 +33,8 @@ pub enum Control {
     },
     /// Revokes leases that have no keys.
     Revoke(Vec<LeaseId>),
-    /// Gives a range to another lane (R10). Does nothing unless one other lane owns all of it.
+    /// Moves a key range to lane `to` (R10). It has no effect unless the whole range belongs to a
+    /// single lane, and that lane is not `to`.
     Move {
         range: KeyRange,
         to: LaneId,
@@ -49,7 +50,8 @@ pub enum Control {
     Auth(Auth),
     /// Sets or removes limits of users and prefixes.
     Limits(Vec<Limit>),
-    /// Counts a lease toward the limit of the user who has just granted it.
+    /// Records which user has just created a lease, so that the lease counts toward that user's
+    /// limit on leases.
     LeaseOwner {
         lease: LeaseId,
         user: Bytes,
@@ -68,7 +70,8 @@ pub enum Control {
     NoOp,
 }
 
-// The numbers are record tags. `encode` writes the revision between the tag and the fields.
+// The numbers are record tags. An encoded record has its tag, the revision of its position, and
+// then the fields in the order listed here.
 crate::variants! { Control {
     3 Grant { lease, ttl_s },
     4 Remaining(leases),

@@ -83,6 +83,7 @@ impl<'a> Writes<'a> {
         Writes { first: None, left: count, bytes, part: None }
     }
 
+    /// Whether these writes complete their revision. Always true unless it is a large revision.
     pub fn is_last_part(&self) -> bool {
         self.part.is_none_or(|part| part.is_last)
     }
@@ -138,7 +139,8 @@ pub fn part_in(entry: &[u8]) -> Option<(Revision, Part)> {
     Some((revision, part))
 }
 
-/// The records of an entry that was validated when it was received or read from the log.
+/// Iterates over the records of a log entry. The entry must have been validated, which happens when
+/// it is received or read from the log. Panics otherwise.
 pub fn records_in(entry: &[u8]) -> impl Iterator<Item = RecordRef<'_>> {
     let mut reader = Reader::new(entry);
     std::iter::from_fn(move || reader.record().expect("a batch of redo records"))
@@ -199,8 +201,8 @@ impl<'a> Reader<'a> {
 
     fn control(&mut self, tag: u8) -> Result<Control, DecodeError> {
         if tag == OLD_EPOCH {
-            // Only old backups have this record, and a restore needs neither the end of the
-            // previous epoch's history (`resume`) nor the barriers.
+            // Only backups from before release 0.3 have this record. A restore needs none of its
+            // fields, so they are skipped.
             let _resume = Revision::get(self)?;
             let _barriers = Vec::<(u64, u64)>::get(self)?;
             return Ok(Control::NoOp);
@@ -216,7 +218,8 @@ impl<'a> Reader<'a> {
                     return Err(self.malformed());
                 }
             }
-            // After a newer cluster version, records may use formats unknown to this release.
+            // The cluster has moved to a newer release than this binary's, so later records may use
+            // formats that it cannot read.
             Control::Version(version) if version.release > Release::own() => {
                 return Err(DecodeError::Newer { tag });
             }

@@ -2,7 +2,8 @@
 //! both encoding and decoding.
 //!
 //! ```text
-//! number              LEB128 varint; negatives use two's complement, which is long but rare
+//! type                encoding
+//! number              LEB128 varint; a negative number is cast to u64, and takes 10 bytes
 //! bytes, text         length, then the bytes; the same for a protobuf message
 //! list, option        count, then the items; an option is a list of at most one
 //! struct, enum        the fields in a fixed order, preceded by the variant's tag for an enum
@@ -78,9 +79,13 @@ macro_rules! fields {
     )+ };
 }
 
-/// Implements [`Tagged`] for an enum. Variants listed after `flat` wrap another enum and use its
-/// tags. Variants after `never` are never encoded. A field whose type cannot implement [`Field`] is
-/// written `name as module`, where the module has the functions `put` and `get`.
+/// Implements [`Tagged`] for an enum. Each variant is listed with its tag and its fields.
+///
+/// A variant listed after `flat` wraps another tagged enum. It has no tag of its own, and is
+/// encoded exactly like the inner value. A variant listed after `never` is never encoded.
+///
+/// If a field's type cannot implement [`Field`], list the field as `name as module`. The functions
+/// `put` and `get` of that module then encode and decode it.
 #[macro_export]
 macro_rules! variants {
     ($name:ident {
@@ -131,7 +136,9 @@ macro_rules! variants {
     };
 }
 
-/// Implements [`Field`] for a type by converting it to and from another.
+/// Implements [`Field`] for a type by converting it to and from another type that implements it.
+/// Each entry has the form `Type as Other: to_other, from_other;`. `from_other` returns `None` for
+/// an invalid value.
 #[macro_export]
 macro_rules! written_as {
     ($($name:ty as $other:ty: $to:expr, $from:expr;)+) => { $(
@@ -153,7 +160,8 @@ macro_rules! written_as {
     )+ };
 }
 
-/// Calls `put` or `get` of [`Field`], or of the given module.
+/// Expands to the path of the function `put` or `get`: that of the given module, or else that of
+/// [`Field`].
 #[macro_export]
 macro_rules! codec_fn {
     ($function:ident) => {

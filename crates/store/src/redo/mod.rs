@@ -55,12 +55,14 @@ pub enum Record {
     /// A write transaction: one revision, any number of keys.
     Write {
         at: Position,
-        /// The lease that this write revokes, by deleting its keys (lane 0).
+        /// The lease that this record revokes, if any. `writes` then deletes the lease's keys, and
+        /// the record is in lane 0.
         ends: Option<LeaseId>,
         /// In sub-revision order.
         writes: Vec<Write>,
     },
-    /// A change that takes no revision. All but [`Control::NoOp`] are in lane 0 (R13).
+    /// A change that takes a position but no revision. It is logged in lane 0 (R13), except for
+    /// [`Control::NoOp`], which is logged in every lane.
     Control { at: Position, control: Control },
     /// A new membership (lane 0). It has no position: it takes effect as soon as it is committed,
     /// and no epoch voids it (R14).
@@ -76,13 +78,14 @@ pub struct Part {
     pub is_last: bool,
 }
 
-/// The period in which one member leads all lanes (R6). The default precedes the first epoch.
+/// The period in which one member leads all lanes (R6). The default value stands for the time
+/// before the first epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Epoch {
-    /// The term of its entries in all lanes.
+    /// The Raft term of the epoch, which is the same in all lanes.
     pub number: u64,
-    /// P: the end of the gap-free history that earlier epochs committed. Their later records are
-    /// void, and the epoch's own record takes the next position.
+    /// The end of the gap-free history that earlier epochs committed, called P in R6. Records of
+    /// earlier epochs above this position are void. The epoch record takes the next position.
     pub resume: Position,
     /// For each lane, the index of its barrier: the empty entry with which it starts this epoch.
     pub barriers: Vec<u64>,
@@ -100,9 +103,9 @@ pub struct Configuration {
     pub joining: Vec<u64>,
     /// The known directory IDs, by member ID. Each data directory has its own random ID.
     pub directory_ids: BTreeMap<u64, u64>,
-    /// The incarnation ID, which distinguishes clusters created with the same flags. It is the
-    /// directory ID of the member that created the first membership with directory IDs, or 0 if
-    /// `directory_ids` is not in use yet.
+    /// The incarnation ID, which distinguishes clusters created with the same flags. The first
+    /// member that records directory IDs in a membership sets it to its own directory ID. Until
+    /// then it is 0, and `directory_ids` is unused.
     pub incarnation: u64,
 }
 
@@ -123,9 +126,10 @@ impl Configuration {
 
     /// Whether this membership supersedes `known`.
     ///
-    /// The higher version wins, with one exception for a membership without directory IDs, such as
-    /// the one that a new member starts with. It never supersedes a membership that has directory
-    /// IDs, and is superseded by one even at the same version.
+    /// The higher version wins if both memberships have directory IDs, or neither has. A new
+    /// member, for example, starts with a membership that has none. If only one of the two has
+    /// directory IDs, `self` wins only if it is that one, and its version is at least that of
+    /// `known`.
     pub fn replaces(&self, known: &Configuration) -> bool {
         let has_ids = self.incarnation != 0;
         let known_has_ids = known.incarnation != 0;
@@ -140,8 +144,8 @@ impl Configuration {
 /// Alarm type for a member whose disk or memory is full, which has no etcd equivalent.
 pub const FULL_MEMBER: i32 = i32::MIN;
 
-/// Whether neither clients nor backups may raise or clear alarms of this type, because the log gives
-/// it another meaning.
+/// Whether this alarm type is reserved for cored's own records. Neither clients nor backups may
+/// raise or clear such an alarm.
 pub fn is_internal_alarm(kind: i32) -> bool {
     matches!(kind, FULL_MEMBER | standby::ALARM)
 }
@@ -170,13 +174,14 @@ crate::fields! {
 // Record tags. Those of the control records are in `control.rs`.
 const WRITE: u8 = 1;
 const REVOKE: u8 = 2;
-/// The epoch record of releases before 0.3, which their backups contain.
+/// The tag of the epoch record before release 0.3. It is still decoded, because backups of those
+/// releases contain it.
 const OLD_EPOCH: u8 = 8;
 const MEMBERS: u8 = 12;
 const MEMBERS_WITH_IDS: u8 = 13;
 const PART: u8 = 15;
-/// A prefix before a record's tag, followed by the position's count of control records
-/// ([`Position::others`]). Omitted if that count is 0.
+/// Not a record type, but a prefix: this byte and the position's count of control records
+/// ([`Position::others`]) precede the record's tag. The prefix is omitted if that count is 0.
 const OTHERS: u8 = 16;
 
 // Tags of the writes within a record.
@@ -273,6 +278,7 @@ pub fn encode_control(out: &mut Vec<u8>, at: Position, control: &Control, releas
     if let Control::Standby(change) = control
         && !release.knows(RECORDS, control.tag())
     {
+        // Release 0.4 has no standby record, and uses other record types instead.
         return encode_control(out, at, &standby::to_old_record(change), release);
     }
     release.check(RECORDS, control.tag());

@@ -1,9 +1,11 @@
-//! How a change of the standby's state is encoded. Release 0.4 has no record for it, and logs one of
-//! two others instead. Only this module knows them; all other code sees a [`Control::Standby`].
+//! Encodes changes of the standby's state. Release 0.4 has no record type for them, and logs an
+//! alarm record or a member record instead. Only this module knows that old encoding; all other
+//! code sees a [`Control::Standby`].
 //!
 //! ```text
-//! Start, Promote   the alarm `ALARM` of member 0, raised or cleared
-//! Source           the record of member 0, with the fields as text in its name and its URLs
+//! change           record in release 0.4
+//! Start, Promote   raises or clears the alarm `ALARM` for member ID 0
+//! Source           a member record with ID 0, whose name and URLs hold the fields as text
 //! ```
 
 use cored_proto::etcdserverpb as pb;
@@ -50,6 +52,9 @@ pub(super) fn from_old_record(control: &Control) -> Option<StandbyChange> {
     }
 }
 
+/// Encodes `source` as a member with ID 0. The name holds the cluster ID, the time, the progress
+/// and its reason. Each of the two URL lists has one entry per member of the source, with that
+/// member's URLs separated by spaces.
 fn to_member(source: &SourceRecord) -> pb::Member {
     let SourceRecord { cluster_id, caught_up_ms, progress, members } = source;
     let progress = match progress {
@@ -62,8 +67,8 @@ fn to_member(source: &SourceRecord) -> pb::Member {
     let mut peer_ur_ls: Vec<String> =
         members.iter().map(|member| member.peer_ur_ls.join(" ")).collect();
     if members.iter().any(|member| member.id != 0) {
-        // The IDs go in an extra entry, which 0.4 ignores because it has no
-        // counterpart in the client URLs.
+        // The member IDs go in an extra entry of the peer URLs. Release 0.4 ignores that entry,
+        // because it pairs each entry with one of the client URLs.
         let ids: Vec<String> = members.iter().map(|member| format!("{:x}", member.id)).collect();
         peer_ur_ls.push(ids.join(" "));
     }

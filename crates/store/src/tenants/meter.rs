@@ -1,5 +1,5 @@
-//! Measures the use of limits on one member. All cores share the meters. No other data depends on
-//! them, so all accesses are relaxed.
+//! Measures how much of each limit is used on one member. All cores share the meters. The atomics
+//! do not synchronize any other memory, so all accesses are relaxed.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -10,10 +10,12 @@ use bytes::Bytes;
 
 use super::{KINDS, Kind, rejection};
 
-/// After a pause, a user may use this much time's worth of a rate in one burst.
+/// The burst that a rate limit allows. An idle user may immediately use as much as its rate permits
+/// in this time.
 const BURST_NS: u64 = 250_000_000;
 
-/// Finds the meters of a user or prefix. They exist while a limit or a watch stream refers to them.
+/// The meters of each user and prefix. The table holds weak references, so a subject's meters exist
+/// only while a limit or a watch stream refers to them.
 #[derive(Debug, Default)]
 pub struct MeterTable(Mutex<BTreeMap<Bytes, Weak<Meters>>>);
 
@@ -50,10 +52,11 @@ impl Index<Kind> for Meters {
 pub struct Meter {
     used: AtomicI64,
     rejected: AtomicI64,
-    /// For a rate: the time by which the permitted rate will have paid off all use so far. A
-    /// request waits until this is at most `BURST_NS` in the future.
+    /// For a rate limit: the time at which all usage so far would end if it were spread out at the
+    /// permitted rate. A request waits until this time is at most `BURST_NS` in the future.
     due_ns: AtomicU64,
-    /// For a prefix: how many shards are counting their keys again.
+    /// For a prefix limit: the number of shards in a *recount*. A shard scans its keys under the
+    /// prefix when the limit is new, and again after a range move or a rollback.
     recounts: AtomicI64,
     /// The use when the latest recount began. `used()` returns at least this during a recount,
     /// because the count is then incomplete.
@@ -61,7 +64,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// The current use. For a rate, the total so far.
+    /// The current usage. For a rate limit, it is the total amount charged so far.
     pub fn used(&self) -> i64 {
         let used = self.used.load(Relaxed);
         if self.recounts.load(Relaxed) > 0 {
@@ -90,7 +93,8 @@ impl Meter {
     /// Charges `amount` to a rate of `per_second`, and returns how many nanoseconds the request
     /// must wait. If that would exceed `wait_ns_max`, charges nothing and returns `None`.
     ///
-    /// Only earlier requests cause a wait, so a single request may exceed a second's worth.
+    /// The wait depends only on earlier requests, and not on `amount`. A single request may
+    /// therefore be larger than `per_second`; it delays the requests that follow.
     pub fn pace(&self, amount: u64, per_second: i64, now_ns: u64, wait_ns_max: u64) -> Option<u64> {
         let cost_ns = amount.saturating_mul(1_000_000_000).checked_div(per_second as u64)?;
         let wait_ns = |due_ns: u64| due_ns.saturating_sub(now_ns + BURST_NS);
@@ -115,7 +119,8 @@ impl Meter {
         self.due_ns.store(0, Relaxed);
     }
 
-    /// Until the matching [`Meter::end_recount`], the use is at least what it is now.
+    /// Called when a shard starts a recount. Until the matching [`Meter::end_recount`],
+    /// [`Meter::used`] does not fall below its current value.
     pub(crate) fn begin_recount(&self) {
         self.before_recount.store(self.used(), Relaxed);
         self.recounts.fetch_add(1, Relaxed);
@@ -126,7 +131,8 @@ impl Meter {
     }
 }
 
-/// Counts a user's watchers, also while there is no limit on them.
+/// A user's limit on watchers, and the meters that count them. Watchers are counted even if `max`
+/// is `None`, so that the count is correct when a limit is set later.
 #[derive(Clone, Debug)]
 pub struct WatcherQuota {
     pub user: Arc<str>,
@@ -134,12 +140,13 @@ pub struct WatcherQuota {
     pub meters: Arc<Meters>,
 }
 
-/// Counts as one watcher until it is dropped.
+/// Counts as one of a user's watchers until it is dropped.
 #[derive(Debug)]
 pub struct WatcherSlot(Arc<Meters>);
 
 impl WatcherQuota {
-    /// Fails with the error message if the user is at the limit.
+    /// Counts a new watcher. If the user is at the limit, returns the error message for the client
+    /// instead.
     pub fn take(&self) -> Result<WatcherSlot, String> {
         let meter = &self.meters[Kind::Watchers];
         let others = meter.used.fetch_add(1, Relaxed);

@@ -1,11 +1,13 @@
 //! Limits per user and per key prefix, which operators set to share a cluster between tenants.
 //!
-//! The limits are replicated control state, a [`Table`]. Their use is measured on each member, by
-//! [`Meters`] that all its cores share. Each limit is enforced where its effect is known:
+//! The limits are replicated control state, a [`Table`]. Each member measures the usage by itself,
+//! with [`Meters`] that all its cores share. Each limit is enforced by the component that knows how
+//! much a request adds:
 //!
 //! ```text
+//! limit                   enforced by
 //! requests, write bytes   the API of the client's member
-//! watchers                the hub of the client's core
+//! watchers                the watch hub of the client's core
 //! leases                  the leader's coordinator
 //! bytes, keys             the leader's shard that evaluates the write; see `txn::Growth`
 //! ```
@@ -30,11 +32,11 @@ const KINDS: [Kind; 6] =
 /// The kinds whose subject is a prefix. All others apply to a user.
 pub const PREFIX_KINDS: [Kind; 2] = [Kind::Bytes, Kind::Keys];
 
-/// The subject whose limits apply to each user who has none of that kind, and lacks the root role. No
-/// user has this name.
+/// The name under which default limits are stored. A default limit applies to each user who has no
+/// limit of that kind and lacks the root role. No real user has this name.
 pub const DEFAULT_USER: &[u8] = b"";
 
-/// The memory of a subject's entry without its name.
+/// The approximate memory of one subject's limits and meters, excluding the subject's name.
 const SUBJECT_BYTES: usize = 256;
 
 /// About how many copies of a subject's entry a member holds outside the shards.
@@ -85,8 +87,9 @@ impl Table {
         }
     }
 
-    /// The approximate memory that the limits take in a member with this many shards. Each shard
-    /// counts the keys of every limited prefix.
+    /// The approximate memory that the limits take in a member with this many shards. A prefix
+    /// needs one more copy per shard, because each shard counts its own keys under every limited
+    /// prefix.
     pub fn memory_bytes(&self, shards: usize) -> usize {
         let mut bytes = 0;
         for (subject, maxima) in &self.by_subject {
@@ -97,7 +100,8 @@ impl Table {
         bytes
     }
 
-    /// The limits of the [`DEFAULT_USER`], if it has any.
+    /// The limits of the [`DEFAULT_USER`], if it has any. The kinds in [`PREFIX_KINDS`] are left
+    /// out: for those, the empty subject is the empty prefix, and not a user.
     fn defaults(&self) -> Option<Maxima> {
         let mut maxima = *self.by_subject.get(DEFAULT_USER)?;
         for kind in PREFIX_KINDS {
@@ -220,13 +224,15 @@ impl Tenants {
         self.by_subject.iter().filter(|(_, tenant)| tenant.is_prefix())
     }
 
-    /// The prefix that a [`TxnError::PrefixFull`](crate::txn::TxnError::PrefixFull) refers to.
+    /// Finds the limited prefix with this CRC-32C, which is how
+    /// [`TxnError::PrefixFull`](crate::txn::TxnError::PrefixFull) identifies it.
     pub fn prefix_by_crc(&self, crc: u32) -> Option<(&Bytes, &Tenant)> {
         self.prefixes().find(|(prefix, _)| crc32c::crc32c(prefix) == crc)
     }
 
-    /// All limits with their use and rejections on this member, sorted by subject and kind. A default
-    /// limit has the highest use among its users, and the sum of their rejections.
+    /// All limits, each with its usage and its count of rejections on this member, sorted by
+    /// subject and kind. A default limit reports the highest usage among the users who inherit it,
+    /// and the sum of their rejections.
     pub fn report(&self) -> Vec<Limit> {
         let mut limits = Vec::new();
         for (subject, tenant) in &self.by_subject {
@@ -268,7 +274,9 @@ pub(crate) fn prefixes_of<'a, T>(
                 longest = shared.checked_sub(1);
                 return Some((found, entry));
             }
-            // A prefix longer than the shared bytes would sort between `found` and `probe`.
+            // `found` is not a prefix of `key`. A prefix longer than `shared` would sort after
+            // `found`, so the search would have returned it instead. Continue with the shorter
+            // ones.
             longest = Some(shared);
         }
     })

@@ -1,27 +1,31 @@
-//! What a write may produce and read. The size of a response is unknown until its request has been
-//! evaluated, and reserving the largest possible one would leave few requests in flight. So the
-//! client's member reserves what is likely, and the shard rejects a request that needs more, before
-//! it has any effect. The member then reserves more and retries:
+//! An *allowance* limits the size of a write's response, and how much the write may read.
+//!
+//! The size of a response is unknown until its request has been evaluated. Reserving memory for the
+//! largest possible response would allow only a few requests in flight. So the client's member
+//! reserves a likely size, and sends it along as the allowance. The shard rejects a request that
+//! needs more, before it has any effect. The member then reserves more and retries:
 //!
 //! ```text
-//! member   reserves 4 KiB    ─▶ txn, small, 4 KiB ─▶ shard   finds a row of 50 KiB
+//! member   reserves 4 KiB    ─▶ txn, allows 4 KiB   ─▶ shard   finds a row of 50 KiB
 //! member                     ◀─ response is too large
-//! member   reserves 128 KiB  ─▶ txn, 128 KiB      ─▶ shard   executes it
+//! member   reserves 128 KiB  ─▶ txn, allows 128 KiB ─▶ shard   executes it
 //! ```
 
 use super::RESPONSE_BYTES_MAX;
 
-/// A retry allows this many times the bytes of rows, and at least [`RETRY_BYTES_MIN`]. A request is
-/// thus evaluated at most four times.
+/// Each retry multiplies the allowed bytes of rows by this factor, and allows at least
+/// [`RETRY_BYTES_MIN`]. The third retry reaches [`RESPONSE_BYTES_MAX`], so a request is evaluated
+/// at most four times.
 const RETRY_FACTOR: usize = 16;
 const RETRY_BYTES_MIN: usize = 128 << 10;
 
-/// The limits of one attempt to evaluate a write. The default sets none beyond those of all writes.
+/// The limits of one attempt to evaluate a write. With the default, [`Allowance::NONE`], only the
+/// limits that apply to all writes remain. The byte has this layout:
 ///
 /// ```text
-/// bits 0 to 4   the rows of the response have at most 2^n bytes, and so do the values that
-///               `ignore_value` keeps; 0 sets no limit
-/// bit  5        the request is *small*: its scans visit few keys
+/// bits 0 to 4   an exponent n: the rows of the response may take 2^n bytes, and so may the values
+///               that `ignore_value` keeps; n = 0 sets no limit
+/// bit  5        the allowance is *small*: the request's scans may visit only a few keys
 /// ```
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Allowance(u8);
@@ -45,6 +49,7 @@ impl Allowance {
         Allowance(Allowance::of(rows_bytes).0 | Allowance::SMALL)
     }
 
+    /// The encoding for peer messages.
     pub fn code(self) -> u8 {
         self.0
     }

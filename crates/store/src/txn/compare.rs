@@ -30,7 +30,8 @@ impl Verdict {
         holds
     }
 
-    /// Like [`Verdict::add`], and charges a value that it reads.
+    /// Like [`Verdict::add`]. If the compare reads the row's value, this also charges `meter` for
+    /// it.
     pub fn add_metered(
         &mut self,
         compare: &pb::Compare,
@@ -79,6 +80,8 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
     let mut add = |row| {
         let loaded = if reads_value(compare) { state.load(row) } else { Some(row) };
         let Some(loaded) = loaded else {
+            // The value is on the disk. Continue, so that this attempt also requests the values of
+            // the next rows.
             has_missed = true;
             return meter.bytes(row.value.len());
         };
@@ -91,8 +94,9 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
     {
         add(row);
     }
-    // A missing value causes a retry anyway. Treating the compare as satisfied lets the later
-    // compares request their values in the same attempt.
+    // If a value was not in memory, this result is discarded and the transaction is retried (R17).
+    // Report the compare as satisfied, so that the later compares run too and request their values
+    // in the same attempt.
     has_missed || verdict.holds(compare)
 }
 
@@ -105,7 +109,8 @@ pub(super) fn reads_value(compare: &pb::Compare) -> bool {
 /// equal to everything, and an unknown operator is always satisfied.
 fn row_holds(compare: &pb::Compare, row: Option<&VersionRef<'_>>) -> bool {
     let union = compare.target_union.as_ref();
-    // An operand for another target counts as 0.
+    // If the operand's type does not match the target, such as a lease ID for a comparison of
+    // versions, the operand counts as 0.
     let operand = match (CompareTarget::try_from(compare.target), union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(operand)))
         | (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(operand)))

@@ -1,5 +1,6 @@
-//! Request cost estimates: quota usage, computed with etcd's formula rather than from actual sizes,
-//! and the memory needed for requests and responses.
+//! Estimates the costs of a request before it is evaluated: its quota usage, its work, and the
+//! memory for the request and its response. The quota usage follows etcd's formula, and not the
+//! size that cored actually stores.
 
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -24,11 +25,12 @@ pub fn txn(txn: &pb::TxnRequest) -> u64 {
     sum_put_costs(txn, put)
 }
 
-/// Like [`put`] and [`txn`], but only the bytes of keys and values.
+/// Like [`put`], but only the bytes of the key and the value.
 pub fn put_bytes(put: &pb::PutRequest) -> u64 {
     put.key.len() as u64 + put.value.len() as u64
 }
 
+/// Like [`txn`], but only the bytes of the keys and values.
 pub fn txn_bytes(txn: &pb::TxnRequest) -> u64 {
     sum_put_costs(txn, put_bytes)
 }
@@ -42,8 +44,10 @@ fn sum_put_costs(txn: &pb::TxnRequest, put_cost: fn(&pb::PutRequest) -> u64) -> 
     u64::max(txn.success.iter().map(cost).sum(), txn.failure.iter().map(cost).sum())
 }
 
-/// The estimated work of scanning a range for one turn. In this file, the unit of *work* is one
-/// small single-key request, not one visited key as in the module `work`.
+/// The estimated work of a request that scans a range, assuming that it scans for a whole turn.
+///
+/// In this file, one unit of *work* is the cost of a small single-key request. The module `work`
+/// uses a smaller unit, the cost of visiting one key.
 pub const SCAN_WORK: usize = 64;
 
 /// The work of a put for the core and the disk: one unit, plus one per 4 KiB stored.
@@ -52,14 +56,18 @@ pub fn put_work(put: &pb::PutRequest) -> usize {
     1 + (put_bytes(put) as usize + kept_bytes) / 4096
 }
 
-/// The work of reading, comparing or deleting the keys up to `range_end`.
+/// The work of a read, compare or deletion with this `range_end`. An empty `range_end` means a
+/// single key.
 pub fn scan_work(range_end: &[u8]) -> usize {
     if range_end.is_empty() { 1 } else { SCAN_WORK }
 }
 
-/// The work of the compares or of the larger branch, whichever is more: a compare usually visits the
-/// key that an operation then finds in the cache. A small `allowance` keeps the scans short, so
-/// each counts as one unit. It does not limit range deletions, which count in full.
+/// The estimated work of a transaction: the maximum of the work of its compares, its success branch
+/// and its failure branch. The compares are not added to a branch, because they usually read the
+/// same keys as its operations, and the second lookup is cheap.
+///
+/// With a small `allowance`, a read or compare of a range may visit only a few keys, so it counts
+/// as one unit. An allowance does not limit range deletions, so they always count as a full scan.
 pub fn txn_work(txn: &pb::TxnRequest, allowance: Allowance) -> usize {
     let read_work = |range_end: &[u8]| if allowance.is_small() { 1 } else { scan_work(range_end) };
     let work = |op: &pb::RequestOp| match &op.request {
@@ -75,12 +83,13 @@ pub fn txn_work(txn: &pb::TxnRequest, allowance: Allowance) -> usize {
     compares.max(success).max(failure).max(1)
 }
 
-/// The keys that a transaction with a small allowance may visit for each unit of its
-/// [work](txn_work). `SCAN_WORK * KEYS_PER_WORK` equals the server's `Limits::turn_work_keys`, so
-/// other scans are charged at the same rate.
+/// How many keys a transaction with a small allowance may visit per unit of its [work](txn_work).
+/// An unrestricted scan gets the same number of keys per unit: it counts as `SCAN_WORK` units, and
+/// may visit `Limits::turn_work_keys` keys in a turn.
 const KEYS_PER_WORK: usize = 512;
 
-/// A cross-shard transaction gathers more rows than it returns, up to this factor.
+/// A cross-shard transaction may gather this many times the bytes of rows that its allowance lets
+/// it return. It needs the margin because not every gathered row ends up in the response.
 const GATHERED_FACTOR: usize = 4;
 
 impl Allowance {
@@ -89,7 +98,7 @@ impl Allowance {
         if self.is_small() { KEYS_PER_WORK * txn_work(txn, self) } else { usize::MAX }
     }
 
-    /// The limits within which `txn` gathers rows from several shards.
+    /// Lowers `limits` to this allowance, for a `txn` that gathers its rows from several shards.
     pub fn restrict(self, txn: &pb::TxnRequest, mut limits: Limits) -> Limits {
         if self.is_limited() {
             limits.txn_work_keys = limits.txn_work_keys.min(self.work_keys(txn));
@@ -99,7 +108,8 @@ impl Allowance {
     }
 }
 
-/// The puts of a transaction that keep their value, in both branches.
+/// The puts with `ignore_value`, which keep the key's existing value. Includes both branches and
+/// nested transactions.
 pub fn kept_puts(txn: &pb::TxnRequest) -> Vec<&pb::PutRequest> {
     let mut puts = Vec::new();
     for op in txn.success.iter().chain(&txn.failure) {
@@ -112,7 +122,7 @@ pub fn kept_puts(txn: &pb::TxnRequest) -> Vec<&pb::PutRequest> {
     puts
 }
 
-/// Assumed size of a value that `ignore_value` keeps, before its shard has been asked.
+/// Assumed size of a value that `ignore_value` keeps. Only the key's shard knows the real size.
 pub const KEPT_VALUE_BYTES: usize = 128 << 10;
 
 /// A write without an allowance is assumed to keep at most this many values with `ignore_value`.
@@ -127,17 +137,18 @@ const RANGE_BYTES: usize = 4 << 20;
 /// Writes up to this size reserve no memory; only the number of such requests is limited.
 const SHORT_BYTES: usize = 1 << 10;
 
-/// A write above `SHORT_BYTES` reserves this multiple of its size. A factor of about four covers
-/// its copies in memory: as received, as a record, in the log entry, and in peer messages. The
-/// factor is higher because a large write also delays all later writes; this way a connection can
-/// have only two or three very large writes in flight.
+/// A write above `SHORT_BYTES` reserves this multiple of its size. Its copies in memory need a
+/// factor of about four: as received, as a record, in the log entry, and in peer messages. The
+/// factor is twice that, because a large write also delays all later writes. With this factor, a
+/// connection can have only two or three very large writes in flight.
 const WEIGHT: usize = 8;
 
 /// Cap on a write's size multiplied by `WEIGHT`.
 const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 
-/// A request above `WEIGHTED_BYTES_MAX` reserves its own size, up to this cap. The cap is over half
-/// of a core's budget, so the largest requests run one at a time, but leave room for small ones.
+/// A request larger than `WEIGHTED_BYTES_MAX` reserves only its own size, and at most this much.
+/// This is more than half of a core's budget for responses, so the largest requests run one at a
+/// time. It is less than the whole budget, so small requests can still run.
 const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// The memory to reserve for a write request of this size until its response is sent.
@@ -149,8 +160,9 @@ pub fn write_reservation(request_bytes: usize) -> usize {
     weighted_bytes.max(request_bytes).min(WRITTEN_BYTES_MAX)
 }
 
-/// The bytes of the values that `puts` with `ignore_value` store again. An allowance bounds them;
-/// without one, this is a guess.
+/// The bytes to reserve for the existing values that a write stores again, if it has this many
+/// `puts` with `ignore_value`. With an allowance, the result is an upper bound. Without one, it is
+/// an estimate.
 pub fn kept_bytes(puts: usize, allowance: Allowance) -> usize {
     if puts == 0 || allowance == Allowance::NONE {
         return puts.min(KEPT_VALUES_MAX) * KEPT_VALUE_BYTES;
@@ -174,7 +186,8 @@ pub fn delete_response(delete: &pb::DeleteRangeRequest) -> usize {
     }
 }
 
-/// Estimated memory for a transaction's response, assuming the branch with the larger one.
+/// Estimated memory for a transaction's response, in bytes: the larger of the estimates for its two
+/// branches. A branch's estimate is the sum over its operations, capped at `RANGE_BYTES`.
 pub fn txn_response(txn: &pb::TxnRequest) -> usize {
     let response = |op: &pb::RequestOp| match &op.request {
         Some(Request::RequestRange(range)) if range.count_only => 0,

@@ -6,8 +6,8 @@ use pb::request_op::Request;
 use super::write_set::{Cells, WriteSet};
 
 /// Whether two operations on one branch could write the same key: two puts, or a put inside a
-/// deleted range. As in etcd, a range whose `range_end` is "\0" counts as empty here, and both
-/// branches of a nested transaction may write the same key.
+/// deleted range. As in etcd, this check ignores a deletion whose `range_end` is "\0" (all keys
+/// from its `key` on), and the two branches of a nested transaction may write the same key.
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
     let write_set = std::cell::LazyCell::new(|| WriteSet::for_txn(txn));
     for branch in [&txn.success, &txn.failure] {
@@ -30,8 +30,9 @@ struct BranchWrites {
     deletes: Cells,
 }
 
-/// `None` if `ops` have duplicates. Deletions, nested transactions and puts are added in etcd's
-/// order, which decides which duplicates etcd overlooks.
+/// Returns the keys that `ops` write, or `None` if there is a duplicate. Like etcd, this processes
+/// all deletions first, then the nested transactions, and then the puts. etcd overlooks some
+/// duplicates because of this order, and cored must accept the same requests.
 fn writes_of(ops: &[pb::RequestOp], keys: &WriteSet) -> Option<BranchWrites> {
     let mut all = BranchWrites::default();
     for op in ops {

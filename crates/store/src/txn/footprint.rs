@@ -10,7 +10,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// shard must own them all or they must be latched.
 #[derive(Default, Debug, Clone)]
 pub struct Footprint {
-    /// Sorted, disjoint and not empty, so that no key is latched or verified twice.
+    /// Sorted and disjoint, so that no key is latched twice. No range is empty.
     pub ranges: Vec<KeyRange>,
     /// The old revisions at which some of the ranges are read.
     pub revisions: Vec<Revision>,
@@ -18,8 +18,9 @@ pub struct Footprint {
     pub leases: Vec<LeaseId>,
 }
 
-/// The key, if the transaction is not nested and concerns nothing but one key, as those of
-/// Kubernetes do. Unlike a [`Footprint`], this allocates nothing.
+/// Returns the key if all compares and operations use the same single key, and there is no nested
+/// transaction. Kubernetes' transactions have this form. Unlike [`Footprint::of`], this allocates
+/// nothing.
 pub fn sole_key(txn: &pb::TxnRequest) -> Option<&[u8]> {
     let compared = txn.compare.iter().map(|compare| single(&compare.key, &compare.range_end));
     let used = txn.success.iter().chain(&txn.failure).map(|op| match op.request.as_ref()? {
@@ -56,7 +57,8 @@ impl Footprint {
         footprint.add(txn);
         footprint.ranges.retain(|range| !range.is_empty());
         footprint.ranges.sort_by(|a, b| a.start.cmp(&b.start));
-        // Merge in place: a range that overlaps or touches the last one extends it, and is removed.
+        // Merge the ranges in place. If `next` overlaps or touches the preceding range `last`,
+        // extend `last` to cover it, and return true to remove `next`.
         footprint.ranges.dedup_by(|next, last| {
             let Some(end) = &last.end else { return true };
             let touches = next.start <= *end;
@@ -93,8 +95,8 @@ impl Footprint {
     }
 }
 
-/// The intersection of `range` with `owned`, which must be sorted and disjoint. O(log owned +
-/// parts).
+/// The parts of `range` that lie within the ranges in `owned`, which must be sorted and disjoint.
+/// Takes O(log n) for n owned ranges, plus O(1) per part.
 pub(super) fn within<'a>(
     range: &'a KeyRange,
     owned: &'a [KeyRange],

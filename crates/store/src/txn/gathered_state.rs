@@ -50,11 +50,13 @@ pub struct GatheredState {
     pub latest: BTreeMap<Bytes, OwnedRow>,
     /// The live rows at old revisions, by revision.
     pub past: BTreeMap<Revision, BTreeMap<Bytes, OwnedRow>>,
-    /// For each range operation, in execution order: how many keys to add to its `count` because
-    /// they were neither gathered (due to a limit, say) nor written by an earlier operation.
+    /// For each range operation, in execution order: the number of keys in its range that are
+    /// missing from the gathered rows, for example because of a limit. `count` adds this to the
+    /// rows that it finds. Keys that an earlier operation writes are not included.
     pub omitted: VecDeque<i64>,
     /// For each delete operation, in execution order: the tombstones for its keys in
-    /// `listed_ranges`, in key order. No earlier operation writes a key in a chunk's span.
+    /// `listed_ranges`, in key order. No earlier operation writes a key between a chunk's first and
+    /// last key, so `delete` never has to split a chunk.
     pub listed: VecDeque<Vec<Chunk>>,
     /// Disjoint ranges that are deleted without reading their rows. Maps each start to its end
     /// (`None` if unbounded).
@@ -68,6 +70,7 @@ pub struct GatheredState {
     pub highest: Revision,
     /// The transaction's writes, in sub-revision order.
     pub writes: Chunks,
+    /// The keys that the transaction has put so far.
     pub put_keys: BTreeSet<Bytes>,
     pub limits: Limits,
 }
@@ -181,7 +184,8 @@ impl State for GatheredState {
         let keys: Vec<Bytes> = self.within(range, None).map(|(key, _)| key.clone()).collect();
         let mut listed = self.listed.pop_front().unwrap_or_default().into_iter().peekable();
         let mut deleted = 0;
-        // Merge rows and chunks in key order.
+        // The keys to delete come from the gathered rows and from the listed chunks. Merge the two,
+        // so that the tombstones are in key order.
         for key in keys {
             let is_before =
                 |chunk: &Chunk| chunk.writes().next().is_none_or(|(first, _)| first < &key[..]);
@@ -190,8 +194,9 @@ impl State for GatheredState {
                 self.writes.append(chunk, &self.limits);
             }
             self.latest.remove(&key);
-            // A listed key can also have a row, if another operation read it. Its chunk already
-            // deletes it, so it needs no second tombstone, unless this transaction has put the key.
+            // Write a tombstone unless a chunk already has one. A key in a listed range has a row
+            // if another operation has read or put it. The chunks contain the keys that were only
+            // read, but not those that this transaction has put.
             if !self.is_listed(&key) || self.put_keys.contains(&key) {
                 deleted += 1;
                 self.writes.push(&Write { key, change: Change::Delete }, &self.limits);

@@ -1,5 +1,6 @@
-//! What a write would add to the store. Only the keys' shards can know: a put may replace a larger
-//! value, or keep one that the request does not contain.
+//! Computes how much a write would add to the store, and checks that against the quota and the
+//! limits of prefixes. Only the shards that own the keys can compute it: a put may replace a larger
+//! value, or keep an existing value (`ignore_value`) that the request does not contain.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -39,8 +40,11 @@ impl Growth {
         growth
     }
 
-    /// Adds the effect of a transaction's `operations` on `owned`, the sorted and disjoint ranges
-    /// of its keys that `store` holds. Deletions offset the puts, up to one chunk of keys.
+    /// Adds the effect of a transaction's `operations` on one shard. `owned` are the transaction's
+    /// key ranges that `store` holds, sorted and disjoint.
+    ///
+    /// The keys that the transaction deletes are subtracted from its growth. To bound the work, at
+    /// most one chunk of them is examined, so the growth may be overestimated.
     pub fn add(
         &mut self,
         store: &Store,
@@ -77,8 +81,9 @@ impl Growth {
         }
     }
 
-    /// Fails if the write would grow a prefix beyond a limit, or keep values for which there is no
-    /// space. The API checks the quota for the bytes that a request contains.
+    /// Fails if the write would grow a prefix beyond a limit, or if `has_space` reports that the
+    /// values kept by `ignore_value` exceed the quota. The bytes in the request itself are not
+    /// checked against the quota here, because the API does that.
     pub fn check(&self, has_space: impl FnOnce(i64) -> bool) -> Result<(), TxnError> {
         if self.kept_bytes > 0 && !has_space(self.kept_bytes) {
             return Err(TxnError::OverQuota);

@@ -1,12 +1,14 @@
 //! Evaluates transactions with etcd's semantics, including its operation order and errors.
 //!
-//! [`plan`] does everything that can fail before anything is modified. It chooses the branches,
-//! evaluating all compares (nested ones too) against the state before the transaction, and
-//! validates their operations. [`execute`] cannot fail. Both run on a [`State`]: a single shard, or
-//! rows gathered from several. Planning [meters](crate::work) every read that execution repeats,
-//! and [loads](State::load) every value that it needs.
+//! A transaction runs in two phases. [`plan`] modifies nothing, and does everything that can fail.
+//! It chooses the branches, evaluating all compares (nested ones too) against the state before the
+//! transaction, and validates their operations. It also performs every read that execution will
+//! perform, in order to [meter](crate::work) the work and to [load](State::load) the values.
+//! [`execute`] then cannot fail. Both phases run on a [`State`]: a single shard, or rows gathered
+//! from several.
 //!
 //! ```text
+//! module          purpose                           module          purpose
 //! validation      the checks of `plan`              execution       builds the response, and writes
 //! compare         evaluates compares                select          sorts and limits a range's rows
 //! range_request   the options of a range request    write_set       the keys written so far
@@ -68,8 +70,9 @@ pub trait State {
 
     /// The key's latest version, if it is live.
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>>;
-    /// Returns `row` with its value, or `None` if that must be read from the disk first. The result
-    /// of [`plan`] is then meaningless. Once a value was loaded, this succeeds for it again.
+    /// Returns `row` with its value, or `None` if the value must be read from the disk first. After
+    /// a `None`, the caller of [`plan`] must discard the result, and retry once the value has
+    /// arrived (R17). A value that `plan` has loaded can always be loaded again by [`execute`].
     fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>>;
     /// Visits the keys in `range` that are live at `at` (`None` means latest), in order, until
     /// `visit` returns false or `meter` is exhausted.
@@ -82,8 +85,9 @@ pub trait State {
     );
     /// The number of live keys in `range`. Called once per range operation, in execution order.
     fn count(&mut self, range: &KeyRange, at: Option<Revision>) -> i64;
-    /// Charges the work that [`State::count`] will do. `writes` is an upper bound on the keys that
-    /// the transaction will have written by then, which a count at an old revision must undo.
+    /// Charges `meter` for the work that [`State::count`] will do during execution. A count at an
+    /// old revision must undo the transaction's own earlier writes. `writes` is an upper bound on
+    /// their number.
     fn meter_count(&self, range: &KeyRange, at: Option<Revision>, writes: usize, meter: &Meter);
     fn has_lease(&self, lease: LeaseId) -> bool;
     fn compacted(&self) -> Revision;
@@ -129,7 +133,8 @@ pub enum TxnError {
     TooManyLeases,
 }
 
-/// The branch taken by a transaction and each nested one, in execution order. True means success.
+/// The chosen branches. `path` has one entry for the transaction, and one for each nested
+/// transaction that runs, in execution order. True means the success branch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
     path: Vec<bool>,
@@ -154,8 +159,8 @@ impl Plan {
 }
 
 /// Chooses the branches and validates their operations. As in etcd, the error is that of the first
-/// invalid operation. [`TxnError::TooMuchWork`] means that the transaction needs
-/// [several turns](reads).
+/// invalid operation. [`TxnError::TooMuchWork`] means that the transaction reads too much for one
+/// turn. It must then latch its keys, and [read them over several turns](reads).
 pub fn plan(state: &impl State, txn: &pb::TxnRequest) -> Result<Plan, TxnError> {
     plan_within(state, txn, Allowance::NONE, &mut 0)
 }

@@ -38,8 +38,9 @@ pub fn is_filtered(request: &pb::RangeRequest) -> bool {
 
 /// How many keys must be read, in key order, before sorting and applying the limit.
 ///
-/// A sorted request reads the whole range. etcd differs if there is a sort target but no order: it
-/// sorts only the first keys, so its limit does not return the first rows in sort order.
+/// A sorted or filtered request reads the whole range. etcd differs if a request has a sort target
+/// but no sort order: it applies the limit in key order and sorts afterwards, so it can return
+/// other rows.
 pub fn read_max(request: &pb::RangeRequest) -> usize {
     match limit_of(request) {
         // Read one row beyond the limit, to determine the response's `more` flag.

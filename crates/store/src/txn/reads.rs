@@ -8,9 +8,11 @@
 //!
 //! Each shard receives the rows collected so far, so it knows how many more a limit allows and
 //! copies only rows that can end up in the response. For a range deleted without `prev_kv`, a shard
-//! only *lists* the keys, one chunk per turn (R12). A visit pauses when it has done a turn's
-//! [work](crate::work), and continues in the next turn. It also pauses at a row whose value is
-//! [missing](Store::load).
+//! copies no rows. It only *lists* the keys: it encodes their tombstones, one chunk per turn (R12).
+//!
+//! A *visit* is one pass in one shard. It pauses when it has done a turn's [work](crate::work), and
+//! continues in the next turn. It also pauses at a row whose value must first be [read from the
+//! disk](Store::load).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,8 +38,9 @@ use crate::work::Meter;
 const PREFETCHED_KEYS_MAX: usize = 2048;
 const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
-/// The part of [`Limits::deleted_key_bytes`] that a request may delete however full the member is, so
-/// that its keys can always be deleted in steps.
+/// How many bytes of keys a request may always delete, given the limit
+/// [`Limits::deleted_key_bytes`]. This holds even if the member's memory is full, so that a client
+/// can always free memory by deleting keys in several requests.
 pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
     deleted_key_bytes / 8
 }
@@ -46,7 +49,7 @@ pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
 ///
 /// Invariants:
 /// - `reads` is empty until there is a `plan`.
-/// - `bytes` and `rows` are the sums over those `reads` that count toward the limits.
+/// - `bytes` and `rows` are the sums over the `reads` for which `is_counted` is true.
 /// - A shard lists its deleted keys only after it has completed its other reads.
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
@@ -56,13 +59,14 @@ pub struct TxnReads {
     verdicts: Verdicts,
     /// The chosen branches; `None` until all shards have evaluated the compares.
     plan: Option<Plan>,
-    /// One per operation on those branches, in execution order.
+    /// One per operation on the chosen branches, in execution order.
     reads: Vec<OperationRead>,
     /// The size and the number of the rows in `reads` that may be part of the response.
     bytes: usize,
     rows: usize,
     pub footprint: Footprint,
-    /// Created for the writes among `reads`. Each visit fills its own clones.
+    /// An empty set, prepared for the writes on the chosen branches. Each visit starts with clones
+    /// of it, which is cheaper than preparing new sets.
     empty_write_set: WriteSet,
     /// The work so far, in keys.
     work_keys: usize,
@@ -71,12 +75,13 @@ pub struct TxnReads {
     paused: Option<Visit>,
     /// Deleted ranges whose keys the current shard has yet to list, each with its index in `reads`.
     unlisted: VecDeque<(usize, KeyRange)>,
-    /// Half of the memory that deleting the keys listed so far needs: one of the two copies of the
-    /// encoded tombstones, plus `VERSION_BYTES / 2` per key.
+    /// The size of the tombstones listed so far, plus `VERSION_BYTES / 2` per key. This is half of
+    /// the memory that the deletion will need: two copies of the tombstones, and one version per
+    /// key.
     listed_bytes: usize,
-    /// Half of the size of the checkpoint's index, halved to match `listed_bytes`. Their sum must
-    /// not exceed [`Limits::deleted_key_bytes`]. Capped so that `listed_bytes` can always reach
-    /// [`guaranteed_deletion_bytes`].
+    /// Half of the size of the checkpoint's index, to be in the same unit as `listed_bytes`. The
+    /// transaction is rejected if the sum of the two fields exceeds [`Limits::deleted_key_bytes`].
+    /// This field is capped, so that `listed_bytes` can always reach [`guaranteed_deletion_bytes`].
     half_index_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
@@ -86,6 +91,7 @@ pub struct TxnReads {
 /// The progress of one pass in one shard.
 #[derive(Clone, Debug, Default)]
 struct Visit {
+    /// The transaction's latched ranges in this shard.
     owned: Vec<KeyRange>,
     /// The number of compares or operations that have begun. The current one has the index
     /// `begun - 1`.
@@ -94,13 +100,14 @@ struct Visit {
     uncounted: VecDeque<KeyRange>,
     /// The keys that the current compare or operation has yet to read.
     unread: VecDeque<KeyRange>,
-    /// The writes of the operations that have begun.
+    /// The keys that the operations so far write. A later write skips these keys.
     written: WriteSet,
-    /// The writes that replace or delete a key here. A read skips only those. Otherwise writes to
-    /// absent keys would cut each later range into any number of parts.
+    /// The writes in `written` that replace or delete an existing key in this shard. A later range
+    /// operation skips these keys. It need not skip the other writes, since they hide no row, and
+    /// skipping them could split its range into very many parts.
     replaced: WriteSet,
-    /// The index in `reads` of the last range operation, or 0 if there is none. No read sees later
-    /// writes, so they are left out of `replaced`.
+    /// The index in `reads` of the last range operation, or 0 if there is none. Only range
+    /// operations use `replaced`, so the writes after this index are not added to it.
     last_read: usize,
 }
 
@@ -116,7 +123,8 @@ struct OperationRead {
     is_listed: bool,
     /// The tombstones of the listed keys. `None` unless the operation is a delete.
     listed: Option<Vec<Chunk>>,
-    /// The number of keys in the range that no earlier operation writes. Counted only for reads.
+    /// The number of keys in the range that no earlier operation writes. Only range operations
+    /// count them.
     count: i64,
     rows: Vec<(Bytes, OwnedRow)>,
     bytes: usize,
@@ -209,8 +217,9 @@ impl TxnReads {
             }
         };
         let Limits { turn_work_keys, txn_work_keys, .. } = self.state.limits;
-        // A sorted read starts each turn by processing the rows that it has kept. The turn must
-        // allow at least as many new keys, or that repeated work would dominate.
+        // A range with a limit starts each turn by going through the rows that it has kept so far.
+        // The turn's budget is therefore at least the number of those rows. Otherwise that repeated
+        // work would take longer than reading new keys.
         let turn_keys = turn_work_keys.max(self.rows).saturating_sub(self.turn_keys);
         let meter = Meter::for_turn(turn_keys, txn_work_keys.saturating_sub(self.work_keys));
         let mut is_done = false;
@@ -369,7 +378,8 @@ impl TxnReads {
         self.paused.is_some() || !self.unlisted.is_empty()
     }
 
-    /// The memory of the tombstones listed so far, in bytes. Applying them doubles it.
+    /// The memory of the tombstones listed so far, in bytes. The whole deletion needs about twice
+    /// as much.
     pub fn listed_bytes(&self) -> usize {
         self.listed_bytes
     }
@@ -382,7 +392,8 @@ impl TxnReads {
         if self.listed_bytes + self.half_index_bytes > self.state.limits.deleted_key_bytes {
             return Some(TxnError::RecordTooLarge);
         }
-        // Each operation reads at most one row beyond its limit.
+        // The most rows that fit in a response, plus the extra row that each operation may read to
+        // determine its `more` flag.
         let rows_max = super::RESPONSE_BYTES_MAX / super::ROW_BYTES + self.reads.len();
         if self.bytes > self.state.limits.txn_read_bytes || self.rows > rows_max {
             return Some(TxnError::ResponseTooLarge);
@@ -455,7 +466,8 @@ impl OperationRead {
     }
 
     /// Whether the rows count toward the limits on gathered bytes and rows. A write that needs no
-    /// value gathers at most one key, and is exempt.
+    /// value is exempt: it gathers at most one key, because the keys of a deleted range are listed
+    /// instead.
     fn is_counted(&self) -> bool {
         !self.is_write || !self.request.keys_only
     }
@@ -465,7 +477,8 @@ impl OperationRead {
     }
 
     /// Adds rows from `parts` until the turn is over, and leaves the unread keys in `parts`. If the
-    /// operation's rows exceed `bytes_max`, only their size is added, which rejects the transaction.
+    /// operation's rows would exceed `bytes_max`, the new rows are not copied. Their size is still
+    /// added to `self.bytes`, so that [`TxnReads::rejection`] then rejects the transaction.
     fn add(
         &mut self,
         store: &Store,
@@ -473,7 +486,8 @@ impl OperationRead {
         bytes_max: usize,
         meter: &Meter,
     ) {
-        // With a limit, the new rows can displace earlier ones.
+        // With a limit, new rows can displace those gathered earlier, so the selection starts again
+        // from the earlier rows.
         let mut before = Vec::new();
         if self.request.limit > 0 {
             before = std::mem::take(&mut self.rows);

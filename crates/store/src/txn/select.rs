@@ -13,7 +13,7 @@ use crate::mvcc::{Value, VersionRef};
 use crate::types::{LeaseId, Revision};
 use crate::work::{COMPARISON_BYTES, Meter};
 
-/// The rows, among those added so far, that a request may return.
+/// Collects the rows of a range, and keeps those that can still end up in the response.
 pub struct Selection<'r, 'a> {
     request: &'r pb::RangeRequest,
     meter: &'r Meter,
@@ -76,7 +76,8 @@ impl<'r, 'a> Selection<'r, 'a> {
         Some(self.add(row))
     }
 
-    /// Sorts the rows. If that could take too long, it exhausts the meter instead.
+    /// Sorts the rows. If that could take too long, it leaves them unsorted and exhausts the meter,
+    /// so that the caller discards the result.
     fn sort(&mut self) {
         let order = RowOrder::of(self.request);
         let meter = self.meter;
@@ -100,7 +101,8 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows.truncate(self.rows_max);
     }
 
-    /// The rows to pass on to the next shard's selection: those of the response, plus one more.
+    /// The rows to pass on to the next shard's selection: those of the response so far, plus the
+    /// extra row that determines the `more` flag.
     pub fn into_rows(mut self) -> Vec<VersionRef<'a>> {
         if self.replaces {
             self.sort_and_truncate();
@@ -145,7 +147,8 @@ pub fn sort_and_limit(request: &pb::RangeRequest, response: &mut pb::RangeRespon
     }
 }
 
-/// The most bytes that sorting compares, for this many rows with `bytes` in total.
+/// An estimate of the most bytes that sorting compares, for this many rows with `bytes` in total.
+/// Each row takes part in about log2(rows) comparisons.
 pub(super) fn sort_work(bytes: usize, rows: usize) -> usize {
     bytes.saturating_mul(rows.next_power_of_two().ilog2() as usize)
 }

@@ -68,12 +68,14 @@ fn check_operations(
                 if kept_bytes - largest_bytes > KEPT_BYTES_MAX || !allowance.may_keep(kept_bytes) {
                     return Err(TxnError::RecordTooLarge);
                 }
+                // Execution needs the existing value.
                 if let Some(row) = state.get(&put.key) {
                     state.load(row);
                 }
             }
-            // As in etcd, the duplicate check ignores a delete whose `range_end` is "\0". A put can
-            // therefore follow a delete of its key, and then has no value or lease to preserve.
+            // `has_duplicates` rejects most puts of a key that the transaction also deletes. As in
+            // etcd, it ignores a deletion whose `range_end` is "\0". A put can therefore follow
+            // such a deletion of its key, and then has no value or lease to preserve.
             let keeps = put.ignore_value || put.ignore_lease;
             if keeps && deleted.contains(&put.key) { Err(TxnError::KeyNotFound) } else { Ok(()) }
         }
@@ -147,8 +149,10 @@ struct DryRun<'a, S> {
     state: &'a S,
     meter: &'a Meter,
     size: ResponseSize,
-    /// The keys that earlier operations write, whose rows in `state` later operations do not see.
+    /// The keys that earlier operations write. A dry run does not modify `state`, so later
+    /// operations must skip the outdated rows that it has for these keys.
     written: WriteSet,
+    /// The new rows of the puts so far.
     puts: Puts,
     /// The number of puts and single-key deletions so far.
     single_writes: usize,
@@ -169,7 +173,8 @@ impl<S: State> DryRun<'_, S> {
                 if is_written(row.key) {
                     return true;
                 }
-                // Continue after a missing value, so that one attempt requests all of them.
+                // If a value is not in memory, continue the scan, so that this attempt requests the
+                // other values too (R17).
                 selection.load_and_add(state, row).unwrap_or(true)
             });
             let (rows, _more) = selection.into_response();
@@ -192,7 +197,9 @@ impl<S: State> DryRun<'_, S> {
         if delete.range_end.is_empty() {
             self.single_writes += 1;
         } else {
-            // A transaction that runs in one step deletes at most one chunk of keys in total.
+            // One chunk bounds all of the transaction's range deletions together. A transaction
+            // that may delete more takes latches (R12), and its `GatheredState` does not use this
+            // bound.
             self.range_deleted_keys_max = state.limits().chunk_writes;
         }
     }
@@ -241,7 +248,8 @@ struct Puts {
 }
 
 impl Puts {
-    /// Upper bound on the bytes that these rows add to a range response. Charges reading them.
+    /// Upper bound on the bytes that these rows add to the response of `request`. Also charges
+    /// `meter` for reading and sorting them.
     fn bytes_in(&self, request: &pb::RangeRequest, keys: &KeyRange, meter: &Meter) -> usize {
         if keys.is_empty() || self.value_bytes.is_empty() {
             return 0;
@@ -260,7 +268,7 @@ impl Puts {
         let bytes = |(key, value_bytes): (&Bytes, &usize)| {
             ROW_BYTES + key.len() + if request.keys_only { 0 } else { *value_bytes }
         };
-        // Assume that the limit selects the largest rows.
+        // For an upper bound, assume that the limit selects the largest rows.
         let mut sizes: Vec<usize> = rows.map(bytes).collect();
         sizes.sort_unstable_by(|a, b| b.cmp(a));
         if let Some(limit) = limit_of(request) {

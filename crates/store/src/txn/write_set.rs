@@ -1,13 +1,17 @@
 //! The keys that a transaction's operations have written so far.
 //!
-//! A request can have 60,000 operations, and one key of a megabyte. So the endpoints of its writes
-//! are sorted once, without copying them. They divide the key space into numbered *cells*, and a
-//! set consists of intervals of cell numbers. The cost of a query then depends on its own keys, and
-//! not on those of other operations.
+//! A request can have 60,000 operations, and a key can take a megabyte. Comparing or copying such a
+//! key for each of the other operations would be too slow. So the *endpoints* (starts and ends) of
+//! all written ranges are sorted once, without copying them. They divide the key space into
+//! numbered *cells*, and a set consists of intervals of cell numbers. The cost of a query then
+//! depends on the length of its own keys, and not on the keys of other operations.
+//!
+//! For example, a transaction that deletes the range from `a` to `c` and puts `k` writes cells 1
+//! and 3:
 //!
 //! ```text
-//! delete a…c, put k     endpoints       a       c       k      k\0
-//!                       cells       0   │   1   │   2   │   3   │   4       written: 1 and 3
+//! endpoints       a       c       k      k\0
+//! cells       0   │   1   │   2   │   3   │   4
 //! ```
 
 use std::cmp::Ordering;
@@ -26,7 +30,8 @@ use crate::work::{COMPARISON_BYTES, Meter};
 #[derive(Clone, Debug)]
 struct Endpoint<K> {
     key: K,
-    /// Whether a zero byte follows `key`. This represents the end of a single key without a copy.
+    /// Whether the endpoint is `key` followed by a zero byte. A single key's range ends there, and
+    /// the flag avoids copying the key to append that byte.
     has_zero: bool,
 }
 
@@ -60,7 +65,8 @@ impl<K: AsRef<[u8]>> Endpoint<K> {
     }
 }
 
-/// A union of some of the writes for which it was created. Clones share the endpoints.
+/// A set of written keys. It is created empty, from a list of operations, and only the writes of
+/// those operations may be added to it. Clones share the endpoints.
 #[derive(Clone, Debug, Default)]
 pub struct WriteSet {
     endpoints: Arc<[Endpoint<Bytes>]>,
@@ -83,7 +89,8 @@ impl WriteSet {
         WriteSet { endpoints: endpoints.into(), cells: Cells::default() }
     }
 
-    /// Adds one of the writes for which the set was created, with the range of its request.
+    /// Adds a write, given by the `key` and `range_end` of its request. It must be one of the
+    /// operations from which the set was created.
     pub fn add(&mut self, key: &[u8], range_end: &[u8]) {
         self.cells.add(self.cells_of(key, range_end));
     }
@@ -97,7 +104,8 @@ impl WriteSet {
     }
 
     /// Returns a predicate that tells whether a key of `range` is in the set, and charges `meter`
-    /// for the search. A read at an old revision sees none of the writes.
+    /// for each search. If `at` is given, the predicate is always false, because a read at an old
+    /// revision sees none of the transaction's writes.
     pub(super) fn filter<'a>(
         &'a self,
         range: &KeyRange,
@@ -132,7 +140,8 @@ impl WriteSet {
         parts.filter(|part| part.end.as_deref() != Some(&[0]))
     }
 
-    /// The cells of one of the writes for which the set was created.
+    /// The cells that a write covers. It must be one of the operations from which the set was
+    /// created.
     pub(super) fn cells_of(&self, key: &[u8], range_end: &[u8]) -> Range<usize> {
         let end = match range_end {
             [] => self.cell(Endpoint::after(key)),
@@ -254,7 +263,8 @@ impl Cells {
         let before = self.intervals.range(..within.start).next_back();
         let mut next = before.map_or(0, |(_, end)| *end).max(within.start);
         let inside = self.intervals.range(within.clone()).map(|(start, end)| (*start, *end));
-        // Each gap ends where an interval starts. An empty interval ends the last gap.
+        // Each gap ends where an interval starts. Append an empty interval at the end of `within`,
+        // so that the last gap is produced too.
         let intervals = inside.chain([(within.end, within.end)]);
         let gaps = intervals.map(move |(start, end)| {
             let gap = next..start;

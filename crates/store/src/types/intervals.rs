@@ -1,7 +1,8 @@
 //! An interval tree: a map from key ranges to values that can find all ranges containing a key.
 //!
 //! It is an AVL tree ordered by range, in which each node tracks the greatest range end in its
-//! subtree. Clients choose the ranges, so all stated costs are worst-case.
+//! subtree. Clients choose the ranges and could choose them adversarially, so all stated costs hold
+//! in the worst case.
 
 use super::KeyRange;
 
@@ -65,6 +66,7 @@ impl<V: Default> Intervals<V> {
         let index = self.find(range)?;
         self.root = self.take(self.root, range);
         let node = &mut self.nodes[index as usize];
+        // Free the memory of the keys now, since the node stays in `nodes` until it is reused.
         node.range = KeyRange::all();
         self.free.push(index);
         Some(std::mem::take(&mut node.value))

@@ -62,24 +62,25 @@ impl Position {
         Position { revision: self.revision.next(), ..self }
     }
 
-    /// The position of a control record that follows this one. It is the lowest position above
-    /// `self`, because positions are ordered by revision first.
+    /// The position of a control record that follows this position. No position lies between `self`
+    /// and the result.
     pub fn next_control(self) -> Position {
         Position { others: self.others + 1, ..self }
     }
 
-    /// The position before the write at this one.
+    /// The previous position, given that the record at `self` is a write.
     pub fn before_write(self) -> Position {
         Position { revision: self.revision.prev(), ..self }
     }
 
-    /// The position before the control record at this one.
+    /// The previous position, given that the record at `self` is a control record.
     pub fn before_control(self) -> Position {
         Position { others: self.others - 1, ..self }
     }
 }
 
-/// The lowest position with this revision. The history has reached it once it has the revision.
+/// The lowest position with this revision. A position is at or above the result exactly if its
+/// revision is at least `revision`, so waiting for the result waits for the revision.
 impl From<Revision> for Position {
     fn from(revision: Revision) -> Position {
         Position { revision, others: 0 }
@@ -115,7 +116,7 @@ impl LeaseId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LaneId(pub u16);
 
-/// Identifies one of this member's per-core executors.
+/// Identifies one of this member's cores.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CoreId(pub u16);
 

@@ -1,4 +1,4 @@
-//! A set of keys, built from ranges: a user's permissions.
+//! A set of keys, built from ranges. It holds the keys that a user may read or write.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -39,8 +39,9 @@ impl KeySet {
         self.0.is_empty()
     }
 
-    /// Whether the set contains all of a request's range (see [`KeyRange::from_request`]). For an
-    /// inverted range, it must contain `key`. O(log ranges).
+    /// Whether the set contains all of a request's range (see [`KeyRange::from_request`]). An
+    /// inverted range is empty, but counts as covered only if the set contains `key`. O(log
+    /// ranges).
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         match self.last_from(key) {
             Some((_, Some(end))) => key < &end[..] && range_end != [0] && range_end <= &end[..],
@@ -49,9 +50,11 @@ impl KeySet {
         }
     }
 
-    /// Adds the ranges of `other` that overlap or touch either end of a range in this set. Any range
-    /// that the two sets cover together is then covered by one set alone. The number of ranges in
-    /// this set does not grow.
+    /// Adds each range of `other` that contains or touches the start or the end of a range in this
+    /// set. The number of ranges in this set does not grow.
+    ///
+    /// Afterwards, any range that the union of the two sets covers is covered by one of them alone.
+    /// A caller can therefore check each set separately, without building the union.
     pub fn extend_with_touching(&mut self, other: &KeySet) {
         let mut touching = Vec::new();
         for (start, end) in &self.0 {
@@ -78,7 +81,7 @@ impl KeySet {
 /// The complement of the union of `sets`, in ascending order.
 pub fn gaps<'a>(sets: impl Iterator<Item = &'a KeySet>) -> Vec<KeyRange> {
     let mut ranges: Vec<_> = sets.flat_map(|set| &set.0).collect();
-    // Each set is sorted already, so this only merges them.
+    // This is cheap: each set is sorted already, and the stable sort only merges such runs.
     ranges.sort_by_key(|(start, _)| *start);
     let mut gaps = Vec::new();
     let mut covered_to: &[u8] = &[];

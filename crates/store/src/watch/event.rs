@@ -24,7 +24,8 @@ pub struct Event {
     pub revision: Revision,
     pub sub: u32,
     pub delete: bool,
-    /// Whether a requested `prev_kv` is missing, for example because it is on the disk.
+    /// Whether watchers want a `prev_kv` that this event lacks, for example because the value is on
+    /// the disk. They must then read the event from the history.
     pub lacks_previous: bool,
     /// An encoded `mvccpb.Event`. The first `plain_bytes` hold the type and `kv`, and the rest
     /// holds `prev_kv`, if any. The event without `prev_kv` is therefore a prefix.
@@ -35,7 +36,8 @@ pub struct Event {
 impl Event {
     /// A put. `before` is the live version that it replaced, if any watcher needs it.
     pub fn put(version: &VersionRef<'_>, before: Option<&VersionRef<'_>>) -> Event {
-        // As in etcd, there is no `prev_kv` if a transaction deletes a key and puts it again.
+        // A put that creates its key (`create == modified`) has no `prev_kv`. As in etcd, that
+        // includes a key that one transaction deletes and puts again.
         let before = if version.create < version.modified { before } else { None };
         Event::new(version, false, before)
     }
@@ -61,7 +63,7 @@ impl Event {
     }
 
     /// Stands in for a large revision's events, which watchers read from the history (R12). It
-    /// sorts after all of them and is never sent to a client.
+    /// sorts after all events of that revision, and is never sent to a client.
     pub fn placeholder(revision: Revision) -> Event {
         Event {
             revision,

@@ -2,10 +2,13 @@
 //! its clients' watch streams and delivers events in revision order.
 //!
 //! ```text
-//! shard: change ─▶ Registry::matching ─▶ MatchedEvent ──(the core's queue)──▶ Hub::matched
-//! client: request ─▶ Hub::input ─▶ Action::{History, Register} ─▶ shards ─▶ Hub::{history, registered}
-//! each turn: Hub::advance(W) ─▶ Action::Send, every event ≤ W once, whole revisions, in order
+//! a key changes:  Registry::matching ─▶ MatchedEvent ─▶ the watcher's core ─▶ Hub::matched
+//! a client asks:  Hub::input ─▶ Action::History ─▶ shards ─▶ Hub::history      (past events)
+//!                 and then ───▶ Action::Register ─▶ shards ─▶ Hub::registered  (future events)
+//! in each turn:   Hub::advance(watermark) ─▶ Action::Send ─▶ client
 //! ```
+//!
+//! A watcher gets each event up to the watermark exactly once, in whole revisions.
 
 mod event;
 mod hub;
@@ -70,7 +73,7 @@ pub enum WatchInput {
     },
     /// The stream's connection moves to another core. No request follows; see [`Hub::suspend`].
     Suspend,
-    /// Follows `Open`, if the stream continues one that was suspended.
+    /// Continues a stream that was suspended on another core. Sent right after `Open`.
     Resume {
         state: Box<SuspendedStream>,
         /// The size of the earlier responses that the client has not received yet.

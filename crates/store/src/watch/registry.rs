@@ -78,27 +78,32 @@ impl Registry {
     pub fn overlapping(&self, range: &KeyRange, out: &mut Vec<(WatcherId, bool)>) {
         let mut found =
             |watchers: &Watchers| out.extend(watchers.iter().map(|(id, prev_kv)| (*id, *prev_kv)));
-        let singles = self.singles.range(range.start.clone()..);
-        for (_, watchers) in singles.take_while(|(key, _)| range.contains(key)) {
+        for (key, watchers) in self.singles.range(range.start.clone()..) {
+            if !range.contains(key) {
+                break;
+            }
             found(watchers);
         }
         self.ranges.overlapping(range, &mut |_, watchers| found(watchers));
     }
 
-    /// Removes `range` from all watchers, and returns the removed parts for another shard to
-    /// import.
+    /// Called when `range` moves to another shard. Cuts it out of every watcher's ranges, and
+    /// returns the removed parts for that shard to import. The parts outside `range` stay here.
     pub fn export(&mut self, range: &KeyRange) -> Vec<WatcherRange> {
-        let mut hit: Vec<(KeyRange, Watchers)> = Vec::new();
+        let mut affected: Vec<(KeyRange, Watchers)> = Vec::new();
         if !range.is_empty() {
-            let singles = self.singles.range(range.start.clone()..);
-            let inside = singles.take_while(|(key, _)| range.contains(key));
-            hit.extend(inside.map(|(key, watchers)| (KeyRange::single(key), watchers.clone())));
+            for (key, watchers) in self.singles.range(range.start.clone()..) {
+                if !range.contains(key) {
+                    break;
+                }
+                affected.push((KeyRange::single(key), watchers.clone()));
+            }
             self.ranges.overlapping(range, &mut |other, watchers| {
-                hit.push((other.clone(), watchers.clone()));
+                affected.push((other.clone(), watchers.clone()));
             });
         }
         let mut exported = Vec::new();
-        for (whole, watchers) in hit {
+        for (whole, watchers) in affected {
             let moving = whole.intersect(range).expect("the ranges overlap");
             for (watcher, prev_kv) in watchers {
                 self.remove_range(watcher, &whole);
@@ -117,8 +122,8 @@ impl Registry {
         }
     }
 
-    /// Merges `range` with the watcher's adjacent ranges, and removes those. Otherwise repeated
-    /// moves would fragment a range without bound.
+    /// Removes the watcher's ranges that overlap or touch `range`, and returns their union with
+    /// `range`. Without this, repeated moves would split a watcher's range into ever more parts.
     fn join(&mut self, watcher: WatcherId, mut range: KeyRange) -> KeyRange {
         loop {
             let Some(registered) = self.by_watcher.get(&watcher) else { return range };

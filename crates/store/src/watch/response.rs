@@ -14,11 +14,13 @@ use super::run::{id_len, put_id};
 /// A [`LargeResponse`]'s buffer grows by reallocation only up to about this size.
 const COPIED_BYTES_MAX: usize = 8 << 20;
 
-/// Tags of `WatchResponse`: header (1) is length-delimited, and fragment (7) is a varint.
+/// Protobuf encodings for `WatchResponse`: the tag of `header` (field 1, length-delimited), and the
+/// whole of `fragment = true` (field 7, varint).
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const FRAGMENT: [u8; 2] = [7 << 3, 1];
 
-/// Tracks the memory of all event responses, each until its last clone is dropped.
+/// Counts the bytes of all responses with events. A response counts until the last clone of its
+/// `Bytes` is dropped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ResponseMemory(Arc<AtomicUsize>);
 
@@ -96,9 +98,11 @@ impl EncodedHeader {
         self.memory.count(bytes)
     }
 
-    /// Encodes `events` as responses of about `bytes_wanted` bytes that each hold whole revisions.
-    /// A response of `fragment_bytes` or more is split into smaller fragments of at least one event
-    /// each. The responses lack their watch ID, but `id` counts toward a fragment's size.
+    /// Encodes `events` as responses of about `bytes_wanted` bytes that each hold whole revisions,
+    /// and passes them to `send`. With `previous`, the events include `prev_kv`.
+    ///
+    /// A response of `fragment_bytes` or more is split into fragments of at least one event each.
+    /// The watch ID is inserted later (see `MessageRun`), so `id` is only used to compute sizes.
     pub(super) fn responses(
         &self,
         id: i64,
@@ -213,9 +217,10 @@ impl LargeResponse {
         self.last.len()
     }
 
-    /// Makes room for `event_len` bytes. Growing a buffer copies it within one turn, which took half a
-    /// second at 128 MiB. A large message therefore reserves address space for the maximum size, if
-    /// the system allows it. Only pages that are written use memory.
+    /// Prepares for appending `event_len` bytes to a large message. Growing a buffer copies it
+    /// within one turn, which took half a second at 128 MiB. Once a message exceeds
+    /// `COPIED_BYTES_MAX`, it therefore moves to a buffer of the maximum message size, if the
+    /// system allows that. Only the pages that are written use memory.
     fn reserve(&mut self, event_len: usize) {
         let len = self.last.len() + event_len;
         if len <= self.last.capacity().max(COPIED_BYTES_MAX) || self.fragment_bytes.is_some() {

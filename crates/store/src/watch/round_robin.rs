@@ -1,10 +1,11 @@
-//! A queue of watchers in which owners take turns, and within an owner its clients. Unlike
-//! `FairQueue`, it can skip the clients that are not ready.
+//! A fair queue of watchers, with two levels. Owners (users or addresses) are served round-robin,
+//! and so are the clients (connections) of each owner. Unlike `FairQueue` in the `net` crate, it
+//! can skip the clients that are not ready.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Soft limit on the clients that one call to [`RoundRobin::next`] examines. It is checked after
-/// each owner, and also limits the clients examined per owner.
+/// Bounds the work of one call to [`RoundRobin::next`]. The call examines at most this many clients
+/// per owner, and moves on to no further owner once it has examined more than this many in total.
 const EXAMINED_MAX: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -15,7 +16,8 @@ pub(super) struct ClientId {
     pub(super) client: u64,
 }
 
-/// Invariant: an owner or a client is listed, once, exactly if it has a waiting watcher.
+/// Invariant: an owner or a client is in the queue exactly once if it has a waiting watcher, and
+/// otherwise not at all.
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin {
     /// The owners that have waiting watchers, the next one first.
@@ -62,8 +64,8 @@ impl RoundRobin {
         None
     }
 
-    /// Dequeues the client's next watcher out of turn, if it `is_wanted` and is not the client's only
-    /// one. The client thus keeps its place in the queue.
+    /// Dequeues the client's next watcher out of turn, if that watcher `is_wanted`. Never takes the
+    /// client's last watcher, so the client stays in the queue and keeps its place.
     pub(super) fn next_of(
         &mut self,
         client: ClientId,
@@ -76,7 +78,8 @@ impl RoundRobin {
         watchers.pop_front_if(|watcher| is_wanted(*watcher))
     }
 
-    /// Dequeues a watcher of a client that has just been rotated to the back, as has its owner.
+    /// Dequeues the client's next watcher. The caller has just rotated the client and its owner to
+    /// the back of their queues, so `pop_back` removes them if they have no watchers left.
     fn take(&mut self, owner: u64, client: u64) -> Option<u64> {
         debug_assert_eq!(self.owners.back(), Some(&owner), "the owner was not rotated");
         let id = ClientId { owner, client };

@@ -9,15 +9,16 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 /// `WatchResponse.watch_id`: field 2, varint.
 const WATCH_ID_TAG: u8 = 2 << 3;
 
-/// A run stops growing at about this size, because a client's progress is measured in whole runs.
+/// A run stops growing at about this size. Its bytes count as unread until the whole run has been
+/// sent, so a slow client would seem to make no progress on a larger one.
 const RUN_BYTES: usize = 256 << 10;
 
 /// A *run*: one or more consecutive messages of a stream that differ only in their watch ID. Any
 /// single encoded message is a run too.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MessageRun {
-    /// A `WatchResponse` that starts with its header and has no watch ID, or any message if no ID
-    /// is inserted.
+    /// What the messages have in common: a `WatchResponse` that starts with its header and has no
+    /// watch ID. If no ID needs to be inserted, this can be any encoded message.
     body: Bytes,
     /// The watch ID to insert into the first message. As in protobuf, 0 is omitted.
     id: i64,
@@ -44,8 +45,8 @@ impl MessageRun {
         MessageRun { len_bytes: body.len() + id_len(id), body, id, more_ids: VecDeque::new() }
     }
 
-    /// Adds the response to watcher `id` if `body` is this run's buffer and the run is not full.
-    /// Returns whether it did.
+    /// Appends a message for watch ID `id`, if `body` is the same buffer as this run's and the run
+    /// is not full. Returns whether it did.
     pub(super) fn try_add(&mut self, body: &Bytes, id: i64) -> bool {
         let fits = self.body.as_ptr() == body.as_ptr() && self.len_bytes < RUN_BYTES;
         if fits {
@@ -67,8 +68,8 @@ impl MessageRun {
         self.len_bytes
     }
 
-    /// Writes the first message up to the end of its watch ID, or nothing if it has none.
-    /// [`MessageRun::rest`] follows.
+    /// Writes the first message's header and watch ID, or nothing if it needs no ID. The caller
+    /// completes the message by writing [`MessageRun::rest`].
     #[inline]
     pub fn put_start(&self, out: &mut impl BufMut) {
         out.put_slice(&self.body[..self.id_offset()]);
@@ -90,7 +91,8 @@ impl MessageRun {
         true
     }
 
-    /// Returns the first message and the others. Copies the message if it needs an ID.
+    /// Returns the first message, and a run of the remaining messages if there are any. The first
+    /// message is copied unless [`MessageRun::into_plain`] can return it.
     #[inline]
     pub fn split_first(self) -> (Bytes, Option<MessageRun>) {
         let mut run = match self.into_plain() {
@@ -104,13 +106,14 @@ impl MessageRun {
         (first.into(), if has_more { Some(run) } else { None })
     }
 
-    /// Returns the run's only message if that takes no copy.
+    /// Returns the message without copying it, if the run has only one and it needs no watch ID.
+    /// Otherwise returns the run unchanged.
     #[inline]
     pub fn into_plain(self) -> Result<Bytes, MessageRun> {
         if self.id == 0 && self.more_ids.is_empty() { Ok(self.body) } else { Err(self) }
     }
 
-    /// All messages, as by [`MessageRun::split_first`].
+    /// Returns each message as a separate buffer, which usually requires copying it.
     pub fn into_messages(self) -> impl Iterator<Item = Bytes> {
         let mut others = Some(self);
         std::iter::from_fn(move || {

@@ -1,9 +1,9 @@
-//! Divides a core's watchers and its memory for watch responses between its clients, by the rules
-//! of a [`Pool`]. A client is a connection with all its streams, and its *unread* bytes are the
-//! responses that it has not received yet.
+//! Divides two limits of a core between its clients: the number of watchers, and the memory for
+//! watch responses. A [`Pool`] defines each client's share. A client is a connection with all its
+//! streams, and its *unread* bytes are the responses that it has not received yet.
 //!
-//! A client that does not read delays only its own watchers. Those that need history queue here
-//! until their client is within its share.
+//! A client that does not read delays only its own watchers. Watchers that need to read history
+//! wait in a queue here until their client is within its share.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,8 +25,8 @@ pub(super) struct ClientAccount {
     watchers: Account,
 }
 
-/// How much a watcher of `keys` counts toward the watcher limit. A watcher takes about 1 KiB plus
-/// five copies of its range, so each further KiB counts as one more watcher.
+/// How much a watcher of `keys` counts toward the watcher limit: one for each KiB of memory that it
+/// uses. A watcher uses about 1 KiB, plus five copies of its key range.
 fn weight(keys: &KeyRange) -> usize {
     1 + 5 * (keys.start.len() + keys.end.as_ref().map_or(0, Vec::len)) / 1024
 }
@@ -49,7 +49,8 @@ impl ClientAccount {
         self.watchers.try_add(weight(keys))
     }
 
-    /// Accounts for a watcher that another core has admitted.
+    /// Accounts for a watcher that has moved here from another core. It was already admitted there,
+    /// so it may exceed the client's share.
     pub(super) fn adopt_watcher(&self, keys: &KeyRange) {
         self.watchers.change(0, weight(keys));
     }
@@ -97,7 +98,8 @@ impl Shares {
         }
     }
 
-    /// Whether a client may have `more` additional unread bytes.
+    /// Whether a client may have `more` additional unread bytes. Always true while no memory is in
+    /// use, so that even a response larger than the client's share is eventually sent.
     #[inline]
     pub(super) fn has_room(&self, account: &ClientAccount, more: usize) -> bool {
         let size = self.unread_bytes.size();
@@ -105,9 +107,10 @@ impl Shares {
         needs <= size.saturating_sub(self.used()) || self.used() == 0
     }
 
-    /// The memory charged to clients: the smaller of the allocated and the unread bytes. A
-    /// partially received response can stay allocated in its connection's buffers although it no
-    /// longer counts as unread, and other clients must not be charged for it.
+    /// The memory that counts as used: the smaller of the allocated bytes and the unread bytes,
+    /// because each can overstate it. The unread bytes count a shared response once per client. The
+    /// allocated bytes include responses that no longer count as unread but are still in a
+    /// connection's buffers, and other clients must not wait because of those.
     fn used(&self) -> usize {
         self.memory.used().min(self.unread_bytes.held())
     }
@@ -117,7 +120,7 @@ impl Shares {
         self.waiting.push(account.id(), watcher);
     }
 
-    /// See [`RoundRobin::next_of`]. The client must have room for `more` bytes.
+    /// Like [`RoundRobin::next_of`], but returns `None` if the client has no room for `more` bytes.
     pub(super) fn next_of(
         &mut self,
         account: &ClientAccount,
@@ -130,9 +133,10 @@ impl Shares {
         self.waiting.next_of(account.id(), is_wanted)
     }
 
-    /// Dequeues the next watcher whose client has room for `more` bytes, or is gone. Each of the
-    /// `reads` in flight may also return `more` bytes, so `used() + (reads + 1) * more` must fit in
-    /// the pool, unless nothing is used or in flight.
+    /// Dequeues the next watcher that may start a history read of `more` bytes. Its client must
+    /// have room for them, or have disconnected. The pool as a whole must also have room for this
+    /// read and for the `reads` in flight, each counted as `more` bytes. An idle pool always admits
+    /// one read.
     pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {
         let used = self.used() + reads * more;
         if used > 0 && used + more > self.unread_bytes.size() {

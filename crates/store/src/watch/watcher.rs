@@ -20,6 +20,8 @@ pub(super) struct WatchOptions {
 }
 
 impl WatchOptions {
+    /// Whether the event passes the watcher's filters. A placeholder always does, because the
+    /// revision that it stands for may contain both puts and deletions.
     pub(super) fn accepts(self, event: &Event) -> bool {
         if event.is_placeholder() {
             return true;
@@ -27,7 +29,8 @@ impl WatchOptions {
         if event.delete { self.deletes } else { self.puts }
     }
 
-    /// Whether the event is missing data that the watcher must then read from the history.
+    /// Whether the event lacks data that this watcher needs. The watcher must then read the event's
+    /// revision from the history.
     pub(super) fn needs_history(self, event: &Event) -> bool {
         event.is_placeholder() || (self.previous && event.lacks_previous)
     }
@@ -36,24 +39,27 @@ impl WatchOptions {
 /// How a watcher currently gets its events.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Waiting for a history read slot, and for its client to be within its memory share.
+    /// Waiting to read history. The read starts once the core may start another one, and the client
+    /// is within its share of the response memory.
     Queued,
     /// Its stream has too many unread bytes. Resumes when the client has read some.
     Stalled,
-    /// Reading history. Registers once it has caught up to `until`.
+    /// Reading history. Registers with the shards once it has caught up to revision `until`.
     Reading { until: Revision },
-    /// Registering with the shards. Their events are buffered until all of them have replied.
+    /// Registering with the shards. Events that become due are buffered in `held` until all shards
+    /// have replied.
     Registering { held: Vec<Event>, held_bytes: usize },
-    /// Registration failed because the shards have too many events above the watermark. Resumes
-    /// when the watermark reaches the watcher's next revision.
+    /// Waiting for the watermark to reach `Watcher::next`. The watcher tried to register, but a
+    /// shard already had too many events for it to return in one reply. The watcher cannot read
+    /// those events from the history yet, because they are above the watermark.
     Ahead,
     /// Registered: the shards send it every event.
     Live,
     /// A shard reported its history as compacted, but this core does not know the compaction
     /// revision yet.
     Compacted,
-    /// The client was told that its history is compacted. As in etcd, it stays in the stream and
-    /// keeps its ID until the client cancels it.
+    /// The client was told that the watcher's next revision is compacted. As in etcd, the watcher
+    /// stays in the stream and keeps its ID until the client cancels it.
     Canceled,
 }
 
@@ -66,8 +72,8 @@ pub(super) struct Watcher {
     pub(super) wants: WatchOptions,
     /// The request's `start_revision`; zero means "from now on".
     pub(super) start: Revision,
-    /// All events before this revision have been sent. In phase `Live` it advances only when an
-    /// event is sent.
+    /// All events before this revision have been sent. In phase `Live`, this advances only when an
+    /// event is sent, so it can be far below the watermark.
     pub(super) next: Revision,
     pub(super) phase: Phase,
     /// No event was sent since the last check for progress notifications.
@@ -92,17 +98,20 @@ impl Watcher {
         matches!(self.phase, Phase::Reading { .. })
     }
 
+    /// Whether the watcher is still catching up, or waiting to. Used for metrics.
     pub(super) fn is_slow(&self) -> bool {
         !matches!(self.phase, Phase::Live | Phase::Canceled)
     }
 
-    /// Whether the watcher cannot be synced to `watermark`, because it was canceled or starts
-    /// at a later revision.
+    /// Whether a progress notification at `watermark` is impossible for this watcher, because the
+    /// watcher was canceled or its start revision is above `watermark`.
     pub(super) fn is_beyond(&self, watermark: Revision) -> bool {
         matches!(self.phase, Phase::Canceled) || self.start > watermark
     }
 
-    /// Whether all events up to `watermark` were sent.
+    /// Whether the watcher may be sent a progress notification at `watermark`, the hub's current
+    /// one. The watcher must be live, which implies that it has been sent all its events up to
+    /// there. It must also not start in the future: `next` is at most `watermark + 1`.
     pub(super) fn is_synced(&self, watermark: Revision) -> bool {
         self.live_from().is_some_and(|next| watermark >= next.prev())
     }
@@ -122,20 +131,23 @@ pub(super) struct Stream {
     pub(super) account: Rc<ClientAccount>,
     /// Indexes of the watchers in phase `Stalled`.
     pub(super) stalled: BTreeSet<usize>,
-    /// Whether the last history read for one of its watchers returned at least
-    /// `HubConfig::history_bytes / SHARING_MAX` bytes.
+    /// Whether the latest history read for this stream was large: it returned at least a quarter of
+    /// `HubConfig::history_bytes`. If so, the stream's watchers read one at a time, so that several
+    /// can share the result of a read (see `Hub::start_read`).
     pub(super) has_large_reads: bool,
     /// Requests and authentication results deferred by backpressure.
     pub(super) deferred: VecDeque<WatchInput>,
     pub(super) progress_due_ms: u64,
     /// Scratch space for `Hub::release`: the index, among the output actions, of this stream's
-    /// latest `Action::Send` with events. It can be stale, so `send_shared` checks the action.
+    /// latest `Action::Send` with events. The index may be left over from an earlier call, so
+    /// `send_shared` checks that the action there belongs to this stream.
     pub(super) last_send: usize,
 }
 
 impl Stream {
-    /// Whether a request must wait: responding to a client that does not read would take unbounded
-    /// memory, and a request must not overtake a deferred one.
+    /// Whether a new request must be deferred. That is the case if the client has far too many
+    /// unread bytes, because further responses would take unbounded memory. It is also the case if
+    /// an earlier request is deferred, because requests are handled in order.
     pub(super) fn must_defer(&self, waiting_bytes_max: usize) -> bool {
         self.waiting_bytes > 2 * waiting_bytes_max || !self.deferred.is_empty()
     }

@@ -23,15 +23,16 @@ use crate::segment;
 pub struct Directory {
     path: PathBuf,
     file: File,
-    /// A separate descriptor just for the lock. An io_uring request on `file` can briefly outlive a
-    /// killed process, and would lock out the next one.
+    /// Holds the lock on a descriptor of its own. An io_uring request can keep `file` open briefly
+    /// after the process is killed, so a lock on `file` could make the next process fail to start.
     _lock: FileLock,
 }
 
 /// An exclusive `flock`, which is released when this is dropped or the process exits.
 ///
-/// Closing the file would not be enough: a child that another thread is spawning shares the
-/// descriptor, and with it the lock, until its `exec`.
+/// Dropping it unlocks the file explicitly, because closing the file would not be enough. If
+/// another thread is spawning a child process, the child shares the descriptor, and with it the
+/// lock, until its `exec`.
 #[derive(Debug)]
 pub struct FileLock(File);
 

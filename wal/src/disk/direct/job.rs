@@ -2,18 +2,19 @@
 //! removing it. Each job is a state machine that issues one operation at a time.
 //!
 //! ```text
-//! new segment   open .new ─▶ allocate ─▶ fill with zeros ─▶ header ─▶ fsync ─▶ rename ─▶ fsync dir
-//! from a spare                                              header ─▶ fsync ─▶ rename ─▶ fsync dir
-//! keep as spare                                                                rename ─▶ fsync dir
-//! remove                                rename to .new ─▶ fsync dir ─▶ release ─▶ unlink ─▶ fsync dir
-//! disk is full                                                                    unlink
+//! job            steps
+//! new segment    open .new ─▶ allocate ─▶ zero-fill ─▶ header ─▶ fsync ─▶ rename ─▶ fsync dir
+//! from a spare   header ─▶ fsync ─▶ rename ─▶ fsync dir
+//! keep as spare  rename ─▶ fsync dir
+//! remove         rename to .new ─▶ fsync dir ─▶ release ─▶ unlink ─▶ fsync dir
 //! ```
 //!
 //! Unlinking a whole 64 MiB segment on ext4 with `discard` stalls all durable writes for 14 ms. Its
 //! blocks are therefore freed in small chunks (the *release* step), each synced before the next,
 //! and other jobs can run in between. After a crash, startup removes what is left.
 //!
-//! The disk can fill up at any step before the rename. The incomplete file is then removed.
+//! If a step up to and including the rename fails because the disk is full, the job unlinks its
+//! file.
 //!
 //! A segment is renamed into place only once all its blocks are written and durable. Commits
 //! therefore change no file metadata, and every file with a segment name has a complete header.
@@ -27,10 +28,11 @@ use super::operation::{Operation, is_unsupported};
 use crate::buffer::{BLOCK_BYTES, Buffer};
 use crate::disk::{check_write_len, is_full, is_temporary};
 
-/// The size of each zero-filling write. Small, because group writes queue behind it.
+/// The size of each zero-filling write. It is small, because the log's own writes may have to wait
+/// for it in the device's queue.
 pub(super) const FILL_BYTES: usize = 256 << 10;
 
-/// Bytes freed per step, which keeps the disk busy for 0.4 ms.
+/// Bytes freed per release step. Freeing this much keeps the disk busy for about 0.4 ms.
 const RELEASE_BYTES: u64 = 1 << 20;
 
 pub(super) enum Job {
@@ -170,8 +172,8 @@ impl RunningJob {
         }
     }
 
-    /// Removes the segment file `from`. It is first renamed to `to`, which must be neither a
-    /// segment name nor a spare name.
+    /// Removes the segment file `from`. It is first renamed to `to`, a name that startup deletes,
+    /// so that a partly freed file is never taken for a segment or a spare after a crash.
     pub(super) fn remove(
         segment: u64,
         bytes: u64,
@@ -185,8 +187,8 @@ impl RunningJob {
         }
     }
 
-    /// The current step's operation. It points to heap memory owned by `self`, so `self` may be
-    /// moved.
+    /// The current step's operation. Its pointers refer to heap memory that `self` owns, so they
+    /// stay valid if `self` is moved.
     pub(super) fn operation(&self, directory: RawFd) -> Operation {
         let from = self.from.as_ptr();
         let to = self.to.as_ptr();
@@ -210,7 +212,7 @@ impl RunningJob {
         Operation::Allocate { file: self.fd(), mode, offset_bytes, bytes }
     }
 
-    /// Not durable by itself: one sync at the end covers the whole file.
+    /// A write that is not durable by itself. The `Sync` step later covers the whole file.
     fn write(&self, offset_bytes: u64, from: &Buffer, bytes: u32) -> Operation {
         let start = from.as_ptr();
         Operation::Write { file: self.fd(), offset_bytes, start, bytes, durable: false }
@@ -233,6 +235,8 @@ impl RunningJob {
             }
             (Step::Unlink, Err(error)) => return Err(io::Error::other(error)),
             (_, Err(error)) if is_full(&error) => {
+                // The disk is full, so unlink the file. A creation then reports the error. A
+                // retirement succeeds, because it does not have to keep the file.
                 match self.kind {
                     Kind::Prepare => self.disk_full = Some(error),
                     Kind::KeepAsSpare | Kind::Remove => self.kind = Kind::Remove,
@@ -252,7 +256,9 @@ impl RunningJob {
             }
             (Step::Allocate, Ok(_)) => Step::Fill { at: 0 },
             (Step::Fill { at }, Ok(written)) => {
-                // A write is short when the disk is almost full. The next one reports the error.
+                // A nearly full disk may write only some of the blocks. Filling then continues, and
+                // the next write reports the full disk. Writing nothing or a partial block is an
+                // error.
                 if written == 0 || !written.is_multiple_of(BLOCK_BYTES) {
                     check_write_len(written, self.fill_bytes(at) as usize)?;
                 }
@@ -269,6 +275,7 @@ impl RunningJob {
                 None => Step::SyncDirectory,
             },
             (Step::Rename, Ok(_)) if self.kind == Kind::Remove => {
+                // `Unlink` removes the name in `from`, so that must be the file's new name.
                 self.from = std::mem::take(&mut self.to);
                 Step::SyncRename
             }
@@ -287,8 +294,8 @@ impl RunningJob {
         self.kind == Kind::Prepare
     }
 
-    /// Returns the job that retries this creation. The attempt that hit a full disk left nothing
-    /// behind.
+    /// Returns a job that retries this creation from the start. That is safe after a temporary
+    /// error, which leaves no file behind.
     pub(super) fn restart(self) -> Job {
         let RunningJob { segment, bytes, header, .. } = self;
         Job::Prepare { segment, bytes, header }
@@ -300,15 +307,16 @@ impl RunningJob {
         matches!(self.step, Step::Release { .. })
     }
 
-    /// Frees all remaining blocks in one step.
+    /// If the job is freeing a removed file's blocks gradually, skips to the unlink, which frees
+    /// all remaining blocks in one step.
     pub(super) fn hurry(&mut self) {
         if self.can_be_deferred() {
             self.step = self.unlink();
         }
     }
 
-    /// Closes the file first, so that its blocks are freed by the asynchronous unlink rather than
-    /// by a `close` on our thread.
+    /// Closes the file and returns the `Unlink` step. If the file stayed open, its blocks would be
+    /// freed by a blocking `close` on this thread instead of by the asynchronous unlink.
     fn unlink(&mut self) -> Step {
         self.file = None;
         Step::Unlink

@@ -8,7 +8,7 @@
 //!
 //! **A killed process may still write.** Its last requests can reach the device after the next
 //! process has read the log. Each segment is therefore locked through the same open file
-//! description that the writes use. The kernel keeps that open until the writes complete, and
+//! description that the writes use, so the kernel releases the lock only after they complete.
 //! [`Disk::list`] acquires every segment's lock before anything is read.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,8 +39,8 @@ use ring::Ring;
 use spares::Spares;
 use threads::Threads;
 
-/// The maximum number of removed files waiting to have their blocks freed. A higher limit would
-/// hold on to the space for too long.
+/// The maximum number of removed files that wait to have their blocks freed gradually. At this
+/// limit, the next file is freed in one step, so that the space is not held for too long.
 const DEFERRED_MAX: usize = 16;
 
 /// Concurrency and size of the reads during recovery.
@@ -50,7 +50,6 @@ const READ_BYTES: usize = 1 << 20;
 /// The operation ID of the background job. Write IDs start at 1.
 const JOB: u64 = 0;
 
-/// The I/O backend that a log uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoBackend {
     Ring,
@@ -85,7 +84,7 @@ pub struct DirectDisk {
     writes_started: u64,
     jobs: VecDeque<Job>,
     running: Option<RunningJob>,
-    /// Whether the next step of `running` has not been started; see [`Disk::hold_back_jobs`].
+    /// Whether [`Disk::hold_back_jobs`] delayed the next step of `running`. `reap` then starts it.
     is_step_due: bool,
     holds_back_jobs: bool,
     job_steps: u64,
@@ -93,8 +92,8 @@ pub struct DirectDisk {
     deferred: VecDeque<RunningJob>,
     /// Free blocks immediately, because the disk is full or the log is closing.
     releases_now: bool,
-    /// Creating a segment failed for lack of space or descriptors. Before the retry, the deferred
-    /// files are freed immediately, which also closes them.
+    /// Set when creating a segment failed for lack of space or descriptors. The deferred files hold
+    /// both, so they are freed and closed immediately, and then the creation is retried.
     out_of_space: bool,
     /// Set after a job fails fatally. No further job may start, because a gap between segments
     /// would look like corruption.
@@ -157,7 +156,7 @@ impl DirectDisk {
     }
 
     /// Tries one durable write, so that an unsupported file system is reported now rather than at
-    /// the first commit. A full disk passes, since the existing files may be enough.
+    /// the first commit. A full disk is not an error here, since the existing files may be enough.
     fn probe(&mut self) -> Result<(), Error> {
         let name = self.name(0, "new");
         let removed = self.directory.remove(&name);
@@ -222,8 +221,8 @@ impl DirectDisk {
         self.continue_job()
     }
 
-    /// Starts the running job's next step, or defers the job if that step can wait and another job
-    /// is queued.
+    /// Starts the running job's next step. If the job only has blocks left to free and another job
+    /// is queued, defers the running job and starts the queued one instead.
     fn continue_job(&mut self) -> io::Result<()> {
         let Some(running) = &mut self.running else {
             return Ok(());
@@ -277,6 +276,7 @@ impl DirectDisk {
         cancelled: bool,
     ) -> io::Result<Option<Completion>> {
         let mut running = self.running.take().expect("a job is running");
+        // A cancelled step is started again, so the job does not advance.
         let more = if cancelled { Ok(true) } else { running.advance(result) };
         let result = match more {
             Ok(true) => {
@@ -321,12 +321,12 @@ impl DirectDisk {
     }
 
     /// Reads up to `bytes` of a segment, from `offset_bytes`, into the memory at `start`. Calls
-    /// `arrived` with the length of the contiguous prefix read so far whenever it grows, until that
-    /// returns `false`. Keeps several reads in flight so that the device is never idle.
+    /// `arrived` with the length of the contiguous prefix read so far whenever that prefix grows.
+    /// Stops if `arrived` returns `false`. Keeps several reads in flight to keep the device busy.
     ///
     /// # Safety
-    /// Until this returns, only this function writes to the memory. Bytes that were reported to
-    /// `arrived` are not written again.
+    /// The memory must be valid for writes. Until this returns, the caller may access only the
+    /// prefix that was reported to `arrived`, which is not written again.
     unsafe fn read_into(
         &mut self,
         segment: u64,
@@ -444,7 +444,7 @@ impl Disk for DirectDisk {
         let directory = Arc::clone(&self.directory);
         self.names_sync = Some(std::thread::Builder::new().spawn(move || directory.sync())?);
         if self.files.is_empty() {
-            // There is nothing to read or to sync.
+            // Without segments, recovery never calls `sync`, so wait for the thread here.
             self.sync_names()?;
         }
         let files = self.files.iter();
@@ -601,7 +601,7 @@ impl Drop for DirectDisk {
                 }
                 continue;
             }
-            // The kernel may still read this memory. Leaking it is harmless, freeing it is not.
+            // Waiting failed, so the kernel may still read these buffers. Leak them to be safe.
             let _writes = ManuallyDrop::new(mem::take(&mut self.writes));
             let _running = ManuallyDrop::new(self.running.take());
             return;
@@ -615,14 +615,14 @@ impl std::fmt::Debug for DirectDisk {
     }
 }
 
-/// The kernel cancels a request when the thread that submitted it exits. Such requests are
-/// resubmitted.
+/// Whether a request was cancelled or interrupted, and must be resubmitted. The kernel cancels a
+/// request when the thread that submitted it exits.
 fn is_cancelled(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ECANCELED | libc::EINTR))
 }
 
-/// Aborts the process. The kernel may still write into a buffer that the caller is about to free,
-/// and there is no way to learn when it is done, so even unwinding would be unsound.
+/// Aborts the process when waiting for reads has failed. The kernel may still write into the
+/// caller's buffer at any time, so even unwinding, which frees that buffer, would be unsound.
 fn abort_reading(error: &io::Error) -> ! {
     let message = format!("the WAL's io_uring failed with reads in flight: {error}\n");
     write_fatal_message(&message);

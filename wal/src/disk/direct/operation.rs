@@ -61,16 +61,16 @@ unsafe impl Send for Operation {}
 
 /// Executes operations without blocking the caller. They complete in any order.
 pub(super) trait Backend: Send {
-    /// Starts an operation, whose result is later returned with `id`. If this fails, the operation
-    /// is counted by `in_flight` only if a result will still follow.
+    /// Starts an operation, whose result is later returned with `id`. The operation may run even if
+    /// this call fails. In that case `in_flight` counts it, and `next` returns its result.
     ///
     /// # Safety
     /// All memory and descriptors that `operation` refers to must stay valid until
     /// [`Backend::next`] has returned its result.
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()>;
 
-    /// Returns the ID and result of a completed operation. If there is none, returns immediately
-    /// without a system call, or with `wait` blocks while any is in flight.
+    /// Returns the ID and result of a completed operation. If there is none and `wait` is false,
+    /// returns `None` immediately. With `wait`, blocks for one unless no operation is in flight.
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>>;
 
     /// The number of operations whose result has not been returned yet.

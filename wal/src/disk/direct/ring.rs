@@ -21,7 +21,7 @@ const ENTRIES: u32 = 16;
 /// The log fails if the kernel keeps rejecting submissions for this long.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The delay before a rejected submission is retried while the caller is blocked on it.
+/// How long a blocking call to `next` sleeps before it retries a rejected submission.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The opcodes that a log needs, with the Linux version that introduced each.
@@ -94,16 +94,17 @@ impl Ring {
 
 impl Backend for Ring {
     unsafe fn start(&mut self, id: u64, operation: Operation) -> io::Result<()> {
-        // Without `ASYNC`, the kernel starts a write on the calling thread. If the device is fast
-        // enough to complete it meanwhile, that thread also waits for the flush of `RWF_DSYNC`. A
-        // linked `fdatasync` avoids that too, but costs more than twice as much additional CPU time
-        // as `ASYNC`.
+        // `ASYNC` hands the operation to a kernel worker thread. Without it, the kernel starts a
+        // write on the calling thread. If the device completes the write fast enough, that thread
+        // then also blocks on the flush for `RWF_DSYNC`. A plain write with a linked `fdatasync`
+        // would not block either, but its CPU overhead is more than twice that of `ASYNC`.
         let entry = entry(operation).flags(squeue::Flags::ASYNC).user_data(id);
         // SAFETY: guaranteed by the caller.
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
         self.in_flight += 1;
         self.submit(0)?;
-        // Retry once, because the caller may sleep for a whole tick before it calls `next`.
+        // If the kernel rejected the submission, retry once now. The next retry happens in `next`,
+        // and the caller may sleep for a whole tick before it calls that.
         if self.rejected_since.is_some() { self.submit(0) } else { Ok(()) }
     }
 

@@ -146,7 +146,7 @@ unsafe fn write_durably(
         let written =
             syscall_result(libc::pwritev2(file, &raw const part, 1, offset, libc::RWF_DSYNC));
         if written.as_ref().is_err_and(is_unsupported) {
-            // gVisor does not support the flag.
+            // Some kernels, such as gVisor, do not support `RWF_DSYNC`. Write and sync separately.
             let written = syscall_result(libc::pwrite(file, start, bytes, offset))?;
             syscall_result(libc::fdatasync(file) as isize)?;
             return Ok(written);

@@ -1,14 +1,18 @@
-//! A defragmentation: checkpoints one after the other, until the files have almost no garbage.
+//! Defragmentation: a series of checkpoints, called *steps*, that continues until the files have
+//! almost no garbage. A step *empties* a file by copying its live data to a new file. Each file has
+//! the number of the checkpoint that wrote it. For example:
 //!
 //! ```text
-//! checkpoint 7   applies the compactions so far, and so reveals the garbage
-//! checkpoint 8   empties as many files up to 7 as the free space allows
+//! step           effect
+//! checkpoint 7   applies the compactions so far, which reveals how much garbage each file has
+//! checkpoint 8   empties as many of the files numbered up to 7 as the free disk space allows
 //! …
-//! checkpoint 11  removes no file up to 7: all is done, or there is no room for another step
+//! checkpoint 11  removes no file numbered up to 7, so the series ends: either no such file is
+//!                fragmented, or there is no room to empty one
 //! ```
 //!
-//! The files that one checkpoint replaces are deleted before the next is built, so the space is free
-//! when the clients get their replies.
+//! The files that one checkpoint replaces are deleted before the next checkpoint is built, so the
+//! space is free when the clients get their replies.
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 
@@ -19,30 +23,33 @@ use crate::request::DefragmentResult;
 pub struct Defragmentation {
     pub clients: Vec<Origin>,
     stage: Stage,
-    /// Whether the last complete checkpoint had anything to defragment when it was replaced.
+    /// Whether the last step had work to do: the complete checkpoint from which it started had
+    /// fragmented files, among those that this defragmentation covers.
     was_fragmented: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Stage {
-    /// Any checkpoint in progress was frozen before the request.
+    /// No step has begun. A checkpoint that is in progress does not count as a step, because it was
+    /// frozen before the request.
     #[default]
     Requested,
     /// The first checkpoint is in progress, and reveals the garbage.
     First,
-    /// Further checkpoints empty the files of the checkpoints up to this number.
+    /// The further steps empty the fragmented files that are numbered up to this value.
     Through(u64),
 }
 
 impl Defragmentation {
-    /// Starts over, because the client may have compacted since the defragmentation began.
+    /// Adds a waiting client and restarts from the first step, because the client may have
+    /// compacted since the defragmentation began.
     pub fn add_client(&mut self, origin: Origin) {
         self.clients.push(origin);
         self.stage = Stage::Requested;
     }
 
-    /// Called when a checkpoint is frozen. It will defragment the files of the checkpoints up to
-    /// the returned number. The first step returns `u64::MAX`, which means all files.
+    /// Called when a checkpoint is frozen. That checkpoint will defragment the files numbered up to
+    /// the returned value. For the first step, the value is `u64::MAX`, which means all files.
     pub fn begin_step(&mut self) -> u64 {
         match self.stage {
             Stage::Through(number) => number,

@@ -1,6 +1,6 @@
 //! Tracks a core's log and memory usage since the last checkpoint started. Either can make the next
-//! one due: small values need far more memory than log space, while a lone small write fills a
-//! whole 4 KiB log block.
+//! checkpoint due, and neither can be derived from the other. Small values need far more memory
+//! than log space, whereas a small write that is logged alone takes a whole 4 KiB block of the log.
 
 use cored_store::mvcc::Store;
 use cored_store::types::CoreId;
@@ -50,7 +50,8 @@ impl GrowthMeter {
         }
     }
 
-    /// Discards unreported growth, which the new checkpoint will cover.
+    /// Called when this core freezes its shards. Discards the unreported growth, which the new
+    /// checkpoint will cover.
     pub fn begin_checkpoint(&mut self, core: &Core) {
         self.take(core);
     }

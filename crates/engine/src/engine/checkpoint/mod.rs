@@ -5,29 +5,36 @@
 //! all causes.
 //!
 //! ```text
-//! core 0   holds all cuts           n is its next position, so no lane's cut is beyond n
-//! core 0   Freeze(n) ─▶ all cores   each freezes its shards' versions up to n, and returns their cuts
-//! thread   builds the checkpoint from these layers and the previous checkpoint
-//! core 0   Swap ─▶ all cores        shards swap both for the new checkpoint; cores recycle logs
+//! who      does
+//! core 0   holds the cuts (stops them from advancing), then loads W and takes it as n. No lane's
+//!          cut can therefore be beyond n
+//! core 0   sends Freeze(n) to all cores
+//! cores    freeze their shards' versions up to n, and return the frozen layers and the lanes' cuts
+//! thread   builds the checkpoint from the frozen layers and the previous checkpoint
+//! core 0   sends Swap to all cores
+//! cores    replace their shards' frozen layers and the previous checkpoint with the new
+//!          checkpoint, and recycle their logs
 //! ```
 //!
-//! If many blocks have changed, the thread first returns *partial* checkpoints, each of which
-//! replaces some more of the old blocks. The cores swap those in too, but keep their frozen layers
-//! and logs, and the build then continues.
+//! If many blocks have changed, the build runs in steps, so that the index is not in memory twice.
+//! Each step but the last returns a *partial* checkpoint, in which only some of the changed blocks
+//! are replaced. The cores swap in a partial checkpoint too, but keep their frozen layers and logs.
+//! The build then continues.
 //!
 //! No step needs a quorum or depends on the member's role. `Freeze` and `Swap` wait only for keys
 //! in transit between two shards. A failed build is retried after a few seconds. At shutdown, a
-//! member waits up to five seconds for the checkpoint, and only if it is still the leader and the
-//! store is small. Once another member's checkpoint has been copied, all builds fail until the
-//! restart.
+//! member that is still the leader and has a small store waits up to five seconds for a final
+//! checkpoint. A member that has copied a peer's checkpoint restarts from it (R16). Until that
+//! restart, its own builds fail.
 //!
 //! ```text
-//! director          on core 0: coordinates the steps, through each `stage`
-//! policy            decides when a checkpoint is due, and for which `reason`
-//! throttle          slows clients down, at the rate that `write_limit` computes
-//! defragmentation   a series of checkpoints that removes the garbage from the files
-//! steps             on every core: executes the steps
-//! growth            on every core: log and memory usage since the last checkpoint
+//! module            runs on      purpose
+//! director          core 0       coordinates the steps above; `stage` tracks its progress
+//! policy            core 0       decides when a checkpoint is due, and for which `reason`
+//! throttle          core 0       slows clients down, to the rate that `write_limit` computes
+//! defragmentation   core 0       a series of checkpoints that removes the garbage from the files
+//! steps             every core   freezes and swaps the core's shards
+//! growth            every core   measures log and memory usage since the last checkpoint
 //! ```
 
 mod defragmentation;

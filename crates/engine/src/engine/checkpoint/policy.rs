@@ -13,8 +13,9 @@ use crate::engine::turn::{Memory, Pressure};
 /// memory. Such a checkpoint may free nothing, and would otherwise be repeated immediately.
 const SHRINK_INTERVAL_MS: u64 = 2_000;
 
-/// The pause, in addition to `SHRINK_INTERVAL_MS`, before a full disk is defragmented again. There
-/// may be room for it by then, because a backup has ended or other files were removed.
+/// The pause, in addition to `SHRINK_INTERVAL_MS`, before a full disk is defragmented again. A
+/// defragmentation needs free space, which may have appeared in the meantime because a backup has
+/// finished or other files were removed.
 const DEFRAGMENT_RETRY_MS: u64 = 8_000;
 
 /// Minimum log size for a final checkpoint at shutdown, which saves the next startup from replaying
@@ -29,8 +30,8 @@ const QUICK_MAX_BYTES: u64 = 1 << 30;
 /// keys and values.
 const GARBAGE_MIN_BYTES: u64 = 16 << 20;
 
-/// While the disk is full, a checkpoint starts whenever the logs reach this size. Deletions are
-/// still allowed, and they grow the logs too.
+/// While the disk is full, a checkpoint starts whenever the logs reach this size. The logs keep
+/// growing on a full disk, because deletions are still allowed.
 const FULL_LOG_BYTES: u64 = 16 << 20;
 
 /// If uncheckpointed versions use more memory than this, a checkpoint runs before the next range
@@ -41,26 +42,29 @@ const MOVED_BYTES_MAX: u64 = 512 << 20;
 /// checkpoint.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
 
-/// A checkpoint is due when new versions use 1/6 of the memory available to them. They can grow to
-/// three times that size until it is complete, and after a crash their log entries are in memory
-/// too, which doubles it.
+/// A checkpoint is due when new versions use 1/6 of the memory available to them. The 6 is 3 × 2:
+/// the versions can grow to three times the threshold before the checkpoint is complete, and
+/// recovery from a crash at that point needs twice as much, because it also holds their log
+/// entries.
 const ROOM_PER_DUE_BYTE: u64 = 6;
 
 /// However little memory is free, the memory threshold for a checkpoint is at least
 /// `Memory::versions_bytes_max` divided by this.
 const DUE_SHRINKS_BY_MAX: u64 = 8;
 
-/// An early checkpoint starts when the logs exceed the store's size by this much.
+/// An early checkpoint (see [`Reason::is_early`]) starts when the logs exceed the store's size by
+/// this much.
 const EARLY_LOG_BYTES: u64 = 16 << 20;
 
-/// An early checkpoint for the logs also waits until clients have been writing for one second per
-/// MB of the store. This keeps its cost well below 1 % of a CPU. A store that grows faster gets
-/// none.
+/// `Reason::EarlyForLogs` also requires that clients have been writing for one second per MB of the
+/// store. This keeps the cost of such checkpoints well below 1 % of a CPU. A store that keeps
+/// growing by more than 1 MB per second never meets this condition.
 const EARLY_BYTES_PER_MS: u64 = 1_000;
 
-/// An early checkpoint also starts when new versions use this much memory, or `EARLY_MEMORY_FACTOR`
-/// times the size of the blocks that the last checkpoint wrote if that is more. The cost of writing
-/// the values does not count, because each is written once anyway.
+/// An early checkpoint also starts when the memory of new versions reaches both this size and
+/// `EARLY_MEMORY_FACTOR` times the size of the blocks that the last checkpoint wrote. Those blocks
+/// are the estimated cost of an extra checkpoint. Values add no cost, because each is written once
+/// however many checkpoints there are.
 const EARLY_MEMORY_BYTES: u64 = 32 << 20;
 const EARLY_MEMORY_FACTOR: u64 = 4;
 
@@ -76,11 +80,12 @@ pub struct Policy {
     compacted: Revision,
     /// Log and memory usage reported by the cores since the last freeze.
     grown: Growth,
-    /// Usage from before the last freeze. Reset when the checkpoint has been built.
+    /// The usage that the checkpoint in progress covers, which was reported before its freeze.
+    /// Reset when that checkpoint has been built.
     frozen: Growth,
-    /// When the logs reached [`WRITING_LOG_BYTES`].
+    /// When the logs' growth since the last freeze reached [`WRITING_LOG_BYTES`], if it has.
     writing_since_ms: Option<u64>,
-    /// The earliest time for a checkpoint whose only purpose is to shrink the segments or the index.
+    /// The earliest time for a checkpoint whose only purpose is to free disk space or memory.
     shrink_at_ms: u64,
 }
 
@@ -138,8 +143,8 @@ impl Policy {
         let has_new_compaction = self.has_new_compaction(observed.collectable);
         let may_shrink = self.may_shrink(observed.now_ms);
 
-        // The garbage in a checkpoint is only estimated, so released versions may count toward the
-        // quota until the checkpoint is replaced.
+        // The latest checkpoint holds compacted versions that no read needs any longer. Its garbage
+        // is only estimated, so those versions may count toward the quota until it is replaced.
         if observed.has_released_versions && observed.is_quota_half_full {
             return Some(Reason::VersionsReleased);
         }
@@ -212,7 +217,7 @@ impl Policy {
         EARLY_MEMORY_BYTES.max(EARLY_MEMORY_FACTOR * self.latest.written_block_bytes)
     }
 
-    /// The memory of the versions that no complete checkpoint has.
+    /// The memory used by versions that are not in a complete checkpoint yet.
     pub fn pending_memory_bytes(&self) -> u64 {
         self.frozen.memory_bytes + self.grown.memory_bytes
     }
@@ -260,10 +265,11 @@ impl Policy {
         self.memory.pressure >= Pressure::Moderate
     }
 
-    /// Why this member has no memory for further writes, if it has none.
+    /// The reason why this member's memory is too full for further writes, or `None` if it is not.
     pub fn full_memory(&self) -> Option<&'static str> {
-        // Keys that the latest revision has deleted do not count, or deleting and compacting would
-        // not be enough for puts to resume.
+        // Exclude the tombstones at the checkpoint's own revision, which no compaction can remove
+        // before another write. If they counted, deleting keys and compacting would not be enough
+        // for puts to resume.
         let index_bytes = self.latest.index_bytes.saturating_sub(self.latest.last_deleted_bytes);
         if index_bytes > self.memory.index_bytes_max {
             return Some("the index has reached its limit");
@@ -274,7 +280,8 @@ impl Policy {
         None
     }
 
-    /// How far, in percent, the current build must be by now to finish in time.
+    /// The progress, in percent, that the current build must have made by now to finish before
+    /// client writes are throttled.
     pub fn build_percent(&self, is_early: bool) -> u8 {
         let mut thresholds = self.thresholds();
         if is_early {

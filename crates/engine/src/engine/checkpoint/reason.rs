@@ -26,9 +26,10 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// No limit requires an *early* checkpoint. It keeps the logs, the memory and the next startup
-    /// small while that is cheap. It does not lower the limits on writes, and does not make an
-    /// absent member copy a checkpoint.
+    /// Whether the checkpoint is *early*: optional, and taken before any limit requires one. Early
+    /// checkpoints keep the logs, the memory and the startup time small while that is cheap. The
+    /// write limits still derive from the regular thresholds, and the lanes normally keep the
+    /// entries that a lagging member needs, so that it does not have to copy a checkpoint.
     pub fn is_early(self) -> bool {
         matches!(self, Reason::EarlyForLogs | Reason::EarlyForMemory)
     }

@@ -10,13 +10,14 @@ use crate::engine::turn::CheckpointBuild;
 use crate::lane::Cut;
 use crate::order::Pin;
 
-/// `missing` counts the cores that have not responded yet.
+/// The progress of a checkpoint. In `Freezing` and `Swapping`, `missing` counts the cores that have
+/// not responded yet.
 pub(super) enum Stage {
     Idle,
     /// The lanes' cuts are held. A later turn chooses the position and freezes the shards.
     Wanted,
-    /// Waiting for all cores to freeze their shards. The pin keeps the checkpoint's history
-    /// until then, in case a core applies a later compaction first.
+    /// Waiting for all cores to freeze their shards. A core may apply a later compaction before it
+    /// freezes. The pin keeps that core from garbage-collecting history that the checkpoint needs.
     Freezing {
         missing: u16,
         build: CheckpointBuild,
@@ -36,8 +37,8 @@ pub(super) enum Stage {
         cuts: Arc<[Cut]>,
         rest: Option<CheckpointBuild>,
     },
-    /// Waiting for all cores to switch to the new checkpoint. `dropped` is the data that it
-    /// replaced.
+    /// Waiting for all cores to switch to the new checkpoint. `dropped` collects the data that the
+    /// shards no longer use, for the background thread to free. `rest` is as in `Built`.
     Swapping {
         missing: u16,
         dropped: Vec<ReplacedLayers>,

@@ -15,8 +15,8 @@ use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
 use crate::engine::turn::{Effect, Effects};
 use crate::lane::Cut;
 
-/// Freezes the state at position `at` of `epoch` in all shards of this core, and reports it with
-/// the cuts of their lanes.
+/// Freezes all shards of this core at position `at`, which is in `epoch`. Sends the frozen layers
+/// and the lanes' cuts to the coordinator.
 pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     let mut layers = Vec::new();
     let mut cuts = Vec::new();
@@ -29,10 +29,9 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
     core.send(CoreId(0), Message::Frozen { layers, cuts }, fx);
 }
 
-/// Switches this core's shards to the new checkpoint and recycles its log up to `cuts`. While a
-/// peer copies a checkpoint, or if this one `is_early`, the lanes keep their older entries for
-/// lagging peers, unless the entries in memory exceed `copied_bytes_max`. A partial checkpoint is
-/// not durable, so it frees no entries.
+/// Switches this core's shards to the new checkpoint, recycles the core's log up to `cuts`, and
+/// decides which older entries the lanes may now evict. A partial checkpoint is not durable, so
+/// after one the log and the entries stay as they are.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -55,9 +54,10 @@ pub fn swap(
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
         // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks
-        // them. Unless the entries use too much memory, do not advance it while a peer is copying a
-        // checkpoint, or after an early checkpoint. Early checkpoints are so frequent that a
-        // briefly paused peer would have to copy one.
+        // them, so that index does not advance in two cases. A peer that is copying a checkpoint
+        // will need the entries after it. And early checkpoints are so frequent that even a briefly
+        // paused peer would have to copy one. In both cases, the index still advances if the
+        // entries in memory exceed `copied_bytes_max`.
         if !(is_copied || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
@@ -66,8 +66,9 @@ pub fn swap(
     core.send(from, Message::Swapped { dropped }, fx);
 }
 
-/// Frees some copies of long keys in a shard's lease index, which can refer to the keys in the new
-/// checkpoint instead. Takes several turns.
+/// Saves memory after a swap. A shard's lease index has its own copies of long keys, which can now
+/// be replaced by references into the new checkpoint. Each call replaces a few keys in one shard,
+/// and requests another turn to continue.
 pub fn share_leased_keys(core: &mut Core) {
     let Some(state) = core.lanes.active_mut().find(|state| state.shard.attached().has_unshared())
     else {
@@ -79,22 +80,23 @@ pub fn share_leased_keys(core: &mut Core) {
 
 /// Evicts the entries that no member needs from memory.
 ///
-/// An entry must be at or below its lane's cut, so that this member can always offer a checkpoint
-/// that contains it (R16). In a cluster, all members must also have it, unless it is so old that
-/// the second-latest checkpoint contains it.
+/// An entry is evicted only if it is at or below its lane's cut, so that this member can always
+/// offer a checkpoint that contains the entry (R16). In a cluster, the entry must also be on all
+/// members, or be so old that the second-latest checkpoint contains it.
 pub fn evict_entries(core: &mut Core) {
     let at = core.position();
     let is_held = core.order.holds_cuts();
     for state in core.lanes.active_mut() {
-        // A checkpoint that is being frozen still needs the cuts at its own position.
+        // While a checkpoint is being frozen, the cuts are held so that they do not pass its
+        // position.
         if !is_held {
             state.cuts.advance(state.group.lane(), &core.control.epoch, at);
         }
         let mut upto = state.cuts.current().index;
         if !core.members.is_alone {
             let unneeded = state.replicated_index.max(state.older_checkpoint_index);
-            // A downgraded member cannot read entries in the newer formats, so evict those even if
-            // it lacks them. It copies a checkpoint instead.
+            // A downgraded peer cannot read entries in the newer formats, so evict those entries
+            // even if the peer lacks them. The peer then copies a checkpoint instead.
             upto = upto.min(unneeded.max(state.newer_formats_index));
         }
         state.group.evict(upto);

@@ -11,7 +11,7 @@ use crate::engine::turn::{Decision, Effects, LogEvent};
 /// A core runs one range deletion at a time, plus one for each multiple of this much free memory.
 const ROOM_PER_DELETION_BYTES: u64 = 64 << 20;
 
-/// With room for this many additional deletions, there is no limit.
+/// If the free memory allows this many additional deletions, their number is not limited at all.
 const DELETIONS_UNLIMITED: u64 = 64;
 
 /// The limits that were last sent to the cores.
@@ -50,10 +50,10 @@ impl Throttle {
     }
 }
 
-/// How many range deletions a core may run concurrently. They need a limit of their own, because a
-/// small request can delete many keys. It is 0 while memory is short and uncheckpointed versions
-/// use twice the checkpoint threshold, unless the build has failed: the disk may be full, and
-/// deletions are then the remedy.
+/// How many range deletions a core may run concurrently. The write limit does not restrain them,
+/// because a small request can delete many keys. The result is 0 while memory is short and
+/// uncheckpointed versions use at least twice the checkpoint threshold. After a failed build,
+/// deletions are allowed even then: the disk may be full, and deleting is the way to free it.
 fn deletions_max(policy: &Policy, stage: &Stage) -> usize {
     let has_failed = matches!(stage, Stage::Building { retry_at_ms: Some(_), .. });
     let is_overdue = policy.pending_memory_bytes() / 2 >= policy.thresholds().memory_bytes;

@@ -1,6 +1,6 @@
 //! Throttles client writes during a checkpoint build. Until the build finishes, memory and the log
-//! hold both the versions being checkpointed and those written since. Both are bounded, so that
-//! crash recovery never needs more memory than it has.
+//! hold both the versions being checkpointed and those written since. Their total is bounded, so
+//! that crash recovery never needs more memory than the member has.
 
 use crate::engine::message::checkpoint::Growth;
 use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
@@ -9,13 +9,14 @@ use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
 const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// The write rate is set so that the remaining memory and log space last this long. A higher value
-/// throttles earlier but more gently. If clients write small values, the space lasts about twice as
-/// long, because the limit uses the quota's estimate of their size, which is too high.
+/// throttles earlier but more gently. Each write is charged at the size that the quota estimates
+/// for it. That estimate is too high for small values, so with small values the space lasts about
+/// twice as long.
 const HEADROOM_MS: u64 = 2_000;
 
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory
-/// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. `None` while `grown`
-/// is below half of its allowance in both memory and log space.
+/// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. Returns `None` while
+/// `grown` is below half of its maximum in both memory and log space.
 ///
 /// `due` is the growth that triggers a checkpoint, `frozen` is what the current build will replace,
 /// and `grown` is the usage since it started.
@@ -31,7 +32,8 @@ pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Op
         return None;
     }
     let memory_left = memory_max.saturating_sub(memory_bytes);
-    // Convert the remaining log space to the memory that its versions would use.
+    // The limit is in bytes of memory, so convert the remaining log space to memory, at the ratio
+    // observed in `grown`.
     let log_left = log_max.saturating_sub(log_bytes);
     let log_left = log_left as f64 * memory_bytes as f64 / log_bytes.max(1) as f64;
     let left = memory_left.min(log_left as u64);
@@ -44,9 +46,10 @@ pub fn bytes_per_s_for_room(room_bytes: u64, cores: u16) -> u64 {
     (room_bytes.saturating_mul(1000) / HEADROOM_MS / u64::from(cores)).max(WRITE_BYTES_MIN)
 }
 
-/// Returns how far, in percent, a build must be by now to finish before writes are throttled. That
-/// usually starts when `grown` reaches 3/4 of `due` in memory or 1/2 in log bytes. Returns 0 below
-/// 1/4 of `due`, because most builds reuse many blocks and have finished by then.
+/// Returns the progress, in percent, that a build must have made by now to finish before writes are
+/// throttled. Throttling usually starts when `grown` reaches 3/4 of `due` in memory, or 1/2 of
+/// `due` in log bytes, so the result is 100 at those points. It is 0 while `grown` is below 1/4 of
+/// `due`, because most builds reuse many blocks and finish before that without hurrying.
 pub fn build_percent(due: Growth, grown: Growth) -> u8 {
     let percent = |grown: u64, due: u64| grown.saturating_mul(100) / due.max(1);
     let memory = percent(grown.memory_bytes, due.memory_bytes);

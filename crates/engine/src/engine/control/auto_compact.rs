@@ -12,8 +12,8 @@ use cored_store::types::Revision;
 /// Interval between checks in revision mode.
 const REVISIONS_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
-/// Maximum interval between periodic compactions. If the period is longer, only the first
-/// compaction waits for all of it.
+/// Maximum interval between periodic compactions. With a longer period, the first compaction waits
+/// for the whole period, and later compactions follow at this interval.
 const PERIOD_INTERVAL_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// Revision samples per period, or per hour if the period is longer.
@@ -58,7 +58,8 @@ impl AutoCompact {
         self.retention
     }
 
-    /// Samples the current revision if a check is due, without compacting.
+    /// Samples the current revision if a check is due, without compacting. Followers and standbys
+    /// call this instead of [`AutoCompact::due`].
     pub fn watch(&mut self, now_ms: u64, current: Revision) {
         if self.due_ms.is_none() {
             self.last_ms = now_ms;
@@ -94,7 +95,7 @@ impl AutoCompact {
         None
     }
 
-    /// The revision that the retention allows to compact now, if any.
+    /// The revision up to which the retention setting allows a compaction now, if any.
     fn target(&self, now_ms: u64, current: Revision) -> Option<Revision> {
         match self.retention {
             Retention::Period { .. } => {
@@ -129,8 +130,9 @@ impl AutoCompact {
 
     fn schedule_next_check(&mut self, now_ms: u64, current: Revision) {
         let interval_ms = self.interval_ms();
-        // Measured from now, not from when this check was due. If samples were less than an
-        // interval apart, the oldest would be younger than the period.
+        // The interval is measured from now, not from when this check was due. Otherwise the
+        // samples could be less than an interval apart, and the oldest would be younger than the
+        // period. Compacting at that sample would discard history too early.
         self.due_ms = Some(now_ms + interval_ms);
         if let Retention::Period { ms } = self.retention {
             self.samples.push_back(current);

@@ -2,6 +2,7 @@
 //! `begun` tells the cores to write only the older formats, and `written` means that they all do.
 //!
 //! ```text
+//! state          condition                                 next state
 //! 0.4            all members are up and support 0.5     ─▶ 0.5
 //! 0.5            an operator downgrades to 0.4          ─▶ 0.4 begun
 //! 0.4 begun      in effect on all cores of the leader   ─▶ 0.4 written
@@ -9,8 +10,8 @@
 //! ```
 //!
 //! During a downgrade, each member also writes a [`checkpoint`](crate::engine::checkpoint) without
-//! the newer formats. It evicts the entries from before `written`, so that a member that still
-//! needs them copies a checkpoint instead.
+//! the newer formats. The member also evicts the log entries from before `written`, which may be in
+//! the newer formats. A peer that still needs those entries copies a checkpoint instead.
 
 use std::collections::BTreeMap;
 
@@ -35,6 +36,7 @@ impl VersionChanges {
         releases: &BTreeMap<u64, Release>,
         records: &mut ControlRecords,
     ) {
+        // Wait until all cores have applied the pending records, which may include a version.
         if !records.is_empty() {
             return;
         }
@@ -46,8 +48,8 @@ impl VersionChanges {
             let is_reachable =
                 member.id == core.members.id || core.lanes[0].has_responded(member.id);
             if current.downgrade == Downgrade::No && !is_reachable {
-                // An absent member may come back with the older release, which could not rejoin
-                // after an upgrade.
+                // An absent member may come back running the older release, and could then not
+                // rejoin an upgraded cluster. Its absence therefore blocks the upgrade.
                 supported.push(release.min(current.release));
             } else {
                 supported.push(release);

@@ -15,8 +15,8 @@ use crate::request::{Error, Reply, ReplyBody, Request};
 pub struct Compaction {
     /// On the leader, the latest compaction that was logged. It may not be in effect yet.
     latest: Revision,
-    /// Physical compactions, whose clients are waiting for garbage collection, with their
-    /// revisions.
+    /// The clients that requested a `physical` compaction and are waiting for garbage collection,
+    /// each with the revision of its compaction.
     physical: Vec<(Revision, Origin)>,
     /// For each core, the revision up to which it has collected all garbage.
     collected: Vec<Revision>,
@@ -68,7 +68,8 @@ impl Compaction {
             OnEffect::Reply(origin, Ok(ReplyBody::Done))
         };
         if let Err(error) = self.log(core, records, at, then) {
-            // The rejection may be due to a compaction that is still in flight.
+            // The rejection may be due to a compaction that is logged but not yet committed, so the
+            // error waits until that compaction is in effect (R1).
             core.reply_after_writes(origin, Err(error));
         }
     }

@@ -15,8 +15,9 @@ pub struct GarbageCollection {
     pub is_due: bool,
     /// Whether some garbage was kept because pinned reads still need it.
     is_pinned: bool,
-    /// Whether `Pins::set_behind` has recorded that this core keeps garbage for pinned reads. Stays
-    /// set until that garbage is gone and the bytes in use show it.
+    /// The value last passed to `Pins::set_behind`: whether this core keeps garbage for pinned
+    /// reads. It is cleared only on the tick after that garbage is gone, when the quota's count of
+    /// the bytes in use has dropped too.
     is_behind: bool,
     /// The number of versions removed since startup.
     pub collected: u64,
@@ -27,7 +28,8 @@ impl GarbageCollection {
         GarbageCollection { is_due, is_pinned: false, is_behind: false, collected: 0 }
     }
 
-    /// Schedules another pass if pinned reads held garbage back.
+    /// Schedules another pass if pinned reads held garbage back. Once all such garbage is gone,
+    /// reports that to `Pins`.
     pub fn tick(&mut self, core: &Core) {
         if !self.is_pinned && !self.is_due && self.is_behind {
             self.is_behind = false;
@@ -56,8 +58,9 @@ impl GarbageCollection {
         self.is_due = false;
         for state in &mut core.lanes {
             if state.is_sending() {
-                // A key's oldest versions may already have moved to another shard. Removing its
-                // tombstone here would make them visible again there.
+                // Skip a shard that is handing keys over in a range move. A key's oldest versions
+                // may already be in the other shard. If the key's tombstone were removed here,
+                // those versions would become visible again there.
                 self.is_due = true;
                 continue;
             }

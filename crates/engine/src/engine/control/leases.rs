@@ -19,8 +19,8 @@ use crate::request::{Error, ReplyBody, TimeToLiveReply};
 /// Maximum number of leases in one remaining-TTL record.
 const REMAINING_MAX: usize = 1000;
 
-/// The default limit on the leases of a user who may write no key. Such leases can never have keys,
-/// and must not use up the other users' quota.
+/// The default limit on the leases of a user who may write no key. Such a user cannot attach keys
+/// to a lease, and must not be able to use up the other users' quota with empty leases.
 const READERS_LEASES_MAX: usize = 1000;
 
 /// The leader's lease state.
@@ -28,8 +28,9 @@ const READERS_LEASES_MAX: usize = 1000;
 pub struct Leases {
     /// Leases whose grant is logged but not yet in effect.
     granting: BTreeSet<LeaseId>,
-    /// For users with a limit, how many of their leases have a `LeaseOwner` record that is logged
-    /// but not yet in effect. The control state does not count these yet.
+    /// For each user with a lease limit, the number of `LeaseOwner` records that are logged but not
+    /// yet in effect. These leases count toward the limit, but the control state does not have them
+    /// yet.
     uncounted: BTreeMap<Bytes, usize>,
     /// The expiry times and the pending revocations.
     pub ends: LeaseRevocations,
@@ -85,7 +86,8 @@ impl Leases {
         core.reply_at(at, origin, Ok(ReplyBody::Ttl(ttl_s)));
     }
 
-    /// The bytes of the owners' names in all leases, including those that are being granted.
+    /// The total size of the owner names that are stored with leases, including the leases that are
+    /// being granted.
     fn owners_bytes(&self, core: &Core) -> usize {
         let uncounted = self.uncounted.iter().map(|(user, count)| user.len() * count);
         core.control.leases.owners_bytes() + uncounted.sum::<usize>()
@@ -115,12 +117,13 @@ impl Leases {
         }
     }
 
-    /// Renews leases. If a lease's logged TTL is below its full TTL, the renewal is logged before
-    /// the reply; otherwise a restart would fall back to the shorter one.
+    /// Renews leases. A renewal is usually not logged. But if a lease's last logged remaining TTL
+    /// is below its full TTL, the renewal is logged before the reply. Otherwise the next leader
+    /// would resume from the shorter TTL.
     pub fn keep_alive(&mut self, core: &mut Core, origin: Origin, leases: &[LeaseId]) {
         if core.control.alarms.is_fenced() {
-            // A standby has fenced this cluster to take over. It will expire the leases, and would
-            // miss this renewal.
+            // A standby has fenced this cluster in order to take over. The standby will expire the
+            // leases from then on, and would never learn of this renewal.
             return core.reply_state(origin, Err(Error::Corrupt));
         }
         let mut to_log = Vec::new();
@@ -173,7 +176,8 @@ impl Leases {
         None
     }
 
-    /// Logs the remaining TTL of leases for which it has fallen well below the logged value.
+    /// Called on the leader's ticks. Logs the remaining TTL of each lease that has much less time
+    /// left than was last logged, so that a leader change does not extend the lease by much.
     pub fn log_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.take_times_to_log(core.now_ms(), REMAINING_MAX);
         if !remaining.is_empty() {
@@ -181,7 +185,8 @@ impl Leases {
         }
     }
 
-    /// Logs the remaining TTL of all leases, so that they resume from it after a restart.
+    /// Called on the leader at shutdown. Logs the remaining TTL of all leases, so that the next
+    /// leader resumes from those values.
     pub fn log_all_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
         if !remaining.is_empty() && !core.control.suspends_lease_expiry() {

@@ -2,17 +2,23 @@
 //! attributes (R13).
 //!
 //! ```text
+//! who          does
 //! core 0       takes the next position, logs the record in lane 0, and appends it to the feed
 //! each core    applies the feed up to W before it handles any input
-//! core 0       responds to the client     when W has reached the position
+//! core 0       responds to the client once W has reached the record's position
 //! ```
 //!
 //! ```text
-//! records      records that all cores confirm   proposed_state   alarms, users, published members
-//! leases       grants and renewals             revocation       revokes leases, deletes keys (R9)
-//! compaction   client compactions              auto_compact     the automatic schedule
-//! gc           removes old versions            cluster_version  which formats may be written
-//! tenants      limits per user and prefix
+//! module            purpose
+//! records           tracks the records whose response waits until all cores have applied them
+//! proposed_state    changes alarms, users, limits and published member attributes
+//! leases            grants and renews leases
+//! revocation        revokes leases and deletes their keys (R9)
+//! compaction        validates and logs compactions
+//! auto_compact      schedules automatic compactions
+//! gc                removes old versions after a compaction
+//! cluster_version   decides which formats may be written
+//! tenants           tracks the limits per user and prefix
 //! ```
 //!
 //! All but `gc` and `tenants` run on core 0. Each core applies the records in

@@ -1,5 +1,6 @@
-//! Changes to alarms, users and roles, limits, the standby's state, and published member names and client
-//! URLs. The coordinator checks changes against the *proposed* state, which includes pending records.
+//! Changes to alarms, users and roles, limits, the standby's state, and published member names and
+//! client URLs. The coordinator checks each change against the *proposed* state, which includes the
+//! records that are logged but not yet in effect.
 
 use std::sync::Arc;
 
@@ -73,7 +74,8 @@ impl ProposedState {
         &self.standby
     }
 
-    /// Replaces the standby's source record. It restricts no client, so nothing waits for it.
+    /// Replaces the standby's record of its source cluster. The change restricts no writes, so it
+    /// bypasses `ControlRecords`, which would wait for all cores to apply it.
     pub fn replace_source(&mut self, core: &mut Core, source: Arc<SourceRecord>) {
         let change = StandbyChange::Source(source);
         self.standby.apply(&change);
@@ -125,8 +127,9 @@ impl ProposedState {
         }
     }
 
-    /// Whether `new` may be raised. `ALARMS_MAX` does not apply to the first fence of a takeover,
-    /// to `NOSPACE` or `CORRUPT` for an actual member, or to an alarm that is already raised.
+    /// Whether `new` may be raised. `ALARMS_MAX` must not block the alarms that protect the data,
+    /// so it does not apply to a takeover's fence (unless the cluster is already fenced), or to
+    /// `NOSPACE` or `CORRUPT` for an actual member. An alarm that is already raised needs no room.
     fn has_room_for(&self, core: &Core, new: pb::AlarmMember) -> bool {
         if self.alarms.logged().count() < ALARMS_MAX {
             return true;
@@ -152,8 +155,9 @@ impl ProposedState {
         command: &auth::Command,
     ) {
         let mut permitted = self.auth.check_admin(by);
-        // A follower of release 0.4 forwards this request with the member's permit, so only the
-        // principal shows whether the caller's password has changed since.
+        // A follower of release 0.4 forwards this request with its own permit instead of the
+        // caller's. That permit does not show whether the caller's password has changed since the
+        // caller authenticated, so check the principal for that.
         if permitted.is_ok() && origin.id.permit == Permit::MEMBER {
             permitted = self.auth.check_credential(by);
         }
@@ -171,7 +175,9 @@ impl ProposedState {
             Err(rejection) => (Control::NoOp, Err(rejection.into())),
         };
         if control == Control::NoOp && records.is_empty() {
-            // An earlier, equal change may still be waiting for the writes that it forbids.
+            // Nothing needs to be logged. But the request may duplicate an earlier change, whose
+            // reply is still waiting for writes that were admitted before that change. This reply
+            // must wait for those writes too (R13).
             return core.reply_after_writes(origin, reply);
         }
         records.log(core, control, OnEffect::Reply(origin, reply));

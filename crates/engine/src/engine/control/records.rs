@@ -1,9 +1,10 @@
 //! Control records that restrict writes: alarms, users, compactions and the cluster version (R13).
 //!
 //! A core checks a write against the control state, and takes its position a moment later. A
-//! control record can take effect in between. The response to such a record therefore waits until
-//! every core has applied it, and then for all writes so far: no write that it forbids can appear
-//! after the response.
+//! control record that forbids the write can be logged in between, and the write then follows the
+//! record. The response to such a record therefore waits until every core has applied the record,
+//! and then until all writes logged so far are in effect. After the response, no forbidden write
+//! can appear.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,7 @@ pub enum OnEffect {
 #[derive(Default)]
 pub struct ControlRecords {
     pending: BTreeMap<Position, PendingRecord>,
-    /// The cores were asked to report the records up to this position.
+    /// The position of the last record for which `request_reports` has asked the cores to report.
     requested: Position,
 }
 
@@ -46,6 +47,7 @@ impl ControlRecords {
         self.pending.is_empty()
     }
 
+    /// Logs `control`. Once all cores have applied it, `applied` returns `then`.
     pub fn log(&mut self, core: &mut Core, control: Control, then: OnEffect) {
         let at = core.log_control(control);
         self.pending.insert(at, PendingRecord { missing: core.core_count, then });
@@ -59,7 +61,8 @@ impl ControlRecords {
         }
     }
 
-    /// Counts one core's report. After the last one, returns the record's follow-up action.
+    /// Records that one more core has applied the record at `at`. Once all cores have, returns the
+    /// record's follow-up action.
     pub fn applied(&mut self, at: Position) -> Option<OnEffect> {
         let record = self.pending.get_mut(&at).expect("cores report only pending records");
         record.missing -= 1;

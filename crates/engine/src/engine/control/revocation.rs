@@ -2,11 +2,12 @@
 //! leases are revoked together, in one operation over all shards:
 //!
 //! ```text
+//! round    action
 //! Leases   latch the leases in all shards, so that no more keys can be attached to them
-//! Query    query all shards for their keys
-//!          (if there are too many keys, the last leases wait for the next operation)
-//! Keys     latch those keys, if any, and ask for them again
-//!          log the revocations in one entry, and hold all latches until W has passed them
+//! Query    ask all shards for the leases' keys. If there are too many keys, the last leases of
+//!          the batch wait for the next operation
+//! Keys     latch those keys, if any, and list them again, since some may have been deleted
+//! (end)    log the revocations, and hold all latches until W has passed them
 //! ```
 //!
 //! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
@@ -18,7 +19,8 @@
 //!
 //! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
 //! short, a lease with very many keys takes several operations: each deletes a batch, and the last
-//! one removes the lease. The first also sets its TTL to 0, so the revocation survives its leader.
+//! one removes the lease. The earlier operations also set the lease's TTL to 0, so that after a
+//! leader change the new leader completes the revocation as an expiry.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -49,8 +51,8 @@ pub struct Revoker {
     pub origin: Origin,
     /// Keys that the client may not write. The revocation is rejected if the lease has any of them.
     pub forbidden: Arc<ForbiddenKeys>,
-    /// Whether some keys are already deleted. The revocation then completes regardless of
-    /// permissions.
+    /// Whether an earlier operation has already deleted some of the lease's keys. The revocation
+    /// then completes regardless of permissions.
     pub has_begun: bool,
 }
 
@@ -92,15 +94,15 @@ struct PendingRevocation {
     id: LeaseId,
     revoker: Option<Revoker>,
     keys: Vec<Bytes>,
-    /// Whether it may have more keys, which later operations delete.
+    /// Whether the lease may have more keys than `keys`, which later operations delete.
     has_more: bool,
 }
 
 /// A step of the operation.
 ///
-/// A transaction that attaches keys in several shards to a lease latches the lease only in the
-/// first shard, so it may still be running after this operation has latched the lease in the
-/// others. Keys are therefore listed only once the leases are latched in all shards.
+/// Keys are listed only once the leases are latched in all shards. The reason is that a cross-shard
+/// transaction that attaches keys to a lease latches the lease only in its first shard. Until this
+/// operation has the latch there too, the transaction can still attach keys in the other shards.
 #[derive(Clone, Copy)]
 enum Round {
     /// Latch the leases in all shards.
@@ -133,8 +135,9 @@ impl RevokeOperation {
 }
 
 impl PendingRevocation {
-    /// Truncates `keys` to the lowest ones that one operation may delete. Shards truncate their
-    /// lists by the same limits, so none of these lowest keys is missing.
+    /// Sorts `keys`, and keeps only as many of the lowest as one operation may delete. Each shard
+    /// has truncated its own list by the same limit, so every key that a shard has omitted sorts
+    /// after the keys kept here.
     fn keep_first_keys(&mut self, limit: KeyLimit) {
         self.keys.sort_unstable();
         if let Some(count) = first_keys(self.keys.iter().map(AsRef::as_ref), limit) {
@@ -187,8 +190,9 @@ impl LeaseRevocations {
         }
     }
 
-    /// Queues the expired leases. Returns true if the caller must start a revocation operation,
-    /// because leases are queued and none is under way.
+    /// Queues the expired leases. Returns true if the caller must start a revocation operation:
+    /// leases are queued, no operation is under way, and deletions are not paused for lack of
+    /// memory.
     pub fn take_expired(&mut self, core: &Core) -> bool {
         if !core.is_leading() || core.is_stopping() || self.is_under_way {
             return false;
@@ -284,8 +288,8 @@ impl LeaseRevocations {
     }
 
     /// Removes from the operation each lease whose revoking client may not write all its keys. The
-    /// client's member has already checked this, but the keys may have changed since. By now they
-    /// are known and no more can be attached.
+    /// client's member has already checked this, but the keys may have changed since. At this point
+    /// the keys are listed, and the latches prevent more from being attached.
     fn reject_revokers(&mut self, core: &mut Core) {
         let Some(operation) = &mut self.operation else { return };
         let mut rejected = Vec::new();
@@ -344,9 +348,10 @@ impl LeaseRevocations {
     }
 }
 
-/// The most keys that one operation deletes. Leases must expire even if the memory is full, so the
-/// limit derives from the size of a range deletion that is always admitted. A revocation holds
-/// twice as many copies of each key as a range deletion, and so gets half of the bytes.
+/// The limit on the keys that one operation deletes. Leases must expire even if the memory is full,
+/// so the limit derives from the largest range deletion that a full member still admits. A
+/// revocation holds twice as many copies of each key as a range deletion does, so its keys may take
+/// only half as many bytes.
 fn key_limit(core: &Core) -> KeyLimit {
     let memory_bytes = reads::guaranteed_deletion_bytes(core.order.usage().deleted_key_bytes());
     KeyLimit {
@@ -368,8 +373,8 @@ fn check_revoke_permission(
     by.forbidden.check(keys)
 }
 
-/// Builds claims for `keys` in ascending order: within each range of the range map, one span from
-/// the first key to the last.
+/// Builds the claims that latch `keys`, in ascending key order (R9). For each range of the range
+/// map that contains any of the keys, one span is latched, from the lowest such key to the highest.
 fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
     keys.sort_unstable();
     let mut steps: Vec<ClaimStep> = Vec::new();
@@ -429,8 +434,8 @@ fn log_revocations(
     records
 }
 
-/// Logs the deletion of `keys` in a revision of its own, which also revokes the lease `ends`, if
-/// given.
+/// Logs the deletion of `keys` in a revision of its own. If `ends` names a lease, the same record
+/// also revokes that lease.
 fn log_deletion(core: &mut Core, keys: Vec<Bytes>, ends: Option<LeaseId>) -> RecordToApply {
     let at = core.order.take_write(core.id);
     if let Some(lease) = ends {

@@ -7,13 +7,15 @@ use cored_store::tenants::{Kind, Limit, Tenants};
 
 use crate::engine::core::{Core, LaneState};
 
-/// Keys that a core counts per turn after a prefix gets a limit, or a range has moved.
+/// The number of keys that a core counts per turn. The keys under a prefix must be counted when the
+/// prefix gets a limit, and after a range move.
 const COUNTED_KEYS_MAX: usize = 1024;
 
 impl Core {
-    /// Rebuilds this core's tenants from the control state. Must be called at startup, and after
-    /// `changes` were applied to the control state. With default limits, also after a change to the
-    /// users.
+    /// Rebuilds this core's tenants from the control state. A *tenant* is a user or a key prefix
+    /// with limits. Must be called at startup, and whenever the limits change, with those changes
+    /// in `changes`. If there are default limits, which users inherit, it must also be called
+    /// whenever the users change.
     pub fn update_tenants(&mut self, changes: &[Limit]) {
         let users =
             self.control.auth.users().filter(|user| !user.roles.iter().any(|role| role == ROOT));
@@ -31,8 +33,8 @@ impl Core {
         self.meter_leases();
     }
 
-    /// On the coordinator, updates each user's lease count. Must be called after a lease has got an
-    /// owner or was revoked.
+    /// On the coordinator, updates each user's lease count. Must be called whenever a lease gets an
+    /// owner or is revoked.
     pub fn meter_leases(&self) {
         if !self.is_coordinator() {
             return;
@@ -42,7 +44,8 @@ impl Core {
         }
     }
 
-    /// Counts some keys under limited prefixes, in one of the shards that need it.
+    /// Continues counting the keys under prefixes that have a limit. Each call counts up to
+    /// `COUNTED_KEYS_MAX` keys in one shard, and requests another turn to continue.
     pub fn count_prefixes(&mut self) {
         if self.tenants.iter().next().is_none() {
             return;

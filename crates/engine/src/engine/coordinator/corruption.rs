@@ -1,8 +1,9 @@
 //! The coordinator's reaction to *lost* values: those that are corrupt in this member's checkpoint.
 //!
 //! ```text
-//! if there are peers     the drive loop gets the lost values from one, for the next checkpoint to store
-//! on the leader          transfer the leadership, so that an intact member serves the data
+//! condition              action
+//! the member has peers   fetch the lost values from a peer; the next checkpoint stores them
+//! it is the leader       transfer the leadership, so that an intact member serves the data
 //! ```
 //!
 //! Meanwhile the engine rejects the requests that need a lost value, and the API retries them at
@@ -23,10 +24,10 @@ const TRANSFERS_MAX: usize = 5;
 /// have to create a newer checkpoint first.
 const REPAIR_ATTEMPTS_PER_MEMBER: usize = 5;
 
-/// The interval between those requests: `REPAIR_RETRY_MS`, or `REPAIR_BACKOFF_MS` once
-/// [`FAST_RETRIES_MAX`] requests in a row have not repaired the first corrupt file.
+/// The interval between requests to peers for the lost values.
 const REPAIR_RETRY_MS: u64 = 1000;
 
+/// The interval once [`FAST_RETRIES_MAX`] requests in a row have failed to repair the same file.
 const REPAIR_BACKOFF_MS: u64 = 30_000;
 
 const FAST_RETRIES_MAX: usize = 30;
@@ -47,8 +48,9 @@ struct RepairSchedule {
     /// The number of requests so far, which selects the peer.
     requests: usize,
     due_ms: u64,
-    /// The first file with lost values, and the number of requests since it became the first.
+    /// The first file with lost values, which is the one being repaired.
     file: Option<FileId>,
+    /// The number of requests since `file` last changed.
     requests_for_file: usize,
 }
 
@@ -96,7 +98,8 @@ impl Coordinator {
 }
 
 impl RepairSchedule {
-    /// Returns the peer that should be asked now, if any. `file` is the first with lost values.
+    /// Returns the peer that should be asked now, if any. `file` is the first file with lost
+    /// values.
     fn next(&mut self, file: FileId, peers: &[u64], now_ms: u64) -> Option<u64> {
         if self.file != Some(file) {
             self.file = Some(file);

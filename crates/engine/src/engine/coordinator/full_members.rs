@@ -1,19 +1,24 @@
 //! The coordinator's handling of members whose disk or memory is full.
 //!
-//! Each member reports both to the leader, which decides:
+//! Each member reports the state of its disk and its memory to the leader, which decides:
 //!
 //! ```text
-//! a quorum of voters has disk space   writes continue. A leader with a full disk transfers the leadership
+//! condition                           action
+//! a quorum of voters has disk space   writes continue; a leader whose own disk is full transfers
+//!                                     the leadership
 //! no quorum has disk space            the leader raises an alarm for each voter with a full disk
 //! any member's memory is full         the leader raises an alarm for that member
 //! ```
 //!
 //! An alarm rejects the writes that need space, and the leader clears it once its cause is gone.
-//! Deletions continue, and every member applies them, so the smallest memory limits their size.
+//! Deletions are still allowed. Every member must apply them, so the member with the least memory
+//! determines how large a deletion may be.
 //!
-//! A member whose disk stays full keeps logging into its reserved space. Once that is used up, a
-//! log write fails and the process exits. It can restart once the disk has space. A member with
-//! more keys than memory could not restart at all, so one such member is enough to stop writes.
+//! Disk and memory are treated differently because of how a member recovers. A member whose disk
+//! stays full keeps logging into its reserved space. Once that is used up, a log write fails and
+//! the process exits, but it can restart as soon as the disk has space. A member whose keys do not
+//! fit in its memory could not restart at all, so full memory on a single member is enough to stop
+//! writes.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +57,8 @@ impl Default for SpaceReport {
     }
 }
 
-/// This member's own state, and when it next reports that state or transfers the leadership.
+/// The state of this member's own disk and memory. The times are when the member next resends its
+/// report, and when it may next try to transfer the leadership.
 #[derive(Default)]
 pub struct OwnSpace {
     pub space: SpaceReport,
@@ -225,7 +231,9 @@ impl Coordinator {
         let free = count(Space::Free);
         let quorum = core.members.quorum();
         if free >= quorum {
-            // Disk and memory share one kind of alarm, which stays while the memory may be full.
+            // A quorum has disk space, so no alarm is needed for a disk. But disk and memory share
+            // one kind of alarm, so keep a member's alarm while its memory is full or it has not
+            // reported yet.
             let is_over =
                 |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
             proposed.clear(core, records, FULL_MEMBER, is_over);

@@ -1,8 +1,8 @@
 //! Imports the source cluster's revisions into a standby, on the coordinator.
 //!
 //! Each revision keeps its number, and all are logged in lane 0. No latches are needed, because
-//! [`ControlState::rejection`] rejects every other request that would take a revision. The last import
-//! promotes the standby.
+//! [`ControlState::rejection`] rejects every other request that would take a revision. The last
+//! import promotes the standby.
 //!
 //! [`ControlState::rejection`]: crate::control_state::ControlState::rejection
 
@@ -17,9 +17,9 @@ use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Import, ReplyBody};
 use crate::route::ClaimId;
 
-/// A lease that no longer exists at the source, and so was imported with a TTL of 0, keeps its keys
-/// for this long after a takeover, so that the cluster serves the source's last revision before the
-/// deletion creates a new one.
+/// How long after a takeover a lease with a TTL of 0 expires. A lease is imported with that TTL if
+/// it no longer exists at the source. The delay lets the cluster serve the source's last revision
+/// before the deletion of the lease's keys creates a new revision.
 const ENDED_LEASE_MS: u64 = 1000;
 
 /// The import being applied, if any. Only one runs at a time.
@@ -96,8 +96,8 @@ impl Coordinator {
         if let Some(users) = users {
             self.leading.proposed.replace_users(core, &mut self.leading.records, origin, &users);
         } else if is_last {
-            // From now on, leases expire here. Each starts with its full TTL, as after a leader
-            // change.
+            // From now on, this cluster expires the leases instead of the source. Each lease starts
+            // with its full TTL, as after a leader change.
             self.leases.begin(core);
             for (lease, _) in core.control.leases.iter().filter(|(_, lease)| lease.ttl_s == 0) {
                 self.leases.ends.clock.grant(lease, 0, 0, core.now_ms() + ENDED_LEASE_MS);
@@ -116,7 +116,8 @@ impl Coordinator {
         if import.epoch != core.epoch() {
             return Err(Error::NoLeader);
         }
-        // Not `core.control`: the last import may be logged but not yet in effect.
+        // Use the proposed state rather than `core.control`, because the import that promotes the
+        // standby may be logged but not yet in effect.
         let standby = self.leading.proposed.standby();
         let is_next = standby.is_active && import.first == core.order.counter().revision.next();
         let has_changes =
@@ -124,7 +125,8 @@ impl Coordinator {
         if !is_next || (standby.source.has_diverged() && has_changes) {
             return Err(TxnError::FutureRevision.into());
         }
-        // The import could attach keys to a lease that is being revoked.
+        // An import takes no latches, so it could attach keys to a lease that is being revoked. It
+        // is therefore rejected until no revocation is pending.
         let is_revoking = self.leases.ends.is_any_ending();
         if self.imports.running.is_some()
             || is_revoking

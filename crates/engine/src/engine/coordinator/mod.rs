@@ -1,8 +1,9 @@
 //! The coordinator: the state that exists only on lane 0's core, for work that involves all cores
 //! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols.
 //!
-//! A range move is mutually exclusive with operations over all shards, and its hand-over with
-//! freezing or swapping the shards. Whichever has to wait starts when the other finishes.
+//! A range move never runs together with an operation over all shards, such as a lease revocation
+//! or `HashKV`. A move's hand-over of keys never runs while a checkpoint freezes or swaps the
+//! shards. In both cases, the work that has to wait starts when the other finishes.
 
 mod corruption;
 mod full_members;
@@ -217,7 +218,8 @@ impl Coordinator {
         }
     }
 
-    /// Counts a core that has applied the control record at `at`.
+    /// Called when a core reports that it has applied the control record at `at`. After the last
+    /// core's report, runs the record's follow-up action.
     pub(super) fn control_applied(&mut self, core: &mut Core, at: Position, fx: &mut Effects) {
         match self.leading.records.applied(at) {
             None | Some(OnEffect::Nothing) => {}
@@ -237,13 +239,15 @@ impl Coordinator {
         self.check_ended(core, OperationProgress::Ended, fx);
     }
 
-    /// Starts an operation, or queues it behind others, a range move or a large revision.
+    /// Starts an operation over all shards. Queues it instead if it must wait for other operations
+    /// of its kind, for a range move, or for a large revision to be applied.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
         if self.operations.is_at_capacity(&operation) {
             return self.operations.waiting.push_back(operation);
         }
-        // Queue behind a planned move only if that move can start soon. It cannot while a digest
-        // (`HashKV`) is running, which can be slow.
+        // A planned move starts only once no operation is running, so new operations queue behind
+        // it. The exception is while a digest (`HashKV`) is running: that can take long, and the
+        // move cannot start before it finishes anyway.
         let can_move = self.moves.has_move() && !self.operations.has_digest();
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
         let is_costly = reads_above_watermark && self.await_large_revision(core);
@@ -291,8 +295,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether a large revision is partly applied, and if so requests a turn for when W
-    /// reaches it. Work that is O(versions above W) should wait until then (R12).
+    /// Returns whether a large revision (R12) is partly applied, and if so requests a turn for when
+    /// W reaches it. Until then the shards hold very many versions above W, so the caller should
+    /// postpone work whose cost grows with their number.
     fn await_large_revision(&mut self, core: &mut Core) -> bool {
         let Some(at) = core.order.applying(core.now_ms()) else { return false };
         probe("the coordinator waits for a large revision");
@@ -391,7 +396,8 @@ impl Coordinator {
     }
 
     /// Starts the next step that changes the shards' layers: a freeze, a swap or a hand-over. They
-    /// exclude each other, and none of them needs a quorum. Must directly follow `Engine::catch_up`.
+    /// exclude each other, and none of them needs a quorum. Must directly follow
+    /// `Engine::catch_up`, because a freeze needs a freshly loaded position.
     pub(super) fn rearrange_shards(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.moves.is_handing_over() {
             debug_assert!(!self.checkpoint.excludes_hand_overs(), "keys move in a freeze or swap");
@@ -442,8 +448,9 @@ impl Coordinator {
     pub(super) fn stop(&mut self, core: &mut Core) {
         if core.is_leading() {
             self.leases.log_all_remaining(core);
-            // Shutdown requests a leadership transfer before this point, but that has no effect if
-            // this member was elected afterward. Request it again.
+            // The shutdown sequence has already requested a leadership transfer. That request had
+            // no effect if this member became the leader only afterward, so request a transfer
+            // again.
             core.order.leader().hand_to(None);
         }
     }

@@ -8,7 +8,8 @@ use crate::order::{Feed, Order};
 
 /// Invariants:
 /// - `position` is a value that the watermark W has had, so it never decreases.
-/// - Each control record is returned at most once, in order, and only once `position` has reached it.
+/// - Each control record is returned at most once, in order, and only once `position` has reached
+///   it.
 /// - Only the coordinator appends to the feed.
 pub struct Cursor {
     /// W when this core last loaded it.
@@ -47,7 +48,7 @@ impl Cursor {
         while self.feed.next(Position::MAX).is_some() {}
     }
 
-    /// Appends a record to the feed. Does nothing except on the coordinator.
+    /// Appends a record to the feed. On any core other than the coordinator, this does nothing.
     pub(super) fn append(&mut self, at: Position, control: Control) {
         if let Some(end) = &mut self.feed_end {
             end.append(at, control);

@@ -53,12 +53,13 @@ pub(in crate::engine) struct LaneState {
     /// The barrier (first entry) of the latest term in which this member committed entries as
     /// leader.
     pub opened: Cut,
-    /// All members have the entries up to this index, except unresponsive ones that will need a
-    /// checkpoint.
+    /// All members have the entries up to this index. Unresponsive members may be left out (see
+    /// `update_replicated`), and may then have to copy a checkpoint.
     pub replicated_index: u64,
     /// The latest checkpoint contains the entries up to this index.
     pub checkpoint_index: u64,
-    /// The previous checkpoint contains the entries up to this index.
+    /// An earlier checkpoint, usually the second-latest, contains the entries up to this index.
+    /// They may be evicted from memory even if a peer lacks them.
     pub older_checkpoint_index: u64,
     /// After a downgrade, the entries up to this index may be in the newer release's formats.
     pub newer_formats_index: u64,
@@ -121,7 +122,7 @@ impl LaneState {
     }
 
     /// Updates `replicated_index` on each of the leader's Raft ticks. Unless `keeps_all` is set,
-    /// entries are not retained for unresponsive members.
+    /// unresponsive members are ignored, so that the entries that only they lack can be evicted.
     pub fn update_replicated(&mut self, keeps_all: bool) {
         self.replicated_index = u64::MAX;
         for (member, matched) in self.group.followers() {
@@ -161,8 +162,8 @@ impl LaneState {
     }
 
     /// Whether the lane needs every Raft tick. Lane 0 always does, because it alone starts
-    /// elections (R5). Any other lane does only on the leader, until all members have all its
-    /// entries.
+    /// elections (R5). Any other lane needs every tick only while this member leads it and some
+    /// member lacks entries.
     pub fn needs_ticks(&self) -> bool {
         if self.lane() == LaneId(0) {
             return true;

@@ -58,8 +58,9 @@ impl LaneElection {
         fx: &mut Effects,
     ) -> bool {
         let Some(attempt) = &mut self.attempt else { return false };
-        // Only a term's leader writes entries in it, so such an entry proves that this member won
-        // the lane. It may have lost it since.
+        // Only the leader of a term writes entries in that term. If the last entry has the
+        // attempt's term, this member has therefore won the lane, though it may have lost the lane
+        // again since. A higher term also ends the attempt.
         let was_won = group.last().term == attempt.term;
         if was_won || group.term() > attempt.term {
             self.won = was_won.then_some(attempt.term);
@@ -80,6 +81,7 @@ impl LaneElection {
         if now_ms < attempt.retry_at_ms {
             return false;
         }
+        // Start a new round: ask the other members for the entries that this log lacks.
         attempt.retry_at_ms = now_ms + retry_ms;
         attempt.has_campaigned = false;
         attempt.not_ahead.clear();
@@ -142,8 +144,8 @@ pub fn entries_for(
             last,
         };
     }
-    // Continue after the requester's last entry if it matches this log, and otherwise after its
-    // commit index.
+    // If this log contains the requester's last entry, send the entries after it. Otherwise the two
+    // logs may have diverged, so send everything after the requester's commit index.
     let missing = if group.has(theirs) {
         group.entries_after(theirs.index, limits.election_entries_bytes)
     } else {

@@ -1,7 +1,8 @@
 //! A core's progress from startup to shutdown, which is independent of its role.
 
 /// Invariants:
-/// - A core that is restored, open or stopping stays so. It may stop before it is restored.
+/// - Once a core is restored, open or stopping, that never changes back. A core may start stopping
+///   before it is restored.
 /// - An open core is also restored.
 /// - A core opens at most once.
 #[derive(Default)]
@@ -13,7 +14,8 @@ pub struct Lifecycle {
 /// How far a core has come since startup.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 enum Readiness {
-    /// Serves nothing from local data, which may be older than what it returned before the restart.
+    /// The core serves nothing from local data yet, because that data may be older than what the
+    /// member returned to clients before the restart.
     #[default]
     Starting,
     /// The member has applied everything that its logs prove to be committed.

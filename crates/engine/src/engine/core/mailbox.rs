@@ -14,8 +14,8 @@ use crate::engine::turn::Effects;
 pub struct Mailbox {
     /// Messages from this core to itself.
     local: VecDeque<Message>,
-    /// Messages that must be sent after this turn's watch events, because they let the watermark
-    /// pass those events' revisions (R11).
+    /// Messages that must be sent after this turn's watch events. Their receiver may let the
+    /// watermark pass the events' revisions, and by then the events must be in their queues (R11).
     after_events: Vec<(CoreId, Message)>,
 }
 
@@ -49,9 +49,9 @@ impl Core {
         }
     }
 
-    /// Sends the messages that were waiting for this turn's watch events. The messages already in
-    /// `fx` need to stay in order only per receiver, so they are first sorted into one batch per
-    /// receiver.
+    /// Called at the end of a turn, once the watch events are in `fx`. Groups the messages in `fx`
+    /// by receiver, so that each receiver gets one batch; the sort is stable, and keeps each
+    /// receiver's messages in order. Then appends the messages that had to wait for the events.
     pub fn events_sent(&mut self, fx: &mut Effects) {
         fx.mesh.sort_by_key(|(to, _)| to.0);
         for (core, message) in std::mem::take(&mut self.mailbox.after_events) {

@@ -2,14 +2,23 @@
 //! state, its position, messages to other cores, and replies.
 //!
 //! ```text
-//! lanes        the core's lanes                 lane           one lane and its shard
-//! proposals    a lane's records in flight       lane_election  wins a lane for lane 0's leader
-//! cursor       position and control records     membership     voters and learners
-//! role         following or leading             lagging        members that are far behind
-//! lifecycle    startup and shutdown             turn_state     the turn's time and watermark
-//! work         queued work, and its budget      value_reads    what waits for the disk
-//! wait_queue   what waits for the watermark     pending        what waits for a confirmation
-//! replies      delivers replies                 mailbox        messages to cores
+//! module          contents
+//! lanes           the core's lanes, and which of them are active
+//! lane            one lane and its shard
+//! proposals       a lane's records in flight
+//! lane_election   how lane 0's leader wins another lane
+//! cursor          the core's position, and its place in the feed of control records
+//! membership      voters and learners
+//! lagging         members that are far behind
+//! role            following or leading
+//! lifecycle       startup and shutdown
+//! turn_state      the turn's time and watermark
+//! work            queued work, and its budget per turn
+//! value_reads     operations that wait for values from the disk
+//! wait_queue      actions that wait for the watermark
+//! pending         replies that wait for a leadership confirmation
+//! replies         pending requests, and the delivery of their replies
+//! mailbox         messages to cores
 //! ```
 
 mod cursor;
@@ -100,7 +109,9 @@ pub(super) struct Core {
     pub(super) lifecycle: Lifecycle,
     role: RoleState,
     lagging: LaggingMembers,
-    /// Leader only: a position that no member can reach without knowing `members` (R14).
+    /// Leader only: the position counter after this core logged the no-ops that follow a membership
+    /// change. A member that reaches this position knows the new membership, so linearizable reads
+    /// wait for it (R14).
     pub(super) configured_at: Position,
 
     // The requests and operations in progress.
@@ -211,8 +222,8 @@ impl Core {
         self.position().revision
     }
 
-    /// Moves this core's position to the watermark W. The caller must then apply the control records
-    /// from [`Cursor::next_record`].
+    /// Moves this core's position to the watermark W. The caller must then apply the control
+    /// records from [`Cursor::next_record`].
     pub(super) fn load_position(&mut self) {
         self.cursor.advance_to(self.order.position());
         self.replies.control_records = self.position().others;
@@ -417,9 +428,10 @@ impl Core {
         }
     }
 
-    /// Charges the quota for the existing values that `ignore_value` puts have stored again in the
-    /// lane at `index`, so that the next write's check includes them. The end of the turn replaces
-    /// this with the shard's actual size.
+    /// Charges `kept_bytes` to the quota, for the shard at `index`. A put with `ignore_value`
+    /// stores the key's existing value again, and the size of the request does not show those
+    /// bytes. Charging them now lets the next write's quota check see them. At the end of the turn,
+    /// the shard's actual size replaces this charge.
     pub(super) fn charge_kept(&mut self, index: usize, kept_bytes: i64) {
         self.lanes[index].bytes_in_use += kept_bytes;
         self.order.usage().changed(0, kept_bytes);
@@ -497,13 +509,14 @@ impl Core {
         at
     }
 
-    /// On the coordinator, passes a control record to all cores before W can reach it.
+    /// Appends a control record to the feed that all cores read. The coordinator must call this
+    /// before W can reach `at`. On other cores, it does nothing.
     pub(super) fn append_control(&mut self, at: Position, control: Control) {
         self.cursor.append(at, control);
     }
 
-    /// Logs a membership in an entry of its own. If this member has just lost lane 0, it cannot
-    /// propose, and the epoch ends in this turn anyway.
+    /// Logs a membership in an entry of its own. Does nothing if this member has just lost lane 0:
+    /// it can no longer propose, and its epoch ends in this turn anyway.
     pub(super) fn log_members(&mut self, configuration: Configuration) {
         let release = self.release();
         let state = &mut self.lanes[0];

@@ -13,10 +13,11 @@ use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 
 /// A core's client requests that are waiting for a reply or a confirmation.
 ///
-/// Invariant: a request is first in `open`, and then in `held` only if it is not confirmed yet.
+/// Invariant: a request is in `open` until its reply is known. It then moves to `held` if it still
+/// needs a confirmation, and is otherwise forgotten.
 #[derive(Default)]
 pub struct PendingConfirmations {
-    /// The number of requests so far, which is also the latest one's sequence number.
+    /// The sequence number of the latest request. The first request has number 1.
     arrived: u64,
     /// Confirmation was requested for requests up to `requested` and received for those up to
     /// `confirmed`.
@@ -31,6 +32,8 @@ pub struct PendingConfirmations {
 }
 
 impl PendingConfirmations {
+    /// Registers a request that has just arrived. It gets a sequence number unless this member
+    /// serves it from local data without a confirmation.
     pub fn add(&mut self, id: RequestId, request: &Request) {
         match request.responder() {
             Responder::ThisSlowly => return,
@@ -87,7 +90,8 @@ impl PendingConfirmations {
     }
 
     pub fn confirmed(&mut self, upto: u64) {
-        // An older confirmation can arrive after `Replies::confirm_all`.
+        // Take the maximum, because a confirmation of fewer requests can still arrive after
+        // `Replies::confirm_all` has confirmed all of them.
         self.confirmed = self.confirmed.max(upto);
     }
 
@@ -101,8 +105,8 @@ impl PendingConfirmations {
     }
 }
 
-/// Whether the reply shows that its request took a position. False is always safe: it only costs a
-/// confirmation.
+/// Whether the reply shows that its request took a position. Returning false is always safe: it
+/// only costs an unnecessary confirmation.
 fn took_position(body: &ReplyBody) -> bool {
     match body {
         ReplyBody::Put(_) | ReplyBody::Ttl(_) => true,

@@ -24,7 +24,7 @@ struct InFlight {
     before: Position,
     /// The index of its entry, or [`NO_ENTRY`].
     index: u64,
-    /// Whether all affected shards have applied it.
+    /// Whether all affected shards have applied the record.
     is_applied: bool,
 }
 
@@ -32,7 +32,8 @@ struct InFlight {
 /// too large for a single entry (R12), or an entry queued behind such parts.
 struct QueuedEntry {
     index: u64,
-    /// The records, or the part's header.
+    /// The encoded records. For a part of a large revision, only the header: the changes are in
+    /// `part`, and are appended when the entry is proposed.
     data: Vec<u8>,
     part: Option<Arc<Chunk>>,
 }
@@ -49,7 +50,8 @@ struct ProposedEntry {
 /// Invariants:
 /// - `flights` ascends by position, and the watermark has passed none of them (R2).
 /// - `entries` and `queue` ascend by index, and Raft gives a queued entry exactly that index.
-/// - `bytes_in_flight` is the size of `entries`, and `queued_bytes` that of the `data` in `queue`.
+/// - `bytes_in_flight` is the total size of `entries`, and `queued_bytes` is the total size of the
+///   `data` in `queue`.
 #[derive(Default)]
 pub struct Proposals {
     limits: Limits,
@@ -87,14 +89,14 @@ impl Proposals {
         self.bytes_in_flight + self.queued_bytes + self.batch.len() < self.limits.in_flight_bytes
     }
 
-    /// This turn's records. After appending one whose position the lane has taken, the caller must
-    /// call [`Proposals::add`].
+    /// The buffer with this turn's encoded records. After appending a record that has a position,
+    /// the caller must call [`Proposals::add`].
     pub fn batch(&mut self) -> &mut Vec<u8> {
         &mut self.batch
     }
 
-    /// Tracks the record just appended to the batch, which takes position `at` after `before`.
-    /// Unless `is_applied` is set, [`Proposals::applied`] must follow.
+    /// Tracks the record just appended to the batch, which has position `at`. `before` is the
+    /// preceding position. Unless `is_applied` is set, [`Proposals::applied`] must follow.
     ///
     /// An oversized batch is proposed early. If this member has just lost the lane, the batch is
     /// kept, and the role change after this turn discards it.
@@ -129,8 +131,8 @@ impl Proposals {
         self.flights[count - 1].index <= self.committed
     }
 
-    /// The last position in the entry at `index`, if this leader has proposed one there and it is
-    /// not finished.
+    /// The last position in the entry at `index`. `None` if this leader has no unfinished position
+    /// in that entry.
     pub fn last_in(&self, index: u64) -> Option<Position> {
         let count = self.flights.partition_point(|flight| flight.index <= index);
         let last = &self.flights[count.checked_sub(1)?];
@@ -163,9 +165,10 @@ impl Proposals {
         if self.batch.is_empty() {
             return;
         }
-        // Keep a buffer with capacity for the next batch, because growing one copies the records.
-        // An entry stays in memory for a long time, so a batch that fills less than half of the
-        // buffer is copied out instead of taking the buffer with it.
+        // Leave a preallocated buffer for the next batch, because growing a buffer copies the
+        // records. A batch that fills less than half of its buffer is copied into an exact
+        // allocation: an entry stays in memory for a long time, and would waste the unused
+        // capacity. A larger batch becomes the entry without a copy.
         let data = if self.batch.len() < self.batch.capacity() / 2 {
             self.batch.drain(..).as_slice().to_vec()
         } else {
@@ -175,7 +178,8 @@ impl Proposals {
         self.enqueue(group, data, None);
     }
 
-    /// Queues an entry, assigns it all positions that have no entry yet, and returns its index.
+    /// Queues an entry and returns its index. Every position in flight that has no entry yet is
+    /// assigned to this entry.
     fn enqueue(&mut self, group: &Group, data: Vec<u8>, part: Option<Arc<Chunk>>) -> u64 {
         let index = match self.queue.back() {
             Some(last) => last.index + 1,

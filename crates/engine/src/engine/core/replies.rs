@@ -1,10 +1,11 @@
 //! Pending requests and held replies. A reply passes through these stages:
 //!
 //! ```text
-//! gate           the watermark must reach a position (R1)
-//! confirmation   if other members could lead: a quorum must confirm that this member led when the
-//!                request arrived (R4)
-//! delivery       to the client, or to the member that forwarded the request
+//! stage          what happens
+//! gate           the reply waits until the watermark reaches a position (R1)
+//! confirmation   unless the member is alone, the reply waits until a quorum confirms that this
+//!                member was the leader when the request arrived (R4)
+//! delivery       the reply goes to the client, or to the member that forwarded the request
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,17 +24,18 @@ const FORWARDED: u64 = 1 << 63;
 /// Marks stop notices, with which a member tells its peers that it is shutting down.
 pub const STOP_NOTICE: u64 = 1 << 61;
 
-/// Per-core memory limit for forwarded requests and their replies; further ones are rejected. Peers
-/// limit their own clients, but this member does not rely on that.
+/// Per-core memory limit for forwarded requests and their replies. At the limit, further forwarded
+/// requests are rejected. Peers limit their own clients, but this member does not rely on that.
 const FORWARDED_BYTES_MAX: usize = 256 << 20;
 
-/// While memory is short, forwarded writes are rejected once the pending ones of their size class
-/// have this many bytes of keys and values. Writes are throttled then, so they would pile up here:
-/// the followers that send them may have far more memory.
+/// While memory is short, a forwarded write is rejected if the pending forwarded writes of its
+/// [`size_class`] already have this many bytes of keys and values. Without this limit they would
+/// pile up here: this member throttles writes while memory is short, and the followers that send
+/// them may have far more memory.
 const FORWARDED_BYTES_WHEN_SHORT: usize = 4 << 20;
 
-/// Writes up to this size are limited separately, so that large writes cannot cause them to be
-/// throttled or rejected.
+/// Writes up to this size are *small*. Small and large writes have separate limits, so that large
+/// writes cannot cause small writes to be throttled or rejected.
 const SMALL_WRITE_BYTES: usize = 4096;
 
 /// 0 for a small write, and 1 for a large one.
@@ -45,7 +47,8 @@ pub fn is_forwarded(id: RequestId) -> bool {
     id.number & FORWARDED != 0
 }
 
-/// How the leader's core treats new requests.
+/// How a core of the leader treats new requests. A leadership transfer goes through these states in
+/// order.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Intake {
     #[default]
@@ -64,16 +67,18 @@ pub struct FollowerRequest {
     pub stage: RequestStage,
 }
 
-/// What a [`FollowerRequest`] is waiting for.
+/// The progress of a [`FollowerRequest`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequestStage {
-    /// A leader.
+    /// Waiting for a leader to be known.
     Waits,
-    /// A response from the given member, which was the leader when the request was forwarded.
+    /// Waiting for a response from the given member, which was the leader when the request was
+    /// forwarded.
     Sent(u64),
-    /// This member's watermark, which must reach the revision confirmed or written by the leader.
+    /// Waiting for this member's watermark to reach the revision confirmed or written by the
+    /// leader.
     Reads,
-    /// Local execution, which has no timeout, as on the leader.
+    /// Executing on this member. As on the leader, execution has no timeout.
     Runs,
 }
 
@@ -99,10 +104,12 @@ pub struct Replies {
     forwarded_written_bytes: [usize; 2],
     pub as_follower: BTreeMap<RequestId, FollowerRequest>,
     pub intake: Intake,
-    /// The latest client request accepted as leader. A step-down fails all up to this one.
+    /// The latest client request that this core has accepted as leader. A step-down fails all
+    /// pending requests up to this ID.
     latest_request: RequestId,
-    /// The number of control records that this core has applied. Replies to peers carry it as
-    /// `others`.
+    /// The number of control records that this core has applied. A reply to a peer carries it in
+    /// the field `others`. Together with the reply's revision, it forms the position that the peer
+    /// waits for.
     pub control_records: u64,
 }
 
@@ -162,8 +169,8 @@ impl Replies {
         self.intake = Intake::Draining;
     }
 
-    /// Whether new requests are being held back and all earlier ones have been replied to, but
-    /// [`Self::finish_draining`] has not reported it yet.
+    /// Whether the core has just drained: new requests are being held back, all earlier requests
+    /// have been replied to, and [`Self::finish_draining`] has not recorded that yet.
     pub fn has_drained(&self) -> bool {
         self.intake == Intake::Draining && self.confirming.is_idle()
     }

@@ -1,18 +1,22 @@
-//! One core's view of the member's role. All cores change the role together, between two turns (R7).
+//! One core's view of the member's role. All cores change the role together, between two turns
+//! (R7).
 
 use crate::order::{Role, RoleRequests};
 
 /// Invariants:
 /// - The role changes only in [`RoleState::finish_change`].
 /// - A change that has begun is never canceled.
-/// - A leader's next role is following, so that it rolls back before it leads another epoch.
+/// - A leader always becomes a follower before it leads another epoch, so that it first rolls back
+///   everything above the watermark.
 #[derive(Default)]
 pub struct RoleState {
-    /// The requests that the last role change carried out. They determine the role.
+    /// The member's requests to lead and to follow, as of the last role change. They determine the
+    /// current role.
     requests: RoleRequests,
     /// Whether this core has seen a newer request, so that this turn is its last in the role.
     is_changing: bool,
-    /// Why this member just stepped down or stopped following its leader, until that is logged.
+    /// Why this member has just stepped down or stopped following its leader. Kept until the event
+    /// is written to the operator's log.
     pub step_down_reason: Option<&'static str>,
 }
 

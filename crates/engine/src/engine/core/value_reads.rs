@@ -1,16 +1,18 @@
 //! Operations that wait for values from the disk (R17).
 //!
 //! ```text
-//! attempt     the operation runs, and lacks values. It has changed nothing, and is parked here
-//! schedule    its reads become effects, a few at a time. Other threads carry them out
-//! read_done   after the last one, the operation is ready, with all values that it has so far
-//! attempt     it runs again from its start, including every check
+//! step        what happens
+//! attempt     the operation runs, but lacks values. It has changed nothing, and is parked here
+//! schedule    its disk reads become effects, a few at a time, which other threads carry out
+//! read_done   after its last read, the operation is ready, and holds the values read so far
+//! attempt     the operation runs again from its start, including every check
 //! ```
 //!
-//! Small operations (few values) and large ones alternate in sending disk reads, so that a large
-//! operation delays a small one by about one disk read. Within each class the oldest goes first, so
-//! that no more small operations hold values than there are reads in flight. The values of the
-//! large ones are limited to `Limits::held_value_bytes` in total.
+//! *Small* operations (few values) and *large* operations have separate queues, which take turns
+//! sending disk reads. A large operation therefore delays a small one by about one disk read.
+//! Within a queue, the oldest operation sends all its reads first, so only about as many small
+//! operations hold values as there are reads in flight. The large operations together may hold
+//! `Limits::held_value_bytes` of values.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -43,10 +45,10 @@ pub enum Attempt<T> {
     Missing(T, MissingValues),
 }
 
-/// What to run again.
+/// The operation that runs again once its values have been read.
 pub enum ValueWaiter {
     Request(Origin, Request),
-    /// One shard's part of a cross-shard read that the given core runs.
+    /// One shard's part of a cross-shard read. The given core coordinates that read.
     Part(CoreId, PartRead),
     /// The reads of a transaction that holds its latches.
     Claim(ClaimId, Want),
@@ -76,7 +78,8 @@ impl ParkedOperation {
 }
 
 /// Invariants:
-/// - An operation is in `parked` while it has reads that are unsent or in flight, and then in `ready`.
+/// - An operation is in `parked` while it has reads that are unsent or in flight, and then moves to
+///   `ready`.
 /// - A parked operation is in one of the `queues` exactly while it has unsent reads.
 /// - `large_bytes` is the sum of [`ParkedOperation::large_bytes`] over `parked` and `ready`.
 #[derive(Default)]
@@ -94,7 +97,8 @@ pub struct ValueReads {
     ready: VecDeque<ParkedOperation>,
     /// The bytes of the large operations whose reads have begun.
     large_bytes: u64,
-    /// Whether the operation that was resumed last was large.
+    /// Whether the operation that `next_ready` returned last was large. If that operation lacks
+    /// values again, `park` reads its previous class from this field.
     was_large: bool,
     next_id: u64,
 }
@@ -104,7 +108,8 @@ impl ValueReads {
         self.parked.is_empty() && self.ready.is_empty()
     }
 
-    /// Keeps `waiter` until the values that it lacked in the shard of `lane` are read.
+    /// Parks `waiter`, whose attempt on the shard of `lane` lacked values, until those values have
+    /// been read.
     pub fn park(&mut self, lane: LaneId, waiter: ValueWaiter, mut missing: MissingValues) {
         let is_digest = matches!(waiter, ValueWaiter::Digest(..));
         // A digest reads every value once, which would evict the useful ones from the cache.
@@ -117,9 +122,11 @@ impl ValueReads {
         let is_large = missing.reads.len() > SMALL_READS_MAX
             || needed_bytes > SMALL_BYTES_MAX
             || (starts_over && self.was_large);
-        // Only an operation that starts over needs its earlier values again; digests and claims
-        // continue where they stopped. If it has changed class, it joins the end of the other queue
-        // and drops the values too, because a long queue could otherwise hold unbounded memory.
+        // An operation that starts over needs its earlier values again, so it keeps them and goes
+        // to the front of its queue. But if it has grown from small to large, it goes to the back
+        // of the large queue and drops its values, because a long queue could otherwise hold
+        // unbounded memory. Digests and claims continue where they stopped, so they never need
+        // their earlier values.
         let keeps_place = starts_over && is_large == self.was_large;
         if !keeps_place {
             missing.held = HeldValues::default();
@@ -129,7 +136,9 @@ impl ValueReads {
         let queue = &mut self.queues[if is_large { LARGE } else { SMALL }];
         if keeps_place {
             probe("an operation waits for values again");
-            // An operation whose reads have begun stays first, because it may hold the whole budget.
+            // If the first operation has begun its reads, insert this one second. The first may
+            // hold all of `held_value_bytes`, and would never release it if it had to wait behind
+            // an operation that needs some of those bytes.
             let is_reading = queue.front().is_some_and(|first| self.parked[first].has_begun);
             queue.insert(usize::from(is_reading), id);
         } else {
@@ -184,7 +193,7 @@ impl ValueReads {
         !first.is_large || first.has_begun || fits || self.large_bytes == 0
     }
 
-    /// Adds the result of a read, which is `None` if it has failed.
+    /// Called when a disk read of operation `id` completes. `values` is `None` if the read failed.
     pub fn read_done(&mut self, id: ValueReadId, values: Option<HeldValues>) {
         debug_assert!(self.in_flight > 0, "a read completed that was never started");
         self.in_flight -= 1;
@@ -203,7 +212,8 @@ impl ValueReads {
         }
     }
 
-    /// Whether a read has completed since the last call, or none is in flight.
+    /// Whether the disk reads are making progress: one has completed since the last call, or none
+    /// is in flight. Used to detect a stalled disk.
     pub fn take_progress(&mut self) -> bool {
         std::mem::take(&mut self.has_completed) || self.in_flight == 0
     }
@@ -219,7 +229,9 @@ impl ValueReads {
         Some(ready)
     }
 
-    /// Drops the operations of the role that has ended. Their requests fail or start over.
+    /// Called on a role change. Drops the parked requests and claims, which belong to the old role;
+    /// their clients get an error, or the requests are started again. Parts of cross-shard reads
+    /// and digests do not depend on the role, and stay.
     pub fn leave(&mut self) {
         let outlives = |parked: &ParkedOperation| {
             matches!(parked.waiter, ValueWaiter::Part(..) | ValueWaiter::Digest(..))

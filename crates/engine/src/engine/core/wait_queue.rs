@@ -36,8 +36,8 @@ pub struct WaitQueue {
 }
 
 impl WaitQueue {
-    /// Queues `action` for position `at`. Nearly all positions belong at the back or near the front,
-    /// so an insertion moves few entries.
+    /// Queues `action` for position `at`. Nearly all actions belong at the back of the queue or
+    /// near its front, so an insertion moves few entries.
     #[inline]
     pub fn push(&mut self, at: Position, action: WaitAction) {
         self.replies += usize::from(matches!(action, WaitAction::Reply(..)));
@@ -77,7 +77,7 @@ impl WaitQueue {
         self.list.iter().rev().find(is_reply).map(|(at, _)| *at)
     }
 
-    /// The queued requests that this member received as a follower.
+    /// The IDs of the queued requests that this member received as a follower.
     pub fn as_follower(&self) -> impl Iterator<Item = RequestId> {
         self.list.iter().filter_map(|(_, action)| match action {
             WaitAction::Forwarded(id, _) | WaitAction::Read(id) => Some(*id),
@@ -85,8 +85,9 @@ impl WaitQueue {
         })
     }
 
-    /// Removes the follower requests on becoming leader, and returns those that already have a
-    /// reply.
+    /// Called on becoming leader. Removes the actions for the requests that this member received as
+    /// a follower, and returns the replies that the previous leader has already sent for them. The
+    /// reads are dropped here, because the caller restarts them as the leader.
     pub fn take_over(&mut self) -> Vec<(RequestId, Result<Reply, Error>)> {
         let mut replied = Vec::new();
         for (at, action) in std::mem::take(&mut self.list) {
@@ -99,7 +100,8 @@ impl WaitQueue {
         replied
     }
 
-    /// Drops the actions that belong to the epoch that has ended.
+    /// Called when this member steps down as leader. Drops all actions, except those for the
+    /// requests that it received as a follower, which do not depend on its epoch.
     pub fn leave(&mut self) {
         self.list.retain(|(_, action)| {
             matches!(action, WaitAction::Forwarded(..) | WaitAction::Read(_))

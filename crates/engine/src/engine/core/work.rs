@@ -1,10 +1,13 @@
 //! A core's one queue of work, and the meter that limits how much of it a turn does.
 //!
 //! *Work* is a request, a shard's read, or a step of a latching operation. It comes from this
-//! core's clients, other cores, followers, and released latches. Running one item is a *step*,
-//! which starts only while the turn has budget left. A turn therefore does at most its budget and
-//! one more step, and each step has its own bound. *Timed* steps, such as a local client's request
-//! for one key, are exempt. The unit is the time to visit one key, as in [`cored_store::work`].
+//! core's clients, other cores, followers, and released latches. Its cost is measured in *key
+//! visits*, the time to visit one key, as in [`cored_store::work`].
+//!
+//! Running one item of work is a *step*, which starts only while the turn has budget left. A turn
+//! therefore exceeds its budget by at most one step, and the cost of a step is bounded too. *Timed*
+//! steps, such as a local client's request for one key, are limited by the clock instead, and use
+//! no budget.
 //!
 //! The queue has one FIFO per [`Class`], and the classes get equal shares of the work. A flood of
 //! expensive transactions thus delays a put or a list by one step, and not by the whole flood.
@@ -27,22 +30,23 @@ const BYTES_PER_KEY: usize = 512;
 
 pub enum Work {
     Request(Origin, LaneId, Request),
-    /// One shard's part of a cross-shard read that the given core runs.
+    /// One shard's part of a cross-shard read, with the core that requested it.
     Read(CoreId, PartRead),
     /// A step of an operation that latches keys (R9).
     Operation(operations::Message),
-    /// Resumes what has waited for a latch in this lane's shard.
+    /// Resumes the writes and claims that were waiting for a released latch in this lane's shard.
     Unlatched(LaneId),
 }
 
+/// The kinds of work that get equal shares of a core's time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Class {
     /// Requests for one key. Also registrations of watchers, which must not wait behind range reads
     /// because their start revision could be compacted meanwhile.
     Short,
     Read,
-    /// Latching operations that have begun, and so may block other writes, and the resumption of
-    /// those writes.
+    /// The steps of latching operations that have already begun, and so may be blocking other
+    /// writes. Also the resumption of the writes that they blocked.
     Latched,
     OwnWrite,
     ForwardedWrite,
@@ -106,7 +110,8 @@ impl TurnMeter {
         self.step_from = Some(self.spent_keys);
     }
 
-    /// Ends a timed step and refunds its cost. Otherwise timed steps could starve the queue.
+    /// Ends a timed step and refunds its cost. Otherwise timed steps could use up every turn's
+    /// budget, and the queued work would starve.
     #[inline]
     pub fn end_timed_step(&mut self) {
         self.spent_keys = self.step_from.take().expect("a step is running");
@@ -131,8 +136,9 @@ impl TurnMeter {
 pub struct WorkQueue {
     classes: [ClassQueue; CLASSES],
     len: usize,
-    /// The `served_keys` of the class that was served last. A class that was idle continues from
-    /// there, so it earns no credit while idle.
+    /// The `served_keys` of the class that was served last. When an idle class gets work, its own
+    /// count is raised to this value. Otherwise it would go first until it had made up for its idle
+    /// time.
     current_keys: u64,
 }
 
@@ -182,7 +188,8 @@ impl WorkQueue {
         true
     }
 
-    /// Drops the work that belongs to the role that has ended.
+    /// Called when the role changes. Drops all work except the shards' parts of cross-shard reads,
+    /// because reads for watchers continue in the new role.
     pub fn leave(&mut self) {
         for queue in &mut self.classes {
             queue.waiting.retain(|work| matches!(work, Work::Read(..)));

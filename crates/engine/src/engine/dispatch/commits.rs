@@ -25,7 +25,8 @@ impl Engine {
         let core = &mut self.core;
         let lane = core.lanes[lane_index].lane();
         let index = last.index;
-        // The next parts of a large revision can now be proposed, or all parts applied.
+        // If a large revision is being logged, this commit may allow the next turn to propose more
+        // of its parts, or to start applying it.
         core.want_turn_if(core.lanes[lane_index].proposals.has_parts());
         let state = &mut core.lanes[lane_index];
         state.proposals.commit(index);
@@ -69,8 +70,9 @@ impl Engine {
         }
     }
 
-    /// Publishes the lowest position that this core is waiting for, then reloads the watermark.
-    /// Returns whether [`Engine::release`] would have nothing to do.
+    /// Publishes the lowest position that this core is waiting for, so that the core that advances
+    /// the watermark to there wakes it. Then reloads the watermark, which may have reached that
+    /// position already. Returns whether [`Engine::release`] would have nothing to do.
     pub(crate) fn update_awaited(&mut self) -> bool {
         let core = &mut self.core;
         let coordinator = self.coordinator.as_deref();
@@ -108,8 +110,8 @@ impl Engine {
         }
         members::publish_members(core, fx);
         if !core.members.has_vote() {
-            // An earlier leader may have removed this member. raft-rs drops proposals from a leader
-            // that is not a member.
+            // This member can lead without a vote if an earlier leader logged its removal. It must
+            // step down, because raft-rs drops the proposals of a leader that is not a member.
             if core.lanes.iter().any(|state| state.group.is_leader()) {
                 probe("a leader learns that it is no longer a voter");
                 core.set_step_down_reason("it is no longer a voter");
@@ -128,7 +130,8 @@ impl Engine {
         if core.members.is_alone {
             core.replies.confirm_all(fx);
         }
-        // The change is complete once every lane has committed a record under it (R14).
+        // Log a no-op in each lane. The membership change is complete once all lanes have committed
+        // theirs under the new configuration (R14).
         let version = core.members.configuration.version;
         for lane in core.lanes.iter().map(LaneState::lane).collect::<Vec<_>>() {
             let at = core.log_in(lane, &Control::NoOp);

@@ -10,9 +10,11 @@ use crate::engine::turn::{Effects, LogEvent};
 use crate::engine::{Engine, members};
 
 impl Engine {
-    /// Moves this core's position to W. This precedes every input, so a request is evaluated at or
-    /// after everything acknowledged before it arrived, and a message from another core at or after
-    /// the position of its sender.
+    /// Advances this core's position to the watermark, and applies the control records up to there.
+    ///
+    /// Called before every input. A request therefore sees everything that was acknowledged before
+    /// it arrived. Likewise, this core has reached the sender's position when it handles a message
+    /// from another core.
     pub(crate) fn catch_up(&mut self, fx: &mut Effects) {
         self.core.load_position();
         while let Some(record) = self.core.cursor.next_record() {
@@ -77,14 +79,15 @@ impl Engine {
                 coordinator.checkpoint.version_changed();
                 fx.log_events.push(LogEvent::Version(*version));
             }
-            // A queued membership change may have lost its permit; the next turn then rejects it.
+            // Run a turn to reject a queued membership change whose caller is no longer authorized.
             Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
             Control::Member(_) => members::publish_members(core, fx),
-            // A standby's takeover fence blocked lease renewals, so give clients time to renew.
+            // The fence, the alarm that a standby raises here to take over, has been cleared. It
+            // blocked lease renewals, so give clients time to renew.
             Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
                 coordinator.leases.ends.clock.restart(core.now_ms());
             }
-            // Followers need no lease clock. A new leader builds one; see `Leases::begin`.
+            // Only the leader tracks lease expiry. A new leader rebuilds it in `Leases::begin`.
             _ if core.is_leading() => coordinator.leases.applied(core, control),
             _ => {}
         }

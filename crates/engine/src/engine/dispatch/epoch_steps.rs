@@ -16,8 +16,8 @@ impl Engine {
             // This member can now serve some of the waiting requests itself.
             self.start_waiting(fx);
         }
-        // A single member skips this: it recovers more than its logged commit indexes show, but
-        // only once it has elected itself.
+        // A single member counts as restored only once it opens. Its logged commit indexes may not
+        // cover its latest writes, which it recovers only after it has elected itself.
         if !self.core.is_restored()
             && !self.core.members.is_alone
             && self.applier.recovered.proven <= self.core.position()
@@ -72,7 +72,8 @@ impl Engine {
         if let Some(coordinator) = &mut self.coordinator {
             let Leadership { transfer, spaces, .. } = &mut coordinator.leading;
             if transfer.proceed(&mut self.core, &|member| spaces.is_disk_full(member), fx) {
-                // Report the priority now: the operator may stop this member before its next tick.
+                // A transfer has just started. Report this member's leader priority to its peers
+                // now, because the operator may stop it before its next tick.
                 coordinator.priorities.report(&self.core, fx);
                 self.run_local(fx);
             }

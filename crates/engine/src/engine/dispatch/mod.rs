@@ -101,7 +101,8 @@ fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx
             }
         }
         Message::Reply { id, reply } => core.reply(id, reply, fx),
-        // This is not a new request, so it is not throttled or registered again.
+        // The request was already admitted, so route it again without throttling or registering it
+        // a second time.
         Message::WrongOwner { id, request } => engine.dispatch(id, request, fx),
     }
 }
@@ -113,8 +114,8 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
         Message::CrossShard { .. } | Message::Claim { .. } | Message::Claimed { .. } => {
             engine.submit(Work::Operation(message), fx);
         }
-        // The watermark waits for these records, so they bypass the work queue. Their cost was
-        // charged to the step that logged them.
+        // Applying bypasses the work queue, because the watermark cannot advance until it is done.
+        // Its cost was already charged to the step that logged the records.
         Message::Apply { op, lane, records } => {
             for record in &records {
                 core.apply(lane, record);

@@ -12,7 +12,8 @@ use crate::engine::{
 };
 use crate::lane::RaftMessage;
 
-/// The assumed duration of a read on a member of release 0.4, which reports no busy time.
+/// A member of release 0.4 reports only the number of its reads. Its busy time is estimated as this
+/// many microseconds per read.
 const UNMEASURED_READ_US: u64 = 36;
 
 /// The core that handles `message`, or `None` if the engine ignores it.
@@ -22,6 +23,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
         | PeerMessage::FetchEntries { lane, .. }
         | PeerMessage::SendEntries { lane, .. }
         | PeerMessage::NeedsCheckpoint { lane, .. } => Some(core.core_of(*lane)),
+        // The requesting core may no longer exist, if this member has restarted with fewer cores.
         PeerMessage::Reply { requester, .. } => {
             if requester.core.0 < core.core_count {
                 Some(requester.core)
@@ -84,6 +86,8 @@ impl Engine {
                     coordinator.priorities.receive(core, from, priority, chosen_ms)
                 });
             }
+            // Drop the entries if this follower's disk or checkpoint cannot keep up. The leader
+            // resends them.
             PeerMessage::Raft(..)
                 if self.log.rejects(core, &message)
                     || self.backpressure.rejects(core, &message) => {}
@@ -138,6 +142,7 @@ impl Engine {
         self.forwarding.member_gone(&mut self.core, member, fx);
         let Some(coordinator) = &mut self.coordinator else { return };
         coordinator.priorities.member_gone(member);
+        // If the leader has exited, lane 0 may now grant a pre-vote that it ignored before.
         if let Some(message) = coordinator.replacement.member_gone(&mut self.core, member) {
             self.peer_message(message.from, PeerMessage::Raft(LaneId(0), message), fx);
         }

@@ -1,7 +1,8 @@
 //! Changes the role of all of a member's cores together (R7). W is the watermark.
 //!
 //! ```text
-//! request      a core has lost a lane, or core 0 is ready to lead. It wakes all cores
+//! step         what happens
+//! request      a core has lost a lane, or core 0 is ready to lead. That core wakes all others
 //! last turn    each core sees the request, proposes nothing more, and fails its pending requests
 //! ─ barrier ─  no core is in a turn: W is fixed, and every message is in its receiver's queue
 //! leave_role   each core takes its messages, and removes what belongs to the old role
@@ -10,7 +11,8 @@
 //! ```
 //!
 //! A barrier here is a point where all cores wait for each other, not a lane's barrier entry. No
-//! message is sent between the two, so a message never needs to name the role that it belongs to.
+//! message is sent between the two barriers, so a message never needs to name the role that it
+//! belongs to.
 
 use cored_store::probe::probe_if;
 use cored_store::types::CoreId;
@@ -47,7 +49,8 @@ impl Engine {
         }
         core.check_role(fx);
         if let Some(coordinator) = &mut self.coordinator {
-            // A stalled core can delay the step-down indefinitely, so stop claiming to lead now.
+            // Publish "no leader" as soon as a step-down is requested, because a stalled core can
+            // delay the step-down itself indefinitely.
             let steps_down = core.is_leading() && core.is_changing_role();
             let leader = if steps_down { None } else { core.lanes[0].group.leader() };
             core.order.leader().set(leader);
@@ -65,7 +68,8 @@ impl Engine {
     ) -> RoleChange {
         self.catch_up(fx);
         let requests = self.core.order.roles().requests();
-        // A member that loses a lane before its epoch starts remains a follower.
+        // The role does not change if this member lost a lane before it could start its epoch. It
+        // was following, and continues to.
         let is_new = requests.role() != self.core.role();
         assert!(is_new || self.core.follows(), "a leader's only next role is following");
         probe_if("a lane is lost before its epoch starts", !is_new);
@@ -104,8 +108,8 @@ impl Engine {
         RoleChange { requests, kept }
     }
 
-    /// Starts the new role, once all cores have left the old one. The next turn must follow, and
-    /// its effects include `fx`.
+    /// Starts the new role, once all cores have left the old one. The drive loop must then run a
+    /// turn, and execute `fx` together with that turn's effects.
     pub fn enter_role(&mut self, change: RoleChange, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         let was_leading = self.core.is_leading();
@@ -136,8 +140,8 @@ impl Engine {
         }
     }
 
-    /// Drops a leader's work in progress and everything above W. That was never
-    /// acknowledged, and may become void.
+    /// Called when a leader steps down. Drops its work in progress and all records above W. They
+    /// were never acknowledged, and the next epoch may void them.
     fn roll_back(&mut self) {
         let at = self.core.revision();
         let core = &mut self.core;
@@ -182,8 +186,11 @@ impl Engine {
     }
 }
 
-/// Whether a message carries state that the change acts on, and so must be processed before it:
-/// events that may be above W, entries to apply, and elections to abandon.
+/// Whether a message must be handled before the role changes, because the change acts on the state
+/// that it delivers:
+/// - `Events` and `ReadReply` may carry events above W, which the rollback must drop.
+/// - `Committed` carries entries, which only a follower may receive.
+/// - `Take` and `Opened` belong to elections, which the change may have to abandon.
 fn precedes_change(message: &Message) -> bool {
     use epoch::Message::{Committed, Opened, Take};
     matches!(

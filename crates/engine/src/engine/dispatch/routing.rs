@@ -22,7 +22,7 @@ impl Engine {
         if matches!(request, Request::PeerHash { .. })
             || (matches!(request, Request::Status) && core.is_restored())
         {
-            // These need no leader, and work before this core serves clients.
+            // These requests need no leader, and work even before this core serves clients.
             return self.dispatch(id, request, fx);
         }
         if !core.is_leading() || core.replies.holds_back(id) {
@@ -41,6 +41,7 @@ impl Engine {
         if !core.members.is_alone {
             core.replies.confirming.add(id, &request);
         }
+        // A write that will be rejected anyway, for example because of an alarm, is not throttled.
         if core.control.rejection(&request).is_none()
             && self.backpressure.holds_back(id, &request, core.now_ms())
         {
@@ -65,6 +66,8 @@ impl Engine {
         }
     }
 
+    /// Tries to start every request that is waiting for a leader, or for this core to serve
+    /// clients.
     pub(crate) fn start_waiting(&mut self, fx: &mut Effects) {
         let waiting: Vec<_> = self.core.replies.as_follower.keys().copied().collect();
         for id in waiting {
@@ -111,7 +114,8 @@ impl Engine {
         let mut lanes = Vec::new();
         let map = &core.control.map;
         if let Request::Slice(slice) = &mut request {
-            // Each slice is read from one shard.
+            // A slice is read from a single shard, so limit it to the keys up to the next shard
+            // boundary.
             slice.keys = map.first_subrange(&slice.keys);
         }
         for range in ranges_of(&request) {
@@ -158,7 +162,9 @@ impl Engine {
                 };
                 self.forwarding.request_digest(core, id, member, within_ms, request, fx);
             }
-            // A linearizable read must see the latest membership change, on any member (R14).
+            // A linearizable read must see the latest membership change (R14). Reply with the
+            // position of that change's no-ops, which no member can reach without knowing the new
+            // membership.
             LocalRequest::ReadIndex if core.configured_at > core.position() => {
                 let origin = Origin { core: core.id, id };
                 core.reply_at(core.configured_at, origin, Ok(ReplyBody::Done));

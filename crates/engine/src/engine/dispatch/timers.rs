@@ -9,18 +9,20 @@ const TICK_MS: u64 = 100;
 /// The tick interval of an idle core.
 const IDLE_TICK_MS: u64 = 1000;
 
-/// A lane with nothing to replicate sends a heartbeat every this many Raft ticks. It lets a
-/// follower notice that it has lost entries.
+/// A lane with nothing to replicate sends a heartbeat only once in this many Raft ticks. The
+/// heartbeat lets a follower notice that it has lost entries.
 const QUIET_TICKS: u64 = 9;
 
-/// While memory is short, `kept_bytes_max`, the limit on the entries kept for unresponsive members,
-/// is divided by this. If none were kept, even a short pause would make a member copy a checkpoint.
+/// While memory is short, the limit on the entries kept for unresponsive members (`kept_bytes_max`)
+/// is divided by this. The limit does not drop to 0, because even a short pause would then make a
+/// member copy a checkpoint.
 const SHORT_OF_MEMORY_DIVISOR: u64 = 4;
 
 #[derive(Default)]
 pub struct Timers {
     raft_tick_ms: u64,
     raft_tick_due_ms: u64,
+    /// When the lanes with nothing to replicate get their next Raft tick.
     quiet_tick_due_ms: u64,
     /// Whether some lane needs the next Raft tick.
     has_busy_lane: bool,

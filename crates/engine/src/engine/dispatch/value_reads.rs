@@ -29,6 +29,7 @@ impl Engine {
                 // The keys are already latched, so the claim is empty.
                 ValueWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
                 ValueWaiter::Digest(from, op, query) => {
+                    // Reading a batch of digest records is not metered, so charge a fixed cost.
                     core.meter.spend(ReadLimits::RANGE.keys / 4, 0);
                     queries.reply(core, from, op, query, fx);
                 }

@@ -25,8 +25,8 @@ impl Engine {
         if is_forwarded(id) {
             return self.submit(Work::Request(origin, lane, request), fx);
         }
-        // This needs no budget, because the drive loop stops taking its own clients' requests when
-        // the turn's time is up.
+        // A request from this core's own client needs no budget, because the drive loop stops
+        // taking such requests when the turn's time is up.
         self.core.meter.begin_timed_step();
         shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
         self.core.meter.end_timed_step();
@@ -85,7 +85,8 @@ impl Engine {
     pub(crate) fn abandon(&mut self, id: RequestId, fx: &mut Effects) {
         let origin = Origin { core: self.core.id, id };
         if self.work.remove_read(origin) {
-            // Nobody reads this reply, but it frees the memory reserved for the real one.
+            // No client receives this error. Replying frees the memory that was reserved for the
+            // read's response.
             self.core.respond(origin, Err(Error::TooManyRequests), fx);
         }
     }

@@ -11,13 +11,14 @@ use crate::engine::{message::epoch::Records, turn::Effects};
 use crate::replay::CommittedState;
 
 pub struct Applier {
-    /// Batches of records, each with a position: after the batch, this core has applied all its
-    /// records up to there.
+    /// The batches that wait to be applied, each with a position. Once this core has applied a
+    /// batch, it has applied all its records up to that position.
     batches: VecDeque<(Vec<Records>, Position)>,
-    /// The position of the last batch applied, until that is published.
+    /// The position of the last applied batch, if it is not published yet. W can advance to it only
+    /// once it is published.
     applied: Option<Position>,
-    /// The W at which this member starts serving clients: that of the first frontier that covers
-    /// everything it may have exposed before the restart.
+    /// This core starts serving clients once W reaches this position (R15). It comes from the first
+    /// frontier that covers everything that clients may have seen here before the restart.
     opens_at: Option<Position>,
     /// What this member's logs held at startup.
     pub recovered: CommittedState,
@@ -25,6 +26,7 @@ pub struct Applier {
 
 impl Applier {
     pub fn new(core: &mut Core, recovered: CommittedState) -> Applier {
+        // Run a turn once W reaches `proven`, so that this core notices that it is restored.
         core.waiting.push(recovered.proven, WaitAction::Turn);
         Applier { batches: VecDeque::new(), applied: None, opens_at: None, recovered }
     }
@@ -35,7 +37,8 @@ impl Applier {
 
     /// Applies the next batches, about `Limits::apply_bytes` of them, and advances W.
     pub fn apply(&mut self, core: &mut Core, fx: &mut Effects) {
-        // Publish what the last turn applied, now that its events are in the queues.
+        // Publish the position that the last turn applied, now that its watch events have been sent
+        // to the other cores.
         self.publish(core, fx);
         let mut spent_bytes = 0;
         while spent_bytes < core.limits.apply_bytes
@@ -49,7 +52,8 @@ impl Applier {
                     };
                     core.decoded += 1;
                     if !writes.is_last_part() {
-                        // Count a full chunk, so that a large revision is spread over many turns.
+                        // Charge a full chunk for each non-final part, so that a large revision is
+                        // spread over many turns.
                         spent_bytes += CHUNK_BYTES;
                     }
                     apply_writes(core, at.revision, writes);
@@ -57,7 +61,8 @@ impl Applier {
             }
             self.applied = Some(upto);
         }
-        // Other cores must have the events in their queues before W passes them (R11).
+        // W may pass a revision only once its watch events are queued at their cores (R11). Publish
+        // now if no event is for another core, and otherwise in the next turn.
         if core.outgoing.events.iter().all(|(to, _)| *to == core.id) {
             self.publish(core, fx);
         }

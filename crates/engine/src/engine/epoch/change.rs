@@ -14,8 +14,9 @@ use crate::replay::Merge;
 /// The progress of this member's attempt to start an epoch. A new term resets it.
 #[derive(Default)]
 pub struct EpochStart {
-    /// The term in which this member leads lane 0, and since when.
+    /// The term in which this member leads lane 0.
     term: u64,
+    /// When the timeout for logging the epoch record started.
     since_ms: u64,
     stage: Stage,
     /// For each lane, the index of the term's first entry (the barrier), once committed.
@@ -27,15 +28,16 @@ enum Stage {
     /// Waiting for lane 0's barrier to commit.
     #[default]
     Elected,
-    /// All cores have been instructed to take their lanes.
+    /// All cores have been told to campaign for their lanes.
     TakingLanes,
     /// The epoch record is logged.
     Logged,
 }
 
 impl EpochStart {
-    /// Runs the next step if this member leads lane 0. A single member elects itself first. `merge`
-    /// holds the entries that this core has received.
+    /// Runs the next step toward a new epoch, if this member leads lane 0. A single member elects
+    /// itself first. `merge` holds the committed entries that this core has received from all
+    /// lanes.
     pub fn proceed(
         &mut self,
         core: &mut Core,
@@ -53,7 +55,8 @@ impl EpochStart {
         }
         if is_stopping && !core.members.is_alone {
             probe("a stopping member wins lane 0");
-            // This member is shutting down, but received lane 0 from another stopping member.
+            // A member that is shutting down must not start an epoch. It can still win lane 0, for
+            // example when another stopping member transfers leadership to it.
             return core.step_down_as_leader(None, "it is stopping", fx);
         }
         let term = group.term();
@@ -64,7 +67,8 @@ impl EpochStart {
         }
         let is_late = core.now_ms() >= self.since_ms + core.timeouts.epoch_start_ms;
         if is_late && self.stage != Stage::Logged {
-            // Another voter may have entries that this member cannot fetch, so let it try.
+            // Taking the lanes has timed out. Another voter may have entries that this member
+            // cannot fetch, so transfer lane 0 to the voter with the most entries there.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
             let others = group.followers().filter(|(member, _)| core.members.is_voter(*member));
@@ -102,7 +106,8 @@ impl EpochStart {
             return;
         }
         self.stage = Stage::Logged;
-        // Commit the quorum's directory IDs before serving the first client.
+        // Log the known directory IDs ahead of the epoch record, so that the membership has them
+        // before the first client is served (R14).
         let mut configuration = (*core.members.configuration).clone();
         if members.add_directory_ids(core, &mut configuration) {
             configuration.version += 1;

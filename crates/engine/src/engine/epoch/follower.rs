@@ -3,16 +3,18 @@
 //! leader before it starts its epoch. W is the watermark.
 //!
 //! ```text
+//! sender        message and receiver
 //! leader        Frontier ─▶ core 0
 //! core 0        Commit ─▶ the cores of the lanes whose commit index has advanced
-//! those cores   Committed ─▶ core 0
-//! core 0        merges; Apply ─▶ the cores that own the keys. Control records go to the feed
-//! those cores   apply the records, queue their events, and advance W
+//! those cores   Committed ─▶ core 0, which merges the entries
+//! core 0        Apply ─▶ the cores that own the keys. Control records go to the feed instead
+//! those cores   (none): they apply the records, queue their events, and advance W
 //! ```
 //!
-//! A gap-free run of committed records can never become void. A follower nevertheless applies it
-//! only as far as a leader's W is known to be, so that a later read on the leader cannot return
-//! older data (R4). It learns that from the leader's *frontier* and from epoch records.
+//! A gap-free run of committed records can never become void. A follower nevertheless applies
+//! records only up to a position that the leader's W is known to have reached. Otherwise a read
+//! here could return newer data than a later read on the leader (R4). The follower learns such
+//! positions from the leader's *frontier* and from epoch records.
 
 use std::collections::BTreeSet;
 
@@ -50,14 +52,17 @@ pub struct Follower {
     batches: Vec<Vec<Records>>,
     /// The last frontier, and its sender.
     latest: Option<(u64, Frontier)>,
-    /// The cores that the next frontier informs of the leader, even if that has not changed.
+    /// The cores that have forgotten the leader. The next frontier makes this core send them a
+    /// `Message::Leader`, even if the leader has not changed.
     leaderless: BTreeSet<CoreId>,
-    /// A frontier whose entries this core has not received yet, and when it arrived.
+    /// A frontier whose entries this core has not all received yet, and when the frontier arrived.
+    /// Once they are here, its position becomes `expected`.
     awaited: Option<(Frontier, u64)>,
-    /// The entries received so far must contain every position up to this one.
+    /// The entries received so far must contain every position up to this one. If the merge finds a
+    /// gap before it, this member has lost data, and exits (R8).
     expected: Position,
-    /// The epoch and position that this member may have exposed before the restart, until a
-    /// frontier has covered them.
+    /// The latest epoch and position that clients may have seen on this member before its restart.
+    /// Cleared by the first frontier that covers them, which lets the cores serve clients (R15).
     exposed: Option<(u64, Position)>,
     /// Whether the leader's entries belong to another history. The member is then about to exit,
     /// and merges nothing in its remaining turns.
@@ -108,8 +113,9 @@ impl Follower {
         }
         let epoch = self.merge.last_epoch();
         if epoch.number > known {
-            // Earlier leaders can confirm no more reads, and the new leader's W starts at the epoch
-            // record, so everything up to that record may be applied.
+            // A new epoch record has arrived. Everything up to it may be applied without a
+            // frontier: the new leader's W starts at that record, and earlier leaders can no longer
+            // confirm a read of older data.
             self.upto = self.upto.max(epoch.resume.next_control());
         }
     }
@@ -166,8 +172,8 @@ impl Follower {
         self.leaderless.insert(core);
     }
 
-    /// Dispatches the next records, about `Limits::apply_bytes` of them, unless keys are moving to
-    /// another shard.
+    /// Merges about `Limits::apply_bytes` of the next records, and sends them to the cores that
+    /// apply them. Sends nothing while a range move is in progress.
     pub fn dispatch(&mut self, core: &mut Core, has_move: bool, fx: &mut Effects) {
         self.has_new_entries = false;
         if self.has_diverged {
@@ -191,6 +197,8 @@ impl Follower {
             core.decoded += 1;
             match record {
                 RecordRef::Write { at, ends, writes } => {
+                    // Charge a non-final part of a large revision as a full chunk, so that the
+                    // revision is spread over many turns.
                     let bytes_min = if writes.is_last_part() { 0 } else { CHUNK_BYTES };
                     bytes += writes.len_bytes().max(bytes_min);
                     if writes.part.is_some_and(|part| part.is_last) {
@@ -211,7 +219,7 @@ impl Follower {
                 RecordRef::Other(Record::Control { at, control }) => {
                     bytes += size_of::<Control>();
                     match control {
-                        // Leases matter only to the leader, so these wake no core.
+                        // Only the leader acts on leases, so these records wake no core.
                         Control::Grant { .. }
                         | Control::LeaseOwner { .. }
                         | Control::Remaining(_)
@@ -235,8 +243,9 @@ impl Follower {
         }
     }
 
-    /// Sends each core its batch of the records merged since position `before`. Wakes all cores,
-    /// even those without a batch, to apply the control records up to `wake_at`.
+    /// Sends each core its batch of the records merged since position `before`. `wake_at` is the
+    /// position of the last control record that all cores must apply promptly, if there is one.
+    /// Even the cores without a batch are woken when W reaches it.
     fn send_batches(
         &mut self,
         core: &mut Core,
@@ -262,14 +271,16 @@ impl Follower {
         }
     }
 
-    /// Whether this member is missing entries, in any lane, that the leader committed a while ago.
+    /// Whether this follower has been waiting for the entries of a frontier for at least
+    /// `Timeouts::lag_ms`.
     pub fn is_lagging(&self, core: &Core) -> bool {
         let Some((_, since_ms)) = &self.awaited else { return false };
         core.follows() && core.now_ms() >= since_ms + core.timeouts.lag_ms
     }
 
-    /// Starts following again, once all cores have left the last epoch and removed everything above
-    /// W. The merge restarts after `cuts`, which are at or below the lanes' cuts for W.
+    /// Called after this member has stepped down, once all cores have rolled back to W. Restarts
+    /// the merge at W, with each lane's entries after its cut in `cuts`. A cut may lag behind W, so
+    /// the merge can receive records again that are already applied, and skips them.
     pub fn begin(&mut self, core: &Core, cuts: &[Cut]) {
         self.merge = Merge::new(core.position(), core.control.epoch.clone(), cuts);
         self.awaited = None;
@@ -288,7 +299,8 @@ fn add(batch: &mut Vec<Records>, (entry, bytes): &RecordLocation<'_>) {
     }
 }
 
-/// Sends the coordinator the committed entries after `cuts`, when a leader has stepped down.
+/// Called on each core after this member has stepped down. Sends the coordinator the committed
+/// entries after `cuts`, so that the records that were rolled back can be merged and applied again.
 pub fn resend_committed(core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
     for lane_index in 0..core.lanes.len() {
         let state = &core.lanes[lane_index];

@@ -10,12 +10,13 @@ use crate::engine::{core::Core, turn::Effects};
 pub struct FrontierSender {
     /// The position in the last frontier that was sent.
     at: Position,
-    /// Whether to resend the last frontier, because messages can be lost.
+    /// Whether to send a frontier even if W has not advanced.
     must_resend: bool,
 }
 
 impl FrontierSender {
-    /// The next position to announce, or `None` if there are no followers.
+    /// The position that W must reach before a new frontier is due: the lowest one above the last
+    /// frontier. `None` unless this member leads and has followers.
     pub fn awaits(&self, core: &Core) -> Option<Position> {
         if !core.is_leading() || core.members.is_alone {
             return None;
@@ -23,7 +24,8 @@ impl FrontierSender {
         Some(self.at.next_control())
     }
 
-    /// Resends the last frontier in this turn, in case it was lost.
+    /// Called on every Raft tick. Makes this turn send a frontier even if W has not advanced, in
+    /// case the last one was lost.
     pub fn repeat(&mut self) {
         self.must_resend = true;
     }

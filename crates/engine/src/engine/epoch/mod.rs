@@ -2,24 +2,28 @@
 //!
 //! An epoch is the period in which one member leads all lanes. Its number is lane 0's term. W is
 //! the watermark, and P (`Epoch::resume`) is the position from which the epoch resumes: the end of
-//! the gap-free history of committed records. A member's cores exchange these messages before an
-//! epoch starts (R5, R6):
+//! the gap-free history of committed records. A lane's *barrier* is its first entry of a term. A
+//! member's cores exchange these messages before an epoch starts (R5, R6):
 //!
 //! ```text
-//! message    sender     when
-//! Take       core 0     it leads lane 0 in term T, and an entry of T is committed there
-//! Opened     each core  a lane that it has taken in T has committed an entry of T, the barrier
-//!                       (when all lanes have, core 0 computes P and logs the epoch record)
-//! Apply      core 0     the epoch record is committed: the cores apply everything up to P
+//! message    sender     when, and with what effect
+//! Take       core 0     it leads lane 0 in term T, and has committed that lane's barrier.
+//!                       Each core now takes its lanes, by campaigning for them in term T
+//! Opened     each core  a lane that it has won in T has committed its barrier.
+//!                       Once all lanes have, core 0 computes P and logs the epoch record
+//! Apply      core 0     the epoch record is committed. The cores apply everything up to P
 //! ```
 //!
-//! Once all cores have done so, they become leaders together. When any of them loses a lane, they
-//! become followers together (R7). Both changes are in `dispatch::role_change`.
+//! Once all cores have applied the epoch record, they become leaders together. When any of them
+//! loses a lane, they become followers together (R7). Both changes are in `dispatch::role_change`.
 //!
 //! ```text
-//! change     on core 0: drives these steps       replacement   campaigns early without a leader
-//! follower   on core 0: merges the lanes (R8)    frontier      how far followers may apply (R8)
-//! applier    on each core: applies its records
+//! module       runs on    purpose
+//! change       core 0     drives the steps above
+//! replacement  core 0     campaigns early if there is probably no leader
+//! frontier     core 0     tells the followers how far they may apply (R8)
+//! follower     core 0     merges the lanes' committed records (R8)
+//! applier      each core  applies the merged records for its shards
 //! ```
 //!
 //! Each core's steps are in `dispatch::epoch_steps`, and its elections in `core::lane_election`.

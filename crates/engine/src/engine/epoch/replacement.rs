@@ -1,14 +1,13 @@
 //! Campaigns without waiting for the election timeout when there is probably no leader. Runs on the
 //! coordinator.
 //!
-//! ```text
-//! this member campaigns
-//! when the leader's process has exited
-//! when it has started and hears no leader
-//! when it rejects a pre-vote because its log is ahead
-//! when it has stepped down without a successor
-//! when it receives a pre-vote from its leader, which may be unable to receive the response
-//! ```
+//! This member campaigns early when:
+//! - The leader's process has exited.
+//! - It has just started, and hears from no leader.
+//! - It rejects a candidate's pre-vote, because its own log is ahead.
+//! - It has stepped down without a successor.
+//! - It receives a pre-vote request from its leader. That leader has stepped down, and may be
+//!   unable to receive the responses that it needs to win again.
 //!
 //! Each attempt starts with a pre-vote, which fails as long as a majority hears from a leader.
 //!
@@ -59,11 +58,16 @@ impl LeaderReplacement {
         LeaderReplacement { exited_leader: None, planned: Some(planned), ignored_pre_vote: None }
     }
 
-    /// Handles a member that has exited. Called repeatedly while it is down, so each voter
-    /// campaigns after its staggered delay and retries if its pre-vote fails. Once a new term has
-    /// begun, the group's timers take over: the voters redial in step with each other, so they
-    /// would split every further vote. Returns the ignored pre-vote request, if any, which lane 0
-    /// must receive again now that it may grant it.
+    /// Handles a member that has exited. Called again whenever its address rejects a redial. If it
+    /// was the leader, this member campaigns after its staggered delay, and again on each later
+    /// call, in case the pre-vote has failed.
+    ///
+    /// These campaigns stop once a new term has begun, and the Raft group's timers take over. All
+    /// voters redial at the same times, so further campaigns from here would keep splitting the
+    /// vote.
+    ///
+    /// Returns the pre-vote request that was ignored while there was a leader, if any. The caller
+    /// must pass it to lane 0 again, which may now grant it.
     pub fn member_gone(&mut self, core: &mut Core, gone: u64) -> Option<RaftMessage> {
         if core.lanes[0].group.leader() == Some(gone) {
             core.lanes[0].group.step_down();
@@ -97,7 +101,7 @@ impl LeaderReplacement {
         }
         let is_ahead = core.lanes[0].group.is_ahead_of_candidate(message);
         if (has_resigned || is_ahead) && can_campaign(core) {
-            // A former leader gets a tick to win again.
+            // If the leader has stepped down, wait one more tick, so that it can win again.
             let wait_ticks = usize::from(has_resigned) + steps_to_wait(core, Some(message.from));
             if self.planned.as_ref().is_none_or(|planned| planned.attempts_left == 0) {
                 self.planned =
@@ -132,8 +136,9 @@ fn can_campaign(core: &Core) -> bool {
     core.lanes[0].group.leader().is_none() && core.members.has_vote() && !core.is_stopping()
 }
 
-/// This member's delay before it campaigns: 2^n - 1 steps, at most 255, if n voters other than
-/// `without` go first. A step is a Raft tick or `Timeouts::stagger_ms`, depending on the caller.
+/// The number of steps that this member waits before it campaigns. If n voters other than `without`
+/// rank before it, that is 2^n - 1, but at most 255. Voters rank by descending priority, then by
+/// member ID. A step is a Raft tick or `Timeouts::stagger_ms`, depending on the caller.
 fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let voters = &core.members.voters.voters;
     let rank = |voter: u64| (Reverse(core.lanes[0].group.priority(voter)), voter);

@@ -29,7 +29,8 @@ impl PeerDigests {
         self.pending.is_empty()
     }
 
-    /// Consumes the response to a digest request, and hands back any other response.
+    /// If `id` is a pending digest request, delivers `reply` and returns `None`. Otherwise returns
+    /// `reply` for the caller to handle.
     pub fn receive(
         &mut self,
         id: RequestId,

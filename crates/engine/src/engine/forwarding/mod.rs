@@ -1,8 +1,9 @@
 //! Handles client requests while this member is not the leader (R4).
 //!
-//! Reads are served locally, once this member has reached a position confirmed by the leader. All
-//! other requests are forwarded to the leader, at most once. Their replies are held until this
-//! member has applied everything up to the reply's position.
+//! Reads are served locally, once this member has reached a position confirmed by the leader. A
+//! request for such a position is a *read index*. All other requests are forwarded to the leader,
+//! and executed at most once. Their replies are held until this member has applied everything up to
+//! the reply's position.
 //!
 //! Without a leader, a request waits for a few seconds. If the leader is lost after a request was
 //! forwarded, the outcome is unknown, and the client gets an error saying so. A leader that was
@@ -29,7 +30,8 @@ use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 use digests::PeerDigests;
 use stop_notices::{StopNotices, is_stop_notice};
 
-/// The timeout for a digest requested by another member, which is slow to compute on a large store.
+/// The timeout for another member's request for a digest (a hash of the store). It is long because
+/// hashing a large store is slow.
 const DIGEST_TIMEOUT_MS: u64 = 600_000;
 
 /// With a stalled disk, this member cannot apply the revisions that requests are waiting for. They
@@ -48,18 +50,21 @@ pub struct Forwarding {
     /// Set when the leader has rejected a request, for example because it is not serving. Nothing
     /// is sent to it until the next tick or a leader change.
     has_rejected: bool,
-    /// When `leader` changed. Set while earlier leaders may still respond to forwarded requests.
+    /// When `leader` last changed. Cleared after `Timeouts::old_leader_ms`, when the requests that
+    /// are still waiting for an earlier leader's response fail.
     replaced_ms: Option<u64>,
-    /// The latest epoch whose leader has sent a stop notice.
+    /// The latest epoch whose leader has sent a stop notice. A delayed frontier of that epoch must
+    /// not make this core forward to that leader again.
     stopped_epoch: u64,
     /// Set only during shutdown.
     stop_notices: Option<StopNotices>,
-    /// The requests for a confirmed position that are in flight, oldest first. A retry adds one and
-    /// cancels none, or no read would complete over a link that is slower than the retries. Their
-    /// number is bounded because the reads of the oldest time out.
+    /// The read indexes in flight, oldest first. A retry adds a read index without cancelling the
+    /// earlier ones. Otherwise no read would complete if a round trip took longer than the retry
+    /// interval. The queue is bounded, because the oldest read index is dropped once its reads have
+    /// timed out.
     read_indexes: VecDeque<ReadIndex>,
     retry_at_ms: u64,
-    /// Reads that need the next confirmed position.
+    /// The reads that no read index in flight covers. The next read index takes them.
     unconfirmed: Vec<RequestId>,
     digests: PeerDigests,
     /// The last number used in the ID of a read index or of a request from a peer.
@@ -74,8 +79,9 @@ pub struct Forwarding {
     has_waited_alone: bool,
     /// The peers that were found to have exited before this core opened.
     exited: BTreeSet<u64>,
-    /// Counts of failed and of retried requests for a confirmed position.
+    /// The number of read indexes that have failed.
     pub failed_read_indexes: u64,
+    /// The number of read indexes that were sent as retries.
     pub slow_read_indexes: u64,
     /// Changes on every restart, so that responses to requests from before the restart are ignored.
     session: u64,
@@ -90,8 +96,8 @@ struct KnownLeader {
 /// A request to the leader for a confirmed position.
 struct ReadIndex {
     id: RequestId,
-    /// The reads that arrived since the previous request. A response also confirms the reads of all
-    /// earlier requests.
+    /// The reads that arrived since the previous read index was sent. The response confirms them,
+    /// and also the reads of all earlier read indexes.
     reads: Vec<RequestId>,
 }
 
@@ -121,7 +127,8 @@ impl Forwarding {
             return None;
         }
         let responder = match waiting.request {
-            // Another member wants the digest at a revision that this member may not have yet.
+            // Another member wants the digest at a revision that this member may not have yet, so
+            // catch up with the leader first, as for a linearizable read.
             Request::HashKv { .. } | Request::HashContent { .. } if is_forwarded(id) => {
                 Responder::ThisConfirmed
             }
@@ -138,8 +145,9 @@ impl Forwarding {
                 waiting.stage = RequestStage::Runs;
                 return Some(waiting.request.clone());
             }
-            // Until this core serves clients, its watermark can be ahead of the leader's, so a
-            // later read on another member could return older data (R4).
+            // A linearizable read starts only once this core is open. Before that, its watermark
+            // can be ahead of the leader's, so a later read on another member could return older
+            // data (R4).
             (Responder::ThisConfirmed, Some(_)) if is_open => {
                 waiting.stage = RequestStage::Reads;
                 self.unconfirmed.push(id);
@@ -147,6 +155,8 @@ impl Forwarding {
             }
             (Responder::Leader | Responder::LeaderWriting, Some(leader)) => {
                 waiting.stage = RequestStage::Sent(leader);
+                // `ConfirmPermit` has no encoding. The leader checks the permit of a `ReadIndex`
+                // too, so send that instead.
                 let request = match &waiting.request {
                     Request::ConfirmPermit => Request::ReadIndex,
                     request => request.clone(),
@@ -201,9 +211,11 @@ impl Forwarding {
         fx.peers.push((member, PeerMessage::Forward { requester, request }));
     }
 
-    /// Handles another member's response. If the old leader rejected the request, returns it so
-    /// that this member executes it or forwards it to the new leader. The revision of the reply and
-    /// `others`, the count of control records, form the position at which the sender responded.
+    /// Handles another member's response. If the old leader rejected the request, returns its ID,
+    /// so that the caller executes the request or forwards it to the new leader.
+    ///
+    /// `others` is the number of control records that the sender had applied. Together with the
+    /// reply's revision, it forms the position at which the sender responded.
     pub fn receive_reply(
         &mut self,
         core: &mut Core,
@@ -247,13 +259,14 @@ impl Forwarding {
                 self.has_rejected |= self.leader() == Some(to);
                 return Some(id);
             }
-            // This reply does not wait for entries. As in etcd, its header has this member's own
-            // revision.
+            // Deliver this reply without waiting to reach its position. As in etcd, its header then
+            // has this member's own revision.
             Ok(Reply { body, .. }) if overtakes_entries(&waiting.request, &body, is_open) => {
                 let reply = Reply { revision: reached.revision, body };
                 core.replies.reply_as_follower(id, Ok(reply), fx);
             }
-            // A removed member receives no more entries, so it cannot wait for any.
+            // Hold the reply until this member has reached its position. The exception is the reply
+            // to this member's own removal, after which it receives no more entries.
             Ok(reply) if position(&reply) > reached && !removes(&reply, core.members.id) => {
                 waiting.stage = RequestStage::Reads;
                 core.waiting.push(position(&reply), WaitAction::Forwarded(id, Ok(reply)));
@@ -345,8 +358,8 @@ impl Forwarding {
     }
 
     /// Whether this member can exit without losing forwarded requests: all peers have acknowledged
-    /// its stop notices or timed out. Always true for a single member or a leader, which send no
-    /// notices.
+    /// its stop notices, or the wait has timed out. Always true for a single member or a leader,
+    /// which send no notices.
     pub fn can_exit(&self, core: &Core) -> bool {
         let have_replies = |notices: &StopNotices| notices.have_replies(core.now_ms());
         core.members.is_alone
@@ -417,13 +430,17 @@ impl Forwarding {
         self.has_waited_alone
     }
 
-    /// Whether [`Forwarding::tick`] has nothing to do, other than for waiting requests.
+    /// Whether [`Forwarding::tick`] has nothing to do, apart from timing out the requests in
+    /// `Replies::as_follower`, which the caller checks separately.
     pub fn is_idle(&self) -> bool {
         self.read_indexes.is_empty() && !self.has_rejected && self.digests.is_empty()
     }
 
-    /// Times out requests. Returns true if the leader has rejected requests, which the caller must
-    /// restart. Progress on a large revision restarts the timeouts.
+    /// Fails the requests that have timed out. The timeouts restart whenever this member receives
+    /// or applies a part of a large revision, because all later revisions wait for it.
+    ///
+    /// Returns true if the leader has rejected requests since the last tick. The caller must then
+    /// restart the waiting requests.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let now_ms = core.now_ms();
         let last_part_ms = core.order.last_part_ms();
@@ -445,7 +462,7 @@ impl Forwarding {
                 // Request IDs ascend in arrival order, so all further requests are younger.
                 break;
             }
-            // The only requests that a follower accepts from its peers are for digests.
+            // A request from a peer is always for a digest, and so has a longer timeout.
             let has_more_time = is_forwarded(id) && now_ms < waiting.since_ms + DIGEST_TIMEOUT_MS;
             if waiting.stage != RequestStage::Runs && !has_more_time {
                 timed_out.push(id);
@@ -504,19 +521,21 @@ impl Forwarding {
     }
 }
 
-/// Whether a reply is passed on before this member has applied the entries that precede it.
+/// Whether the leader's reply is delivered immediately, even if this member has not applied the
+/// entries up to the reply's position.
 fn overtakes_entries(request: &Request, body: &ReplyBody, is_open: bool) -> bool {
     match (request, body) {
-        // A member that lags, or whose disk is full, must remain available to its administrators.
+        // Every administrative call waits for this confirmation, and a member must remain available
+        // to its administrators even if it lags or its disk is full.
         (Request::ConfirmPermit, _) => true,
-        // A renewal must not wait behind the entries on a slow link, or its lease would expire. A
-        // TTL of 0 means that a renewal failed, and such a reply does wait.
+        // A lease renewal must not wait behind the entries on a slow link, or the lease would
+        // expire. A reply with a failed renewal (a TTL of 0) does wait.
         (_, ReplyBody::Ttls(all)) => is_open && !all.contains(&0),
         _ => false,
     }
 }
 
-/// Whether a reply has a membership without `member`.
+/// Whether `reply` is a list of members that does not include `member`.
 fn removes(reply: &Reply, member: u64) -> bool {
     matches!(&reply.body, ReplyBody::Members(list) if list.iter().all(|it| it.id != member))
 }

@@ -1,9 +1,10 @@
 //! The shutdown handshake that ensures that no forwarded request is lost.
 //!
 //! Once a stopping member is no longer the leader, each of its cores sends every peer a *stop
-//! notice*, announcing that it accepts no more requests. Every core of the peer acknowledges it and
-//! stops forwarding. An acknowledgement arrives after all requests forwarded by the same core, so
-//! by the last one, this member has received and rejected them all.
+//! notice*, announcing that it accepts no more requests. Every core of the peer acknowledges the
+//! notice and stops forwarding. A core's acknowledgement arrives after all requests that this core
+//! has forwarded. Once all acknowledgements are in, the stopping member has therefore received and
+//! rejected every forwarded request.
 //!
 //! A stop notice is a forwarded request whose ID has the [`STOP_NOTICE`] bit set.
 
@@ -27,8 +28,8 @@ pub struct StopNotices {
 
 struct StopNotice {
     to: u64,
-    /// The number of cores that have not acknowledged. `None` until the first acknowledgement,
-    /// which carries the core count.
+    /// The number of the peer's cores that have not acknowledged yet. `None` until the first
+    /// acknowledgement, which carries the peer's core count.
     missing: Option<i64>,
 }
 

@@ -2,15 +2,16 @@
 //! membership.
 //!
 //! ```text
+//! who         steps of a change
 //! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed
-//! any member  all its lanes switch to it
+//! any member  switches all its lanes to the new configuration
 //! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and starts the next change
 //! ```
 //!
-//! A new member is *joining*: it becomes a voter only once it has caught up and the membership
-//! records its directory ID. The leader checks this every turn and then logs another configuration.
-//! Until then, the quorum must not depend on the new member: it may first have to copy a
-//! checkpoint, and writes would wait for that.
+//! A new member is *joining*: it has no vote, because it may first have to copy a checkpoint, and
+//! writes would wait for that if the quorum depended on it. It becomes a voter once it has caught
+//! up and the membership records its directory ID. The leader checks this every turn, and then logs
+//! another configuration.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
 //! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
@@ -19,10 +20,10 @@
 //! Members are added, removed or promoted one at a time, so that old and new quorums overlap. A
 //! configuration takes effect as soon as it is committed in lane 0, regardless of the epoch.
 //!
-//! The membership has no position, but the no-ops do. Linearizable reads wait for them, and so see
-//! the change on any member. The response waits for them too: whoever has logged lane 0's no-op has
-//! also logged that the change is committed. A quorum therefore remembers it after a restart, and
-//! the operator may move or stop the member.
+//! A configuration has no position, but the no-ops do. Linearizable reads wait for the no-ops, and
+//! so see the change on any member. The response waits for them too, because a member that has
+//! logged lane 0's no-op has also logged that the change is committed. A quorum therefore remembers
+//! the change after a restart, and the operator may move or stop the member that it concerns.
 
 pub mod roster;
 
@@ -105,12 +106,13 @@ impl MemberChanges {
         while self.pending_lanes == 0
             && let Some((origin, change)) = self.waiting.pop_front()
         {
-            // Users or roles may have changed while it was queued.
+            // Check the permit again: users or roles may have changed while the change was queued.
             if let Err(error) = core.control.auth.admit(origin.id.permit) {
                 core.respond(origin, Err(error.into()), fx);
                 continue;
             }
-            // A downgrade has begun since the caller checked the cluster version.
+            // The caller has checked that the cluster version supports rosters, but a downgrade may
+            // have begun since.
             if matches!(change, MemberChange::Apply(_)) && !core.release().has_roster() {
                 core.respond(origin, Err(Error::Timeout), fx);
                 continue;
@@ -125,7 +127,8 @@ impl MemberChanges {
             let lane = &core.lanes[0];
             let is_new = |member| core.members.voters.excludes(member);
             let may_reply = |member| !is_new(member) && !lane.is_silent(member);
-            // A new roster needs no check: it changes no voter, and may correct a wrong roster.
+            // A new roster needs no check for a live quorum: it changes no voter by itself, and may
+            // be needed to correct a wrong roster.
             let is_roster = matches!(change, MemberChange::Apply(_));
             if is_roster || has_live_quorum(core, &changed, |member| lane.has_responded(member)) {
                 self.begin(core, origin, &change, changed, fx);
@@ -160,14 +163,16 @@ impl MemberChanges {
             _ => None,
         };
         self.requesters.push(Requester { origin, promoted });
-        // The no-ops come later, so the roster is in effect before the next change starts.
+        // The roster record precedes this change's no-ops, so it is in effect before the next
+        // change starts.
         if let Some(roster) = roster::after(core, change) {
             core.log_control(Control::Roster(roster));
         }
         self.log(core, changed);
     }
 
-    /// On the leader's ticks, takes the next step toward the roster, unless a change is in progress.
+    /// Takes the next step toward the roster, unless a change is in progress. Called on the
+    /// leader's ticks.
     pub fn follow_roster(&mut self, core: &mut Core, fx: &mut Effects) {
         if core.now_ms() < self.roster_due_ms || self.pending_lanes > 0 {
             return;
@@ -188,6 +193,8 @@ impl MemberChanges {
                 self.log(core, changed.expect("it is a member"));
             }
             Some(roster::Step::Finish) => {
+                // Clear the roster. Logging the unchanged membership makes the next change wait for
+                // no-ops, and thus until the empty roster is in effect.
                 core.log_control(Control::Roster(Vec::new()));
                 self.log(core, (*core.members.configuration).clone());
             }
@@ -212,13 +219,15 @@ impl MemberChanges {
         let old = current.members.iter().find(|member| member.peer_ur_ls == new.peer_ur_ls);
         let change = match old.map(|old| (old.id, current.directory_ids.get(&old.id))) {
             None => MemberChange::Add(new),
-            // The applicant is already admitted, and has learned that from the invitation.
+            // The applicant is already admitted, and learns that from the membership that was sent
+            // with the invitation.
             Some((_, Some(recorded))) if *recorded == directory_id => return,
             Some((old, Some(_))) => {
                 probe("a member that has lost its data is replaced");
                 MemberChange::Replace { old, new }
             }
-            // That member has never taken part, so it keeps its ID.
+            // The member at these URLs has no directory ID, so it has never taken part in the
+            // cluster. The applicant can use its member ID.
             Some((old, None)) => {
                 self.directory_ids.entry(old).or_insert(directory_id);
                 return self.log_directory_ids(core);
@@ -268,9 +277,10 @@ impl MemberChanges {
         self.caught_up.clear();
         let mut changed = (*core.members.configuration).clone();
         self.add_directory_ids(core, &mut changed);
-        // Without its directory ID in the membership, the others could reject it after a restart
-        // even though they need its vote (R14). It then stays joining until the cores report again.
-        // Incarnation 0 means that directory IDs are not in use.
+        // A member stays joining until the membership has its directory ID. Otherwise the others
+        // could reject it after a restart, even though they need its vote (R14). The cores keep
+        // reporting it, so this check is repeated. Incarnation 0 means that directory IDs are not
+        // in use.
         let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
         if let Some(index) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed
@@ -284,8 +294,8 @@ impl MemberChanges {
     /// one, responds and starts the next change. The response to a promotion waits until the member
     /// can vote.
     pub fn lane_configured(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
-        // A core that already leads when it gets the epoch's first configuration reports that too.
-        // Such a report must not count for the pending change.
+        // Ignore reports for other configurations. One may have been logged just before the epoch
+        // record, and a core that switches to it after becoming leader reports it too.
         if version != self.pending_version {
             return;
         }
@@ -307,7 +317,7 @@ impl MemberChanges {
     }
 
     /// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
-    /// recorded ID never changes. A single member needs none.
+    /// recorded ID never changes. A single-member cluster records no IDs.
     pub fn add_directory_ids(&self, core: &Core, list: &mut Configuration) -> bool {
         let Some(own) = self.directory_ids.get(&core.members.id) else { return false };
         if list.members.len() <= 1 {
@@ -409,8 +419,9 @@ fn check_addition(members: &[pb::Member], new: &pb::Member) -> Result<(), Member
     Ok(())
 }
 
-/// Whether this member and those for which `runs` is true form a quorum after the change, both with
-/// and without joining members.
+/// Whether the running members form a quorum after the change. This must hold both before and after
+/// the joining members get their votes. A member counts as running if it is this member, or if
+/// `runs` is true for it.
 fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
     let is_started = |id: &&u64| **id == core.members.id || runs(**id);
     let have_quorum = |voters: &[u64]| voters.iter().filter(is_started).count() > voters.len() / 2;
@@ -419,8 +430,8 @@ fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> b
     };
     let before = voters(&core.members.configuration);
     let after = voters(changed);
-    // A single-member cluster may always grow, because the second member can only start after the
-    // change.
+    // A single-member cluster may always add a second voter, although the two are no running
+    // quorum: the second member can start only after the change.
     let adds_second_voter = before.len() == 1 && after.len() == 2;
     have_quorum(&Voters::from(changed).voters) && (adds_second_voter || have_quorum(&after))
 }
@@ -431,8 +442,8 @@ pub fn report_caught_up(core: &mut Core, fx: &mut Effects) {
         return;
     }
     for member in core.members.configuration.joining.clone() {
-        // With a short log, even a member without any entry counts as caught up. It may never
-        // start, so also require an acknowledged entry in every lane.
+        // With a short log, `has_caught_up` holds even for a member without any entry, which may
+        // never start. So also require that the member has acknowledged an entry in every lane.
         let has_started = core.lanes.iter().all(|state| state.group.matched(member) > 0);
         if has_started && core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
             core.send(CoreId(0), Message::CaughtUp { core: core.id, member }, fx);
@@ -495,9 +506,10 @@ pub fn send_configuration(core: &mut Core, configuration: Configuration, fx: &mu
     core.send_to_all(|| Message::Switch { configuration: Arc::clone(&configuration) }, fx);
 }
 
-/// Sends this member's configuration to the peers that have been silent for an election timeout: to
-/// all if it has no leader, and as the leader to each such follower. A peer may need it to reach
-/// this member at a new address, or reply that this member was removed.
+/// Once per election timeout, sends this member's configuration to silent peers. A member without a
+/// leader sends it to all peers, and a leader to each follower that has not responded. A peer may
+/// need the configuration to reach this member at a new address, or may reply that this member was
+/// removed.
 pub fn share_with_silent_peers(core: &Core, fx: &mut Effects) {
     if core.is_coordinator() {
         let group = &core.lanes[0].group;
@@ -518,8 +530,9 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
         // The configuration belongs to another cluster. Incarnation 0 means not assigned yet.
         return;
     }
-    // `replaces` alone is not enough: it ranks a new member's configuration, which has no directory
-    // IDs yet, below even an older one from a peer that has not heard of the member.
+    // Compare the versions too. A new member's configuration has no directory IDs yet, so it never
+    // `replaces` one that has them. An outdated configuration from before this member was added
+    // would otherwise look like its removal.
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     if is_new && theirs.members.iter().all(|member| member.id != core.members.id) {
         fx.rare.push(Effect::Removed);

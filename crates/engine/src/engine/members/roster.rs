@@ -1,14 +1,15 @@
 //! Compares the membership with the *roster*, the members that the cluster should have (R18).
 //!
 //! ```text
+//! when                             then
 //! a member is silent, or absent    the leader sends an invitation to its peer URLs
-//! a process without data responds  it is added with a new ID, in place of any member there
-//! the whole roster has caught up   the other members are removed one at a time, the leader last
+//! a process without data responds  it is added with a new ID, in place of any member at those URLs
+//! the whole roster has caught up   members outside it are removed one at a time, the leader last
 //! ```
 //!
-//! Peer URLs identify an entry. The control state holds a roster only until the membership has
-//! reached it; at all other times, the roster is the membership. This file only computes the steps,
-//! and the parent module logs them.
+//! A roster entry is identified by its peer URLs. The control state holds a roster only until the
+//! membership matches it; at all other times, the membership serves as the roster. This file only
+//! computes the steps, and the parent module logs them.
 
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::coredpb::roster_entry::State;
@@ -18,10 +19,11 @@ use crate::engine::core::Core;
 use crate::engine::turn::Invitation;
 use crate::request::MemberChange;
 
-/// What the leader can do without an applicant.
+/// A step toward the roster that the leader takes by itself. Additions are not among them, because
+/// they need an applicant's response.
 pub enum Step {
     Remove(u64),
-    /// The membership has reached the roster.
+    /// The membership matches the roster, which can now be cleared.
     Finish,
 }
 
@@ -62,8 +64,9 @@ pub fn entries(core: &Core) -> Vec<RosterEntry> {
     entries
 }
 
-/// On the leader, an invitation for each entry whose member is absent or does not respond. That
-/// includes members that are leaving, because the cluster still needs them if the roster is wrong.
+/// On the leader, an invitation for each entry whose member is absent or does not respond. Members
+/// that are leaving (not in the roster) are included, because the cluster still needs them if the
+/// roster is wrong.
 pub fn vacancies(core: &Core) -> Vec<Invitation> {
     let version = core.members.configuration.version;
     let vacant = entries(core).into_iter().filter(|entry| !responds(core, entry.member_id));
@@ -72,8 +75,9 @@ pub fn vacancies(core: &Core) -> Vec<Invitation> {
         .collect()
 }
 
-/// The leader's next step toward the roster. Nothing is removed until the roster's members could do
-/// without all others, so a wrong roster costs neither the quorum nor the fault tolerance.
+/// The leader's next step toward the roster. No member is removed until all of the roster's members
+/// have joined and its voters are up to date. A wrong roster therefore costs neither the quorum nor
+/// the fault tolerance.
 pub fn next_step(core: &Core) -> Option<Step> {
     if core.control.roster.is_empty() {
         return None;
@@ -85,8 +89,8 @@ pub fn next_step(core: &Core) -> Option<Step> {
         return None;
     }
     if leaving.is_empty() {
-        // Only the roster has the name of a replacement that has not started, so keep the roster
-        // until that member has published its name.
+        // The membership lacks a replacement's name until that member has started and published it.
+        // Keep the roster until then, because only the roster has the name.
         let known = core.control.known_members(&core.members.configuration).members;
         let has_names = known.iter().zip(&staying).all(|(member, entry)| member.name == entry.name);
         return if has_names { Some(Step::Finish) } else { None };
@@ -101,14 +105,15 @@ pub fn next_step(core: &Core) -> Option<Step> {
     if voters.is_empty() || !voters.into_iter().all(is_current) {
         return None;
     }
-    // Remove silent members first: while they count as voters, the quorum may need all those that
-    // respond. The leader goes last.
+    // Remove silent members first. While they count as voters, removing a responsive one could
+    // leave too few for a quorum. The leader goes last.
     let order = |id: &u64| (responds(core, *id), *id == own);
     leaving.iter().map(|entry| entry.member_id).min_by_key(order).map(Step::Remove)
 }
 
-/// The roster to log with a valid `change`, if any. etcd's member add, remove and update also edit
-/// a roster that has not been reached, because the leader would otherwise undo them.
+/// The new roster to log together with `change`, which must be valid, or `None` if the roster stays
+/// as it is. While a roster is pending, etcd's member add, remove and update edit it too. Otherwise
+/// the leader would undo those changes to match the roster.
 pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
     if !core.release().has_roster() {
         return None;

@@ -1,4 +1,5 @@
-//! Messages between cores for creating a checkpoint (see `engine::checkpoint`). Valid in any epoch.
+//! Messages between cores for creating a checkpoint (see `engine::checkpoint`). They are delivered
+//! even if the role changes.
 
 use std::sync::Arc;
 
@@ -21,18 +22,18 @@ pub enum Message {
         checkpoint: Arc<Checkpoint>,
         /// For each lane, the latest entry that the logs no longer need.
         cuts: Arc<[Cut]>,
-        /// Whether the checkpoint's only purpose was to keep the logs small.
+        /// Whether the checkpoint was created before any limit required it; see `Reason::is_early`.
         is_early: bool,
     },
     /// The reply to [`Message::Swap`], with the replaced layers, which are freed in the background.
     Swapped { dropped: Vec<ReplacedLayers> },
-    /// The sender's log and memory usage since its last report.
+    /// To the coordinator: how much the sender's log and memory have grown since its last report.
     Grown {
         growth: Growth,
         /// Set on the sender's final report, at shutdown.
         last: bool,
     },
-    /// The receiver's client write limit in bytes per second, or `None` for no limit.
+    /// Limits the receiver's client writes to this many bytes per second. `None` removes the limit.
     Backpressure(Option<u64>),
     /// How many latched range deletions the receiver may run at a time (`Core::deletions_max`).
     Deletions(usize),
@@ -41,13 +42,13 @@ pub enum Message {
     NeedsCheckpoint(NeedsCheckpoint),
 }
 
-/// Log and memory usage over some interval.
+/// The growth of the log and of the memory over some interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
     /// Bytes written to the log, padding included.
     pub log_bytes: u64,
-    /// Memory of the added versions, including those since removed, because recovery needs memory
-    /// for them too.
+    /// The memory for the versions that were added. Those that have since been removed still count,
+    /// because recovery would add them again.
     pub memory_bytes: u64,
 }
 

@@ -1,5 +1,5 @@
 //! Messages between cores for confirming leadership before a read is served (R4; see
-//! `engine::confirmation`). Valid only within their epoch.
+//! `engine::confirmation`). They are discarded when the role changes.
 
 #[derive(Debug)]
 pub enum Message {

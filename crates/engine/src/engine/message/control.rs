@@ -8,7 +8,7 @@ pub enum Message {
     Report { at: Position },
     /// The sender has applied the control record at this position.
     Applied { at: Position },
-    /// W has passed all records of the running lease revocation.
+    /// To the coordinator: the watermark has passed all records of the running lease revocation.
     Revoked,
     /// The sender has collected garbage up to this revision, except what pinned reads still need.
     Collected { upto: Revision },

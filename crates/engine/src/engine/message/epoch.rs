@@ -19,10 +19,12 @@ pub enum Message {
     Opened { lane: LaneId, term: u64, index: u64 },
     /// To a follower's coordinator: one of the sender's lanes has committed these entries.
     Committed { lane: LaneId, chunk: Vec<CommittedEntry> },
-    /// A frontier has advanced the commit index of the receiver's lane, or the index that all
-    /// members have replicated. The term of `commit` is the leader's.
+    /// Passes on a frontier's news for one of the receiver's lanes. `commit` has the lane's commit
+    /// index and the term of the leader that reported it. `replicated` is the index up to which all
+    /// members have the lane's entries.
     Commit { lane: LaneId, commit: Cut, replicated: u64 },
-    /// The receiver applies these records. No other record up to position `upto` concerns it (R8).
+    /// The receiver applies these records (R8). It has then been sent all records for its shards up
+    /// to position `upto`.
     Apply { records: Vec<Records>, upto: Position },
     /// The receiver runs a turn when W reaches the control record at `at`.
     Wake { at: Position },
@@ -30,8 +32,8 @@ pub enum Message {
     Open { at: Position },
     /// A frontier has arrived from `member`, which leads `epoch`.
     Leader { member: u64, epoch: u64 },
-    /// To the coordinator: the sender has lost its connection to the leader, and needs another
-    /// [`Message::Leader`].
+    /// To the coordinator: the sender has forgotten the leader, whose process seems to have exited.
+    /// It needs another [`Message::Leader`] when the next frontier arrives.
     LeaderGone,
 }
 

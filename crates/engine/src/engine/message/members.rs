@@ -9,7 +9,8 @@ use cored_store::types::CoreId;
 pub enum Message {
     /// Lane 0 has committed a configuration. All of the receiver's lanes switch to it.
     Switch { configuration: Arc<Configuration> },
-    /// W has passed the no-op that one of the sender's lanes logged under this configuration.
+    /// To the coordinator: the watermark has passed the no-op that one of the sender's lanes logged
+    /// after it switched to configuration `version`.
     Configured { version: u64 },
     /// To the coordinator: a joining member has nearly all entries of the lanes of `core`.
     CaughtUp { core: CoreId, member: u64 },

@@ -36,7 +36,8 @@ pub struct CoreMessage {
 }
 
 impl CoreMessage {
-    /// The approximate memory size of a message that came from another member; 0 for all others.
+    /// The approximate memory size of a message that another member has caused, or 0 for any other
+    /// message. Those are the peer messages, and the commit indexes taken from a frontier.
     pub fn peer_bytes(&self) -> usize {
         /// The size of a message without entries.
         const FIXED_BYTES: usize = 256;
@@ -87,8 +88,8 @@ from_protocols! {
 }
 
 impl Message {
-    /// Whether the message is discarded when the role changes (R7). Its request then fails or is
-    /// restarted.
+    /// Whether the message is discarded when the role changes (R7). The request that it belongs to,
+    /// if any, then fails or is restarted.
     pub(super) fn is_epoch_scoped(&self) -> bool {
         match self {
             Message::Requests(_) | Message::Operations(_) | Message::Confirmation(_) => true,

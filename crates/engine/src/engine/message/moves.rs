@@ -1,5 +1,6 @@
-//! Messages between cores for moving a key range to another shard (R10; see `engine::moves`). Valid
-//! in every role: keys that have left their shard must arrive.
+//! Messages between cores for moving a key range to another shard (R10; see `engine::moves`). They
+//! are delivered even if the role changes, because keys that have left their shard must reach the
+//! new one.
 
 use cored_store::types::{KeyRange, LaneId};
 
@@ -14,7 +15,8 @@ pub enum Message {
     Chunk { to: LaneId, chunk: MoveChunk, last: bool },
     /// The new owner has received the whole range.
     Arrived,
-    /// The sender's client requests, busy time and shards' loads since its last report.
+    /// To the coordinator, for the balancer: the sender's number of requests, its busy time and the
+    /// load of each of its shards, all since its last report.
     Load { requests: u64, busy_us: u64, loads: Vec<Load> },
 }
 

@@ -1,5 +1,5 @@
 //! Messages between cores for cross-shard operations (see `engine::operations`). A *claim* asks one
-//! shard to latch keys for an operation. Every message here is valid only in its own epoch.
+//! shard to latch keys for an operation. All these messages are discarded when the role changes.
 
 use std::sync::Arc;
 
@@ -46,9 +46,10 @@ pub enum Message {
 pub enum Want {
     /// Only the latches.
     Latches,
-    /// A transaction's reads, to which the shard adds its part.
+    /// What a transaction has read so far. The shard adds the reads of its own keys, and returns
+    /// the result.
     Reads(Arc<TxnReads>),
-    /// The keys of these leases, in the same order.
+    /// The keys attached to each of these leases, in the order of the leases.
     KeysOf(Arc<[LeaseId]>, KeyLimit),
 }
 
@@ -64,8 +65,8 @@ pub struct KeyLimit {
 pub enum ClaimResult {
     Latches,
     Reads(Arc<TxnReads>),
-    /// For [`Want::KeysOf`]: each lease's keys. Covers only the first leases if there are many
-    /// keys.
+    /// For [`Want::KeysOf`]: the keys of each lease. If there are many keys, the list ends early,
+    /// and omits the last leases.
     Keys(Vec<Vec<Bytes>>),
     /// The read needs a value that is corrupt.
     Corrupt,
@@ -79,6 +80,6 @@ pub struct RecordToApply {
     pub at: Position,
     /// The changes with their sub-revisions.
     pub writes: Vec<(u32, Write)>,
-    /// The record's place within a large revision.
+    /// Which part of a large revision (R12) this record is, or `None` for an ordinary revision.
     pub part: Option<Part>,
 }

@@ -1,4 +1,5 @@
-//! Messages between cores for reads that span shards (see `engine::reads`). Valid in every epoch.
+//! Messages between cores for reads that span shards (see `engine::reads`). They are delivered even
+//! if the role changes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -89,8 +90,9 @@ pub enum ShardRead {
 /// The reply to a [`ShardRead`].
 #[derive(Debug)]
 pub enum ShardReadReply {
-    /// For [`ShardRead::Range`]. The second field tracks the shard's latest creation or deletion of
-    /// a key. The count holds at later revisions until that passes the revision that was read.
+    /// For [`ShardRead::Range`]. The second field is a live view of the last revision at which the
+    /// shard created or deleted a key. As long as it is not above the revision that was read, the
+    /// count in `Rows` can be reused at later revisions.
     Rows(Result<Rows, RangeTooLarge>, KeySetRevision),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
@@ -109,11 +111,13 @@ pub enum ShardReadReply {
 pub enum ShardsQuery {
     /// List the keys that a lease had at a revision.
     KeysOf(LeaseId, Revision),
+    /// Check whether the leases have a key that the caller may not access.
     Search(Arc<LeasedSearch>),
     /// Return the next versions to hash for the digest (`HashKV`) at revision `at`.
     Records {
         at: Revision,
-        /// Selects which versions up to the compaction are included; see `HashWalk::new`.
+        /// A version at or below the compaction revision is included only if it is its key's live
+        /// version at this revision; see `HashWalk::new`.
         kept_at: Revision,
         /// The compaction revision and range map version when the digest started.
         began: DigestBasis,
@@ -124,8 +128,8 @@ pub enum ShardsQuery {
     Stats,
 }
 
-/// What must stay the same while a digest runs. After a compaction or a range move, shards lose
-/// versions that the digest needs, so it restarts.
+/// The state that must not change while a digest runs. A compaction or a range move removes
+/// versions from shards that the digest may still need, so the digest then restarts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct DigestBasis {
     pub compacted: Revision,
@@ -153,14 +157,16 @@ pub enum ShardsReply {
     Keys(Vec<Bytes>),
     /// The member lacks the memory to list the keys.
     TooManyKeys,
+    /// For [`ShardsQuery::Search`]: whether there is a forbidden key.
     Found(bool),
     Records {
         /// Each version's ID, and the bytes to hash for it.
         records: Vec<(VersionId, Bytes)>,
         /// The core has now sent all its records before this version ID.
         next: VersionId,
-        /// Whether any key is live at the digest's revision. Computed only for the core's last
-        /// reply, and only after a compaction; otherwise false.
+        /// Whether any of the core's keys is live at the digest's revision. The coordinator needs
+        /// this only at the end, and only if the store has been compacted. It is therefore computed
+        /// only in that case, for the core's last reply, and is false otherwise.
         live: bool,
     },
     Corrupt,

@@ -1,4 +1,4 @@
-//! Requests and replies between cores. All are valid only within their epoch.
+//! Requests and replies between cores. They are discarded when the role changes.
 
 use cored_store::types::LaneId;
 

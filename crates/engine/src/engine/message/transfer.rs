@@ -6,18 +6,22 @@ use cored_store::types::CoreId;
 
 #[derive(Debug)]
 pub enum Message {
-    /// A transfer is starting. The receiver holds back new requests and reports when all others
-    /// have been replied to (R7).
+    /// A transfer is starting (R7). The receiver holds back new requests, and sends
+    /// [`Message::Drained`] once it has replied to all the requests that it had already accepted.
     HoldRequests,
-    /// The sender has replied to all requests that it is not holding back.
+    /// To the coordinator: the sender has replied to all the requests that it accepted before
+    /// [`Message::HoldRequests`].
     Drained,
-    /// To the coordinator, which leads in `term`: this member's disk is much slower than those of a
-    /// quorum of the other voters.
+    /// To the coordinator: another member should lead, because this member's disk has stalled, or
+    /// is much slower than the disks of a quorum of the other voters.
     DiskBehind {
+        /// The term in which the sender leads its lanes. The report is ignored in any other term.
         term: u64,
-        /// Whether no write has completed within an election timeout.
+        /// True if no write has completed within an election timeout, and false if the disk is only
+        /// slow.
         is_stalled: bool,
-        /// The members that are candidates to take over.
+        /// The voters that could take over, because they made an entry durable before this member
+        /// did.
         faster: Vec<u64>,
     },
     /// To the coordinator: these members lag far behind in the lanes of `core`, so they could not

@@ -1,4 +1,4 @@
-//! Messages between shards and watch hubs. Valid in every epoch.
+//! Messages between shards and watch hubs. They are delivered even if the role changes.
 
 use cored_store::watch::{MatchedEvent, WatcherId};
 

@@ -48,7 +48,8 @@ pub enum Balance {
 
 struct PlannedMove {
     range_move: RangeMove,
-    /// The claim on the range. `None` while the move waits for operations over all shards.
+    /// The ID under which the move latches its range. `None` while the move is only planned, and
+    /// waits for the running operations over all shards to finish.
     op: Option<ClaimId>,
 }
 
@@ -65,8 +66,9 @@ impl RangeMoves {
         }
     }
 
-    /// Forgets the move that this leader has planned or started, but no hand-over, when the epoch
-    /// ends. If the record was logged, it takes effect or becomes void like any other.
+    /// Called when this member steps down. Forgets the move that it has planned or started. If the
+    /// move's record was logged, it takes effect or becomes void like any other record. Hand-overs
+    /// continue, because their records are already in effect.
     pub fn leave(&mut self) {
         self.current = None;
         self.balancer.forget();
@@ -92,7 +94,8 @@ impl RangeMoves {
         self.current.as_ref().is_some_and(|current| current.op == Some(op))
     }
 
-    /// Passes each second's load to the balancer, or on a follower to the leader.
+    /// Once per second, passes the measured load to the balancer. A follower sends it to the leader
+    /// instead.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
         // The core that owns all keys, or `usize::MAX` if the range map has several ranges.
@@ -112,10 +115,12 @@ impl RangeMoves {
         }
     }
 
-    /// Plans a move if a decision is due and calls for one. `sends_much` is set if a lot of
-    /// data is uncheckpointed. Sending that data would block requests for the range, so a
-    /// checkpoint is requested first, but only once: clients may write as fast as checkpoints
-    /// complete.
+    /// Asks the balancer for a move, if a decision is due, and plans that move.
+    ///
+    /// `sends_much` is set if a lot of data is not checkpointed yet. A move would have to send that
+    /// data, and requests for the range would wait meanwhile, so this returns `Balance::Checkpoint`
+    /// instead. It does so only once per series of moves: under constant writes, `sends_much` may
+    /// be set again after every checkpoint, and nothing would ever move.
     pub fn balance(&mut self, core: &mut Core, sends_much: bool) -> Balance {
         if !self.is_due || self.has_move() || !core.is_leading() || core.is_stopping() {
             return Balance::Nothing;
@@ -196,7 +201,7 @@ impl RangeMoves {
         let lane = self.hand_overs.pop_front().expect("a running hand-over").from;
         self.is_handing_over = false;
         self.is_due = true;
-        // A checkpoint, the next hand-over or the next move may be waiting.
+        // A checkpoint, the next hand-over or the next move may be waiting for this hand-over.
         core.want_turn();
         let finished = self.current.take();
         if let Some(PlannedMove { op: Some(op), .. }) = finished {

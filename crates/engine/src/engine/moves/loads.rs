@@ -10,11 +10,13 @@ use crate::engine::reports::REPORT_MS;
 use crate::route::balance::Second;
 use crate::route::load::{Distribution, Load};
 
-/// Busy cores report in their first tick of each second. The reports are combined this much later.
+/// Busy cores report in their first tick of each second. The reports are combined this long after
+/// the second has begun, so that all of them have arrived.
 const COLLECT_MS: u64 = 250;
 
-/// A follower's report counts until the next one arrives, but at most this long. Its clock has
-/// another phase, so some of the leader's seconds have two of its reports, and others have none.
+/// A follower's report is used until its next one arrives, but at most this long. The follower's
+/// seconds are not aligned with the leader's, so one of the leader's seconds can get two reports,
+/// and the next one none.
 const FOLLOWER_REPORT_MS: u64 = 1250;
 
 pub struct LoadCollector {
@@ -59,10 +61,10 @@ impl LoadCollector {
         }
     }
 
-    /// Returns the load of the last second, once per second.
+    /// Returns the load of the last second, or `None` if that second has already been returned.
     pub fn take(&mut self, core: &Core) -> Option<Second> {
         let second = core.now_ms().saturating_sub(COLLECT_MS) / REPORT_MS;
-        // More than one second has passed if this core was delayed.
+        // If this core was delayed, the reports cover several seconds, and are averaged over them.
         let seconds = second - self.taken;
         self.taken = second;
         if seconds == 0 {

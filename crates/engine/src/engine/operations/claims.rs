@@ -1,17 +1,18 @@
 //! A cross-shard operation's *claims* (requests to latch keys in a shard) and logged records (R9).
 //!
 //! ```text
+//! where                                   step
 //! in each shard, in ascending key order   latch the keys, and read what the operation needs
 //! in one lane                             take a revision, and log one record
 //! in each shard                           apply the record, and release the latches
 //! ```
 //!
-//! These steps run on the core whose lane logs the record, so the revision is taken in the same
+//! The core whose lane logs the record directs these steps, so the revision is taken in the same
 //! turn that appends the record (R3).
 //!
 //! A large revision is logged in parts and applied one part per turn (R12). Applying starts only
-//! when all its parts and all earlier records are committed, so it never waits for a quorum, and
-//! a checkpoint can safely wait for it.
+//! when all its parts and all earlier records are committed. Once started, it therefore never waits
+//! for a quorum, so a checkpoint can safely wait for it to finish.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -53,8 +54,8 @@ pub struct Claims {
 /// An operation's records that are logged but not yet applied in all shards.
 struct LoggedRecords {
     lane: LaneId,
-    /// The positions of the first and last record. The lane took none in between for another
-    /// operation.
+    /// The positions of the first and last record. All positions that the lane took between them
+    /// belong to this operation too.
     first: Position,
     last: Position,
     /// The number of shards that have yet to apply what was last sent to them.
@@ -83,7 +84,7 @@ impl Claims {
         Claims { op, steps: steps.into_iter(), lanes: BTreeSet::new(), logged: None }
     }
 
-    /// Sets the next claims, once all earlier ones are granted.
+    /// Sets the next claims to issue. All earlier ones must have been granted.
     pub fn add(&mut self, steps: Vec<ClaimStep>) {
         self.steps = steps.into_iter();
     }
@@ -103,9 +104,9 @@ impl Claims {
         true
     }
 
-    /// Logs the writes for the ascending positions that `lane` has just taken, and starts applying
-    /// them. If a revision is large (logged in parts), the caller must instead apply them by
-    /// calling [`Claims::proceed`] every turn.
+    /// Logs `revisions` in `lane`, which has just taken their positions in ascending order, and
+    /// sends them to the shards to apply. If any revision is large (logged in parts), nothing is
+    /// sent yet, and the caller must call [`Claims::proceed`] every turn.
     pub fn log(
         &mut self,
         core: &mut Core,
@@ -134,6 +135,7 @@ impl Claims {
         }
         let first = unapplied[0].at;
         let last = unapplied[unapplied.len() - 1].at;
+        // Run a turn once all earlier records are committed, so that `proceed` can start applying.
         core.waiting.push(first.before_write(), WaitAction::Turn);
         core.want_turn();
         self.logged = Some(LoggedRecords {

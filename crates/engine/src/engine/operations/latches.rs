@@ -19,7 +19,8 @@ use crate::route::{Claim, ClaimId};
 const LATCH_KEYS: usize = 8;
 
 impl Core {
-    /// Latches keys in the shard of `lane` for operation `op`, or queues the claim until they are free.
+    /// Latches keys in the shard of `lane` for operation `op`, or queues the claim until they are
+    /// free.
     pub fn claim(
         &mut self,
         op: ClaimId,
@@ -75,6 +76,7 @@ impl Core {
                         let keys = shard.read_for_txn(reads, &claim.ranges, context);
                         core.meter.spend(keys, 0);
                     });
+                    // Wait for the missing values, unless the transaction is rejected anyway.
                     match attempt {
                         Attempt::Missing((), missing) if reads.rejection().is_none() => {
                             let waiter = ValueWaiter::Claim(op, Want::Reads(reads));
@@ -88,9 +90,11 @@ impl Core {
         self.send(op.core, Message::Claimed { op, result }, fx);
     }
 
-    /// Lists the keys of each of `leases` in a local shard, up to `limit` per lease. If `claim` has
-    /// ranges, lists only keys within them. Otherwise, stops after the lease with which the total
-    /// reaches `Limits::lease_batch_keys` keys or exceeds `limit.bytes`.
+    /// Lists the keys of each of `leases` in a local shard, up to `limit` per lease.
+    ///
+    /// If `claim` has ranges, lists only the keys within them, for all leases. Otherwise the list
+    /// may omit the last leases: it ends once it has `Limits::lease_batch_keys` keys in total, or
+    /// more than `limit.bytes`.
     fn keys_of(
         &self,
         index: usize,
@@ -159,13 +163,15 @@ impl Core {
         );
     }
 
+    /// Tells the operation's core that a shard has applied its records. The message follows this
+    /// turn's watch events, because it lets the watermark pass their revisions (R11).
     pub fn report_applied(&mut self, op: ClaimId) {
         self.send_after_events(op.core, Message::Applied { op });
     }
 }
 
-/// Returns how many of `keys` one operation deletes, or `None` if they are within the limits.
-/// The limits are soft: the count includes the first key that exceeds them.
+/// If `keys` exceed `limit`, returns how many of them one operation deletes. The limit is soft: the
+/// count includes the first key that exceeds it. Returns `None` if all keys fit.
 pub fn first_keys<'a>(keys: impl Iterator<Item = &'a [u8]>, limit: KeyLimit) -> Option<usize> {
     let mut bytes = 0;
     for (index, key) in keys.enumerate() {

@@ -1,5 +1,5 @@
-//! Runs cross-shard transactions (R9), and transactions that read or delete too many keys for one turn
-//! (R12). Each shard in turn gets a *claim*, which latches the keys and returns what the
+//! Runs cross-shard transactions (R9), and transactions that read or delete too many keys for one
+//! turn (R12). One shard after another gets a *claim*, which latches the keys and returns what the
 //! transaction reads there (`txn::reads`). This core then evaluates the transaction and logs it
 //! (`claims`).
 //!
@@ -34,9 +34,11 @@ pub struct CrossShardTransactions {
     paused: VecDeque<ClaimId>,
     /// Transactions whose records are logged but not yet applied.
     logged: BTreeSet<ClaimId>,
-    /// The running transactions that delete a range, with the bytes of the keys that they have listed.
+    /// The running transactions that delete a range, each with the total size of the keys that it
+    /// has listed for deletion so far.
     deleting: BTreeMap<ClaimId, usize>,
-    /// The range deletions that wait to begin. The limit on the requests in flight bounds them.
+    /// The range deletions that wait to begin, because the limit `Core::deletions_max` is reached.
+    /// The limit on the requests in flight bounds this queue.
     waiting_deletions: VecDeque<(Origin, Request)>,
 }
 
@@ -44,14 +46,15 @@ struct CrossShardTransaction {
     claims: Claims,
     /// The claims, with their lanes, in ascending key order.
     parts: Vec<(LaneId, Claim)>,
-    /// The rest of `parts` to query in this pass. A first pass evaluates the compares, and a second
-    /// one reads the rows.
+    /// The `parts` that remain to be queried in the current pass over the shards. The first pass
+    /// evaluates the compares, and a second one reads the rows.
     left: std::vec::IntoIter<(LaneId, Claim)>,
     queried_lane: LaneId,
     origin: Origin,
     /// The original request, for restarting the transaction if keys have moved.
     request: Request,
-    /// What the shards have read so far. Handed to each shard while it is being queried.
+    /// What the shards have read so far. It is moved into each claim, and comes back with the
+    /// shard's reply.
     reads: Arc<TxnReads>,
 }
 
@@ -69,6 +72,7 @@ impl CrossShardTransactions {
         self.running.is_empty() && self.waiting_deletions.is_empty()
     }
 
+    /// Called when this member steps down as leader. Drops all transactions.
     pub fn leave(&mut self) {
         *self = CrossShardTransactions::default();
     }
@@ -82,6 +86,8 @@ impl CrossShardTransactions {
         self.start(core, origin, request, fx);
     }
 
+    /// Whether another range deletion may start. At shutdown, one at a time may run even if the
+    /// limit is 0, so that the waiting deletions finish.
     fn can_delete(&self, core: &Core) -> bool {
         self.deleting.len() < core.deletions_max || (core.is_stopping() && self.deleting.is_empty())
     }
@@ -95,9 +101,9 @@ impl CrossShardTransactions {
         if listed_bytes <= reads::guaranteed_deletion_bytes(usage.deleted_key_bytes()) {
             return true;
         }
-        // Require 3 × the listed bytes of all deletions ≤ the spare memory: once for the lists,
-        // which the last memory measurement may not include, once for the log entries kept for a
-        // lagging member, and once for the tombstones.
+        // The spare memory must hold the listed keys of all running deletions three times: in the
+        // lists themselves, which the last memory measurement may not include, in the log entries
+        // kept for a lagging member, and in the tombstones.
         let needed_bytes = 3 * self.deleting.values().sum::<usize>();
         needed_bytes as u64 <= usage.spare_memory_bytes()
     }
@@ -105,8 +111,9 @@ impl CrossShardTransactions {
     /// Starts a transaction, or forwards it if the range map says that another core's lane must log
     /// it.
     fn start(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
-        // On a standby, reject writes before reading anything. Imports ignore latches, so the last
-        // import could change the keys and promote the standby before this is evaluated.
+        // On a standby, reject a write now rather than in `execute`. Imports ignore latches, so the
+        // last import could change keys that the transaction has read, and promote the standby. The
+        // transaction would then be accepted with stale reads.
         if core.control.standby.is_active
             && let Some(error) = core.control.rejection(&request)
         {
@@ -200,7 +207,7 @@ impl CrossShardTransactions {
         if self.can_delete(core)
             && let Some((origin, request)) = self.waiting_deletions.pop_front()
         {
-            // The deletion has already passed the work queue, so it needs no budget.
+            // The deletion has already had its turn in the work queue, so it needs no budget now.
             core.meter.begin_timed_step();
             self.start(core, origin, request, fx);
             core.meter.end_timed_step();
@@ -258,12 +265,14 @@ impl CrossShardTransactions {
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
         let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
-        // This step cannot pause, yet it gets half of a transaction's work limit, because the
-        // largest sorted response needs most of that. It only visits rows that are already
-        // gathered, which is several times as fast as a scan.
+        // The evaluation runs within one turn, yet may use half of a transaction's whole work
+        // limit, because sorting the largest allowed response needs most of that. This is
+        // acceptable because it only visits rows that are already gathered, which is several times
+        // as fast as a scan.
         let meter = Meter::new(core.limits.txn_work_keys / 2);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish(&meter);
-        // Without a write, the reply waits for the highest revision that it may depend on (R1).
+        // If the transaction fails or writes nothing, its reply waits for `seen`, the highest
+        // revision that it may have read (R1).
         let seen = state.highest.max(state.current);
         let wrap = |body: ReplyBody| if is_delete { delete_reply(body) } else { body };
         if !core.lanes[lane_index].proposals.has_capacity() {

@@ -37,11 +37,12 @@ pub enum PeerMessage {
         term: u64,
         /// The entry that precedes `entries`.
         previous: Cut,
-        /// The sender's entries after it; empty if the receiver is missing none.
+        /// The sender's entries after `previous`. Empty if the receiver is missing none.
         entries: Vec<CommittedEntry>,
         last: Cut,
     },
-    /// The cluster membership. If the receiver is not in it, it was removed.
+    /// The sender's membership. If it is up to date and does not include the receiver, the receiver
+    /// has been removed.
     Members(Arc<Configuration>),
     /// The receiver needs entries that the sender has only in its latest checkpoint (R16).
     NeedsCheckpoint {
@@ -63,7 +64,7 @@ pub enum PeerMessage {
         /// gives the position that the receiver must reach before it uses the reply (R4).
         others: u64,
     },
-    /// What the sender has run out of. Sent to the leader periodically.
+    /// Whether the sender has run out of disk space or memory. Sent to the leader periodically.
     Space {
         is_disk_full: bool,
         is_memory_full: bool,
@@ -82,12 +83,13 @@ pub enum PeerMessage {
     },
     /// The form of [`PeerMessage::Load`] in release 0.4. Only the codec creates it.
     Reads(Load),
-    /// Sent to all members periodically, while any has another priority than the default.
+    /// The sender's leader priority. Sent to all members periodically, as long as any member's
+    /// priority differs from the default.
     Priority {
         /// The sender's `--leader-priority`, or 0 while it is unfit to lead.
         priority: u64,
-        /// For how long the receiver is still the leader that an operator has chosen, or 0 if it is
-        /// not.
+        /// If an operator has transferred leadership to the receiver: for how much longer that
+        /// choice overrides the priorities. Otherwise 0.
         chosen_ms: u64,
     },
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
@@ -104,7 +106,8 @@ impl PeerMessage {
     pub fn is_urgent(&self) -> bool {
         use MessageType::{MsgAppend, MsgTimeoutNow};
         match self {
-            // An append and an order to campaign must not overtake the entries sent before them.
+            // All Raft messages are urgent, except appends and the order to campaign
+            // (`MsgTimeoutNow`). Those must not overtake the entries sent before them.
             PeerMessage::Raft(_, message) => !matches!(message.msg_type, MsgAppend | MsgTimeoutNow),
             PeerMessage::Forward { request: Request::LeaseKeepAlive { .. }, .. }
             | PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }
@@ -140,8 +143,8 @@ impl PeerMessage {
     }
 }
 
-/// This member must copy another member's latest checkpoint, because it needs entries that the
-/// other has only there (R16).
+/// Says that this member must copy the latest checkpoint of `member`. It needs entries of `lane`
+/// that `member` no longer has outside that checkpoint (R16).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsCheckpoint {
     pub member: u64,
@@ -159,8 +162,8 @@ pub struct RemoteOrigin {
     pub id: RequestId,
 }
 
-/// How far followers may apply entries (R8). Everything up to `at` is committed and contained in
-/// the entries up to `commits`.
+/// How far followers may apply entries (R8). All records up to position `at`, the leader's
+/// watermark, are committed, and are in the lanes' entries up to the indexes in `commits`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frontier {
     pub epoch: u64,

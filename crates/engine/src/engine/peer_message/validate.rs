@@ -108,8 +108,8 @@ fn check_position(at: Position) -> Result<(), InvalidMessage> {
     check_numbers([&(at.revision.0 as u64), &at.others])
 }
 
-/// Only the cut before the first entry has term 0. raft-rs would mistake an entry with that
-/// term for one that it already has.
+/// Checks an entry's index and term. Term 0 is valid only at index 0, the place before the first
+/// entry. raft-rs would mistake a real entry with term 0 for one that it already has.
 fn check_cut(Cut { index, term }: Cut) -> Result<(), InvalidMessage> {
     check_numbers([&index, &term])?;
     if (index == 0) == (term == 0) { Ok(()) } else { Err(InvalidMessage::Term { index, term }) }
@@ -156,7 +156,8 @@ fn check_entry(
                     epoch.barriers.len() == usize::from(lanes)
                 }
                 Control::Move { to, .. } => to.0 < lanes,
-                // Only a checkpoint replaces the whole range map.
+                // A record that replaces the whole range map occurs only in checkpoints, never in a
+                // log entry.
                 Control::Map { .. } => false,
                 _ => continue,
             },

@@ -1,8 +1,9 @@
 //! Operations over all shards, run by the coordinator. This file implements those that only read:
 //! listing or searching a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
 //!
-//! While a range is moving, some of its keys are in no shard, so these operations wait for it. The
-//! leader also starts no move during one. A follower cannot delay a move, so its digests restart.
+//! While a range is moving, some of its keys are in no shard, so these operations wait for the move
+//! to finish. Conversely, the leader starts no move while such an operation runs. A follower cannot
+//! delay a move, so it restarts its digests instead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
@@ -43,10 +44,12 @@ pub enum ShardsOperation {
 #[derive(Clone, Copy, Debug)]
 pub struct DigestRequest {
     at: Revision,
-    /// Selects which versions up to the compaction are hashed. Equals `at`, or the compaction
-    /// revision if no key is live at `at`; see [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
+    /// A version at or below the compaction revision is hashed only if it is its key's live version
+    /// at this revision. Equals `at`, or the compaction revision if no key is live at `at`; see
+    /// [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
     kept_at: Revision,
-    /// Whether the client named no revision, so that any later one serves as well.
+    /// Whether the client asked for the current revision. If `at` is compacted meanwhile, the
+    /// digest then restarts at a later revision instead of failing.
     is_current: bool,
     /// The initial state of the hash, before any record is added.
     empty: Digest,
@@ -89,6 +92,7 @@ struct ShardsRead {
 
 /// Whether the member has the memory to list `keys`, and then to encode and send them.
 pub fn can_list<'a>(core: &Core, keys: impl Iterator<Item = &'a [u8]>) -> bool {
+    // Estimate the memory of each key as its length plus the overhead of two `Bytes` handles.
     let bytes: usize = keys.map(|key| key.len() + 2 * size_of::<Bytes>()).sum();
     bytes as u64 <= GUARANTEED_LIST_BYTES.max(core.order.usage().spare_memory_bytes() / 4)
 }
@@ -123,14 +127,16 @@ impl ShardsOperations {
         self.reads.values().filter(is_alike).count() >= running_max
     }
 
-    /// Drops queued operations and lease revocations when the epoch ends. Reads continue.
+    /// Called when this member steps down. Drops the queued operations, and stops counting the
+    /// running ones that write. The running reads continue.
     pub fn leave(&mut self) {
         self.waiting.clear();
         self.running = self.reads.len();
     }
 
-    /// Returns the digest operation for `revision` (0 means current), or `None` if the client was
-    /// replied to directly.
+    /// Returns the operation that computes the digest at `revision` (0 means current). If the
+    /// revision is negative, compacted or in the future, replies to the client instead and returns
+    /// `None`.
     pub fn hash(
         core: &mut Core,
         origin: Origin,
@@ -251,7 +257,8 @@ impl ShardsOperations {
                 read.reached[usize::from(from.0)] = next;
             }
             ShardsReply::Corrupt => read.corrupt = true,
-            // This core has applied the same compaction or move by now, so `continue_digest` restarts.
+            // The sender has applied a compaction or a move. This core has applied it too by now,
+            // so `continue_digest` notices the change and restarts the digest.
             ShardsReply::Overtaken => {}
             ShardsReply::Stats(_) => unreachable!("`ShardedReads` handles them"),
         }
@@ -288,6 +295,8 @@ impl ShardsOperations {
             }
             return OperationProgress::Ended;
         }
+        // Records must be hashed in order, so hash only those before `next`. No core will send
+        // another one that precedes it.
         let next = read.reached.iter().copied().min().expect("there is a core");
         read.records.sort_unstable_by_key(|(position, _)| *position);
         let complete = read.records.partition_point(|(position, _)| *position < next);

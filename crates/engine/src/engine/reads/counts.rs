@@ -1,16 +1,16 @@
 //! A cache of the key counts that shards have reported to this core. A page of a list needs the
 //! count of its whole range, and waking every core for that would cost more than reading the rows.
 //!
-//! A count at a committed revision never changes, which serves the later pages of a list. It also
-//! holds at later revisions as long as the same shard owns the range and neither creates nor
-//! deletes a key, which serves first pages.
+//! A count at a committed revision never changes, so the later pages of a list can reuse it. The
+//! count also stays valid at later revisions, as long as the same shard owns the range and neither
+//! creates nor deletes a key. The first page of a new list can then reuse it too.
 
 use std::collections::BTreeMap;
 
 use cored_store::mvcc::KeySetRevision;
 use cored_store::types::{KeyRange, Revision};
 
-/// All counts are discarded when they exceed this much memory, which holds about 4,000 counts.
+/// The cache is cleared when it exceeds this size, which is enough for about 4,000 counts.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The approximate memory of a count, excluding the bounds of its range.
@@ -34,8 +34,11 @@ pub(super) struct ReportedCount {
 }
 
 impl ReportedCounts {
-    /// The count of `range` at `at`, if it is known. This core must have reached `at`, so that the
-    /// owner has published all changes up to it. `map_version` is that of the core's range map.
+    /// The number of keys in `range` at revision `at`, if it is known. `map_version` is the version
+    /// of this core's range map.
+    ///
+    /// This core must have reached `at`. Only then is the range's owner certain to have updated
+    /// `key_set` for all writes up to `at`.
     pub(super) fn get(&self, range: &KeyRange, at: Revision, map_version: u64) -> Option<i64> {
         let counts = self.ranges.get(range)?;
         let known = counts[..counts.partition_point(|known| known.at <= at)].last()?;

@@ -14,7 +14,8 @@ use crate::shard::{HistoryReply, Rows, encode_kvs};
 
 /// The merged result of a watcher's read.
 pub enum WatcherRead {
-    /// The next events of the history, which are complete before the given version ID.
+    /// The next events of the history, and the version ID at which to continue. No event before
+    /// that ID is missing.
     History(Vec<Event>, VersionId),
     /// The watcher is now registered with all shards in its range. Contains the events that
     /// preceded the registration.
@@ -27,8 +28,8 @@ pub enum WatcherRead {
     Corrupt,
 }
 
-/// Merges the shards' histories. The result is complete only before the lowest version ID at which
-/// a shard stopped.
+/// Merges the shards' histories. Each shard may have stopped at a different version ID, so the
+/// result is complete only before the lowest of those IDs.
 pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
     let mut events = Vec::new();
     let mut next = (Revision::MAX, 0);
@@ -54,7 +55,8 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
     WatcherRead::History(events, next)
 }
 
-/// Joins the shards' rows, which must be in key order, into one reply. `count` is the total.
+/// Joins the shards' rows, which must be in key order, into one reply. `count` is the number of
+/// keys in the whole range.
 pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) -> RangeReply {
     if request.count_only {
         return RangeReply { count, ..RangeReply::default() };

@@ -1,17 +1,20 @@
 //! Reads that span several shards at one revision.
 //!
-//! ```text
-//! client's core    Read ─▶ the shards that own keys of the range      ranges, histories, new watchers
-//! client's core    merges the parts. Retries for keys that have moved meanwhile
+//! A range or a watcher's history is read by the client's core. It sends `Read` to each shard that
+//! owns some of the keys, and merges the replies. If keys have moved meanwhile, it asks their new
+//! owner.
 //!
-//! core 0           QueryAll ─▶ all cores                              digests, keys of leases
-//! each core        All ─▶ core 0                                      for a digest: the next records, repeatedly
-//! ```
+//! A digest (`HashKV`) or a lease's keys are read by core 0. It sends `QueryAll` to all cores, and
+//! each replies with `All`. A digest repeats this exchange for each batch of versions.
 //!
 //! ```text
-//! ranges       ranges, page by page                    counts    reuses other shards' counts
-//! sharded      histories, and the status               merging   merges the parts of both
-//! all_shards   on core 0: queries to all shards        queries   on every core: serves them
+//! module       purpose
+//! ranges       reads a range from several shards
+//! counts       caches the shards' key counts for `ranges`
+//! sharded      reads a watcher's history, registers watchers, and collects the status
+//! merging      merges the shards' replies for `ranges` and `sharded`
+//! all_shards   on core 0: sends queries to all shards
+//! queries      on every core: serves those queries
 //! ```
 
 pub mod all_shards;

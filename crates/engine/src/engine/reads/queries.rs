@@ -1,5 +1,6 @@
-//! Serves the coordinator's queries (see `all_shards`) on this core's shards: a lease's keys, and
-//! the versions to hash for a *digest* (`HashKV`), which are read in batches over many turns.
+//! Serves the coordinator's queries (see `all_shards`) on this core's shards. A query lists or
+//! searches the keys of leases, or asks for the next *records* of a *digest* (`HashKV`). A record
+//! is a version encoded for hashing. A digest reads them in batches over many turns.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,7 +31,8 @@ struct QueuedQuery {
 struct DigestProgress {
     /// The progress through the versions of each local shard, indexed like `Core::lanes`.
     walks: Vec<HashWalk>,
-    /// The records gathered for the next reply, kept here while the rest of it waits for the disk.
+    /// The records gathered for the next reply. They are kept here while a walk waits for values
+    /// from the disk.
     records: Vec<(VersionId, Bytes)>,
 }
 
@@ -103,8 +105,9 @@ impl ShardsQueries {
         core.send(from, Message::All { op, found }, fx);
     }
 
-    /// Returns the next digest records, reading only from the local shards that are furthest
-    /// behind. Returns `None` if the query waits for values.
+    /// Returns the digest's next records, or `None` if the query must wait for values. The
+    /// coordinator hashes records in version order, so only the local shards whose walks are
+    /// furthest behind are read.
     fn next_records(
         &mut self,
         core: &mut Core,
@@ -127,7 +130,8 @@ impl ShardsQueries {
         let resumed = digest.walks.iter().position(HashWalk::lacks_values);
         for (index, walk) in digest.walks.iter_mut().enumerate() {
             let is_due = match resumed {
-                // A walk that has waited for its values continues alone, while its shard holds them.
+                // The query was parked for this walk's values. Continue only this walk, because its
+                // shard holds the values just for this attempt.
                 Some(resumed) => index == resumed,
                 None => walk.next() == furthest_behind,
             };
@@ -153,7 +157,9 @@ impl ShardsQueries {
         if next < end {
             self.digests.insert(op, digest);
         }
-        // The coordinator uses `live` only in the last reply, and only after a compaction.
+        // `live` tells whether any key exists at `at`, which decides how compacted versions are
+        // hashed (see `HashWalk::new`). It is therefore computed only if there was a compaction
+        // below `at`, and only for this core's last reply.
         let live = next >= end
             && (Revision::FIRST..at).contains(&compacted)
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));

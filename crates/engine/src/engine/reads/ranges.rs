@@ -1,13 +1,16 @@
 //! Reads a range that spans shards, at one revision, in *rounds* of concurrent requests.
 //!
 //! A *part* is a subrange that one shard owns. A *page* is a request with a limit, in key order and
-//! without filters. It reads rows only from the parts that contribute to the response. From the
-//! other parts it needs only the key count, unless this core has cached that:
+//! without filters. A page reads rows only from the parts that contribute to the response. From the
+//! other parts it needs only the key count, which this core may have cached. For example, with a
+//! limit of 500:
 //!
 //! ```text
-//! limit 500   part A            part B            part C       part D
-//! round 1     500 rows? 300     count? 9,000      count? 40    count is known
-//! round 2                       200 rows? 200
+//! part   keys    round 1 asks for             round 2 asks for
+//! A       300    500 rows, and gets 300
+//! B     9,000    the count                    the remaining 200 rows
+//! C        40    the count
+//! D        70    nothing (count is cached)
 //! ```
 //!
 //! Any other request reads all parts in the first round. If keys have moved, their part is split by
@@ -42,6 +45,7 @@ struct RangeRead {
     /// This core's revision and range map version when the read started.
     watermark: Revision,
     map_version: u64,
+    /// The revision at which all parts are read.
     at: Revision,
     /// In key order.
     parts: Vec<Part>,
@@ -67,7 +71,8 @@ struct PartNeed {
 
 enum PartState {
     Unknown,
-    /// This round has requested rows. A part is never read twice, so the rounds terminate.
+    /// The current round has requested this part's rows. No later round requests them from the same
+    /// shard again, so the rounds terminate.
     Reading,
     /// The lane no longer owns the range.
     Moved,
@@ -137,6 +142,8 @@ impl RangeReads {
                     Err(RangeTooLarge { count: None }) => PartState::Uncountable,
                 };
                 if is_reusable && let Some(count) = part.count() {
+                    // The map version is known only for the revision that was current when the read
+                    // started.
                     let is_current = read.at == read.watermark;
                     let map_version = is_current.then_some(read.map_version);
                     let reported = ReportedCount { at: read.at, count, map_version, key_set };
@@ -191,8 +198,8 @@ impl RangeReads {
         needs.sort_by_key(|need| core.core_of(read.parts[need.part].lane));
         let op = core.new_operation();
         read.missing = needs.len();
-        // The parts form one response, so they share its limits in proportion to the rows needed
-        // from each. Capping those at the response's row limit prevents overflow.
+        // The parts form one response, so they divide its limits in proportion to the rows needed
+        // from each. `rows_max` can be `usize::MAX`, so the weight is capped to prevent overflow.
         let weight = |rows_max: usize| rows_max.min(ReadLimits::RANGE.keys);
         let total = needs.iter().map(|need| weight(need.rows_max)).sum::<usize>().max(1);
         let left = read.limits_left();

@@ -1,5 +1,9 @@
-//! Scatter-gather reads: each shard reads its part at the same revision, and this core merges the
-//! parts. If keys have moved, their part is requested again using the newer range map.
+//! Reads a watcher's history from the shards that own its range, and registers the watcher with
+//! them. Each shard reads its *part* of the range, and this core merges the parts. If keys have
+//! moved, their part is requested again using the newer range map.
+//!
+//! This module also collects the cores' statistics for a status request. It passes the replies for
+//! range reads on to `ranges`.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +35,8 @@ struct ShardedRead {
 
 struct Part {
     range: KeyRange,
-    /// `None` until the shard replies. It stays `None` if the keys have moved, and parts appended
-    /// for the new owners then cover the range.
+    /// `None` until the shard replies. If the keys have moved, this stays `None`, and new parts are
+    /// added to read the range from its new owners.
     reply: Option<ShardReadReply>,
 }
 
@@ -93,8 +97,8 @@ impl ShardedReads {
         self.ranges.leave();
     }
 
-    /// Removes events above revision `at` from the parts received so far, because they may become
-    /// void.
+    /// Called when a leader steps down. Removes the events above revision `at` from the parts
+    /// received so far, because those events may become void.
     pub fn drop_above(&mut self, at: Revision) {
         let parts = self.reads.values_mut().flat_map(|running| &mut running.parts);
         for part in parts {

@@ -1,12 +1,15 @@
-//! Write backpressure. During a checkpoint build, memory and the log keep growing, so writes are
-//! throttled more as either nears its limit, but never stopped. The coordinator sets a per-core
-//! rate in bytes per second, and each core delays the excess. Reads and deletions are not
-//! counted.
+//! Write backpressure. During a checkpoint build, memory use and the log keep growing. The closer
+//! either gets to its limit, the more writes are throttled, but they are never stopped. The
+//! coordinator sets the *write limit*, a per-core rate in bytes per second, and each core delays
+//! the writes that exceed it. Reads and deletions are not counted.
 //!
 //! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
 //! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
-//! members proceeds without it. A follower also limits the rate of entries, because after lagging it
-//! can receive several checkpoints' worth within milliseconds, before its memory is measured again.
+//! members proceeds without this follower.
+//!
+//! A follower also has a second, permanent limit on the rate of entries. After lagging, it could
+//! otherwise receive several checkpoints' worth within milliseconds, before its memory use is
+//! measured again.
 
 use std::collections::VecDeque;
 
@@ -24,8 +27,8 @@ pub const WRITE_BYTES_MIN: u64 = 256 << 10;
 /// Maximum number of throttled requests started per turn.
 pub const STARTED_MAX: usize = 64;
 
-/// The burst allowance after a pause, as time at the full rate. Longer than the tick interval,
-/// because an idle core only resumes on the next tick.
+/// Unused write credit accumulates for at most this long. This exceeds the tick interval, because
+/// an otherwise idle core starts throttled writes only on a tick, and would lose credit in between.
 const BURST_MS: u64 = 200;
 
 /// A follower always accepts a message with at most this many bytes of entries, because a new
@@ -35,13 +38,13 @@ const ALWAYS_ACCEPTED_BYTES: usize = 1024;
 /// A follower accepts entries at the rate that would use up its spare memory in this time.
 const ENTRIES_HEADROOM_S: u64 = 2;
 
-/// A follower's burst allowance, as time at the full rate: a quarter of `ENTRIES_HEADROOM_S`, and
-/// so of the spare memory. It is generous, because a dropped entry may not be resent until the next
-/// Raft tick.
+/// A follower's unused credit for entries accumulates for at most this long. This is a quarter of
+/// `ENTRIES_HEADROOM_S`, so one burst can take a quarter of the spare memory. The burst is that
+/// large because drops are costly: a dropped entry may not be resent until the next Raft tick.
 const ENTRIES_BURST_MS: u64 = 500;
 
-/// However little memory is spare, the rate limit on a follower's entries is at least
-/// `index_bytes_max` divided by this, per second. The entries may be deletions that free memory.
+/// A follower accepts at least `index_bytes_max / ENTRIES_MIN_SHARE` bytes of entries per second,
+/// even without spare memory, because the entries may be deletions that free memory.
 const ENTRIES_MIN_SHARE: u64 = 16;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight
@@ -50,8 +53,8 @@ const ENTRIES_MIN_SHARE: u64 = 16;
 pub struct Backpressure {
     /// `None` if there is no limit.
     bytes_per_s: Option<u64>,
-    /// Index 0 is for small writes, and 1 for large ones. If both have requests waiting, each gets
-    /// half the rate.
+    /// One bucket for small writes (index 0) and one for large writes (index 1). If both have
+    /// requests waiting, each gets half the rate.
     shares: [TokenBucket; 2],
     /// For the entries that a follower accepts.
     entries: TokenBucket,
@@ -89,13 +92,15 @@ impl Backpressure {
         }
     }
 
-    /// Whether this follower drops the entries in `message`. Charges them to the rate limits.
+    /// Whether this member must drop the entries in `message`, because it is a follower and they
+    /// exceed a rate limit. Entries that fit a limit are charged to it.
     pub fn rejects(&mut self, core: &Core, message: &PeerMessage) -> bool {
         let entry_bytes = message.entry_bytes();
         if core.is_leading() || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
-        // Raft rejects entries that follow a gap anyway, and its rejection makes the leader resend.
+        // If the entries follow a gap, pass them on uncharged. Raft will reject them, and that
+        // rejection makes the leader resend the missing entries.
         if let PeerMessage::Raft(lane, append) = message
             && append.index > core.lanes[core.lane_index(*lane)].group.last_index()
         {
@@ -105,12 +110,14 @@ impl Backpressure {
         if !self.entries.take(entry_bytes, bytes_per_s, ENTRIES_BURST_MS, core.now_ms()) {
             return true;
         }
-        // The write limit applies to a follower only once it has fallen to its minimum.
+        // A follower ignores the write limit until that has fallen to its minimum, which means that
+        // memory or log space has run out.
         if self.bytes_per_s.is_none_or(|limit| limit > WRITE_BYTES_MIN) {
             return false;
         }
         // Under a NOSPACE alarm, the leader logs nothing that needs space, and its deletions free
-        // some. Accept them, unless this member needs a checkpoint before it can hold more tombstones.
+        // some, so accept the entries. The exception is `deletions_max == 0`: this member then has
+        // no memory for more tombstones until its checkpoint is done.
         if core.control.alarms.is_raised(AlarmType::Nospace) && core.deletions_max > 0 {
             return false;
         }
@@ -175,8 +182,8 @@ impl Backpressure {
 }
 
 impl TokenBucket {
-    /// Refills the credit. If it is then positive, charges `bytes` and returns true, even if that
-    /// overdraws it.
+    /// Adds the credit earned since the last refill. If the credit is then positive, charges
+    /// `bytes` and returns true, even if the credit becomes negative.
     fn take(&mut self, bytes: usize, bytes_per_s: u64, burst_ms: u64, now_ms: u64) -> bool {
         let earned =
             |ms: u64| i64::try_from(bytes_per_s.saturating_mul(ms) / 1000).unwrap_or(i64::MAX);

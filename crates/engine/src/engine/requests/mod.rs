@@ -1,12 +1,18 @@
 //! The path of a client request on the leader.
 //!
+//! The client's core routes the request by the shards that own its keys:
+//!
+//! - One shard: it sends `Request` to that shard's core, the *owner*.
+//! - Several shards: see `reads` and `operations`.
+//! - None, because the request changes control state: it sends `Command` to core 0.
+//!
+//! A write to one shard then continues as follows:
+//!
 //! ```text
-//! client's core    which shard owns the keys?     one: Request ─▶ its core
-//!                                                 several: `reads` or `operations`
-//!                                                 none, it changes control state: Command ─▶ core 0
-//! owner's core     evaluates it, takes a revision, appends the record to its lane
-//! owner's core     waits until W ≥ gate (R1)
-//! owner's core     Reply ─▶ client's core         waits for leadership confirmation (R4), then responds
+//! core       step
+//! owner      evaluates the write, takes a revision, and appends the record to its lane
+//! owner      waits until W has reached the gate (R1), and sends `Reply` to the client's core
+//! client's   waits for a confirmation of leadership if one is needed (R4), and responds
 //! ```
 //!
 //! If the keys have moved to another shard, the owner's core sends the request back (`WrongOwner`).

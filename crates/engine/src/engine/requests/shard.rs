@@ -1,4 +1,5 @@
-//! Executes requests and reads on this core's shards, and charges the turn's meter for the reads.
+//! Executes requests and reads on this core's shards. Each read is charged to the `TurnMeter`,
+//! which limits the work done in one turn.
 
 use std::sync::Arc;
 
@@ -27,8 +28,10 @@ const REGISTER_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
     First,
-    /// The request has run before, but lacked values. It does not queue behind other latch waiters
-    /// again: it would lose the values meanwhile, and two writes could displace each other forever.
+    /// The request has run before, but lacked values, which have now been read from the disk. It
+    /// waits only for latches that are held, and does not queue behind other waiters again. It
+    /// would lose its values while queued, so two writes could keep sending each other back to the
+    /// disk.
     WithValues,
 }
 
@@ -77,8 +80,9 @@ pub fn process(
     core.respond(origin, reply, fx);
 }
 
-/// Reads a range from one shard at the core's position, so that keys, users and the compaction
-/// belong together. It covers everything acknowledged before the request arrived (R4).
+/// Reads a range from one shard at the core's position, so that the keys, the permissions and the
+/// compaction revision all come from one state. That position covers everything acknowledged before
+/// the request arrived (R4).
 fn read_range(
     core: &mut Core,
     index: usize,
@@ -142,7 +146,8 @@ pub fn process_read(core: &mut Core, from: CoreId, part: PartRead, fx: &mut Effe
 fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) -> ShardReadReply {
     let compacted = core.control.compacted;
     let pins = core.order.pins();
-    // The revision from which a pin keeps the history, or `Revision::MAX` if it keeps none.
+    // The oldest revision that `pin` keeps readable, or `Revision::MAX` if there is no pin or it
+    // was revoked.
     let pinned = |pin: &Option<Pin>| match pin.as_deref() {
         Some(&revision) if !pins.is_revoked(revision) => revision,
         _ => Revision::MAX,
@@ -175,13 +180,15 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
         ShardRead::Register { watcher, from, previous, ref pin } => {
             let from = (from, 0);
             let through = shard.highest();
-            // Allow more events than in a history read. The limits must cover all writes above the
-            // watermark, or the watcher could never register.
+            // Allow more events than in a history read. The watcher cannot read events above the
+            // watermark beforehand, so all of those must fit in this reply, or it could never
+            // register.
             let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
             let history = shard.history(range, from, through, previous, pinned(pin), limits);
             core.meter.spend(history.events.len(), 0);
-            // Missing values also fail the registration. Waiting for them would not help, because
-            // newer writes may need further values by then.
+            // The registration fails if the read stopped at a limit, or if it lacked values.
+            // Waiting for the values would not help, because newer writes may need further values
+            // by then.
             if history.next.0 <= through || shard.store().has_missed() {
                 probe("a watcher is too far behind to register");
                 return ShardReadReply::TooFar;
@@ -216,7 +223,8 @@ pub fn pin_large_range(
             return Ok(Reply { revision: watermark, body });
         }
         // Another core has collected garbage since the watermark was loaded, so `at` is no longer
-        // readable.
+        // readable. Fail if the client asked for that revision. Otherwise retry at the latest
+        // watermark.
         if request.revision > 0 {
             return Err(TxnError::Compacted.into());
         }

@@ -71,14 +71,16 @@ impl Core {
         None
     }
 
-    /// Evaluates a write whose keys the shard owns and no latch blocks. One that reads or deletes
-    /// too much for a turn becomes a latched operation that spans many turns (R12). One that
-    /// needs a value from the disk waits for it without a position (R17).
+    /// Evaluates a write whose keys the shard owns and no latch blocks. If the write needs a value
+    /// from the disk, it waits for the value without taking a position (R17).
     ///
-    /// Three kinds of writes become a `CrossShard` operation instead, which can latch its keys over
-    /// several turns, also in one shard: large deletions, all range deletions while they wait for
-    /// memory (`deletions_max` is 0), and transactions with too much work for one turn. With a small
-    /// allowance, such a transaction fails, and the client's member retries with a larger one.
+    /// Three kinds of writes become a `CrossShard` operation instead. Despite its name, that
+    /// operation also works within one shard, and it can keep its keys latched for many turns:
+    ///
+    /// - A deletion of too many keys for one turn (R12).
+    /// - Any range deletion while `deletions_max` is 0, because it must wait for memory.
+    /// - A transaction with too much work for one turn. If its allowance is marked as small, it
+    ///   fails instead, and the client's member retries it with a larger allowance.
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
@@ -132,16 +134,18 @@ impl Core {
                 self.lanes[index].add_write(at, true);
                 (at.revision, Ok(Reply { revision: at.revision, body }))
             }
-            // Without a write, the gate is the highest revision that the result may depend on (R1).
+            // Nothing was written, so the gate is the highest revision that the result may depend
+            // on (R1).
             Ok(Some(Outcome { body, .. })) => (current, Ok(Reply { revision: current, body })),
             Err(error) => (current, Err(error)),
         };
         self.respond_at(gate, origin, response);
     }
 
-    /// Parks a write until its values are read from the disk. Without latches it must hold all of
-    /// them in memory together. If they reach `Limits::held_value_bytes`, it therefore becomes a
-    /// latched operation, which reads them in batches.
+    /// Parks a write until its values are read from the disk. A parked write has no latches, so it
+    /// needs all its values in memory at the same time. If their size reaches
+    /// `Limits::held_value_bytes`, the write becomes a latched operation instead, which can read
+    /// them in batches.
     #[cold]
     fn await_values(
         &mut self,

@@ -33,8 +33,9 @@ impl LeaderTransfer {
         self.progress.is_none()
     }
 
-    /// Handles a core's report from `term` that the local disk has stalled or is much slower than
-    /// those of the `faster` voters, by handing leadership to one of them.
+    /// Handles a core's report, made in `term`, that the local disk has stalled or is much slower
+    /// than the disks of the `faster` voters. Transfers leadership to one of those voters:
+    /// immediately if the disk has stalled, and otherwise after draining.
     pub fn disk_behind(
         &mut self,
         core: &mut Core,
@@ -83,7 +84,8 @@ impl LeaderTransfer {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
-            // A transfer is never cancelled, so a silent target would make some other voter lead.
+            // Ignore the request if its target is silent. A transfer is never cancelled, so it
+            // would make some other voter the leader.
             && to.is_none_or(|to| !core.lanes[0].is_silent(to))
             && successor(core, is_full, to, false).is_some()
         {
@@ -127,11 +129,13 @@ impl LeaderTransfer {
     }
 }
 
-/// Picks another voter, or exactly `to` if given, and returns it with the last index that it has
-/// acknowledged in lane 0. Voters that are caught up, responsive and have disk space are preferred,
-/// then those with a higher priority, then those with more entries. Once the transfer `is_late`,
-/// priorities are ignored, because there is no time left for a voter to catch up. `None` if there
-/// is no such voter.
+/// Picks the next leader among the other voters, and returns it with the last index that it has
+/// acknowledged in lane 0. If `to` is given, only that member is considered. Returns `None` if
+/// there is no candidate.
+///
+/// Voters that are caught up, responsive and have disk space are preferred, then those with a
+/// higher priority, then those with more entries. Once the deadline has passed (`is_late`),
+/// priorities are ignored, because there is no time left for a voter to catch up.
 fn successor(
     core: &Core,
     is_full: &dyn Fn(u64) -> bool,

@@ -2,15 +2,15 @@
 //! disks.
 //!
 //! A follower acknowledges an entry once it is durable there. The leader therefore compares its own
-//! write latency with the time until a quorum of the *other* voters acknowledges the same entry.
-//! That quorum could commit writes without this member, but this member acknowledges a write only
-//! once it is on its own disk.
+//! write latency with the time until a quorum of the *other* voters acknowledges the same entry. If
+//! that quorum is much faster, clients would gain from another leader, because a leader responds to
+//! a write only once it is on the leader's own disk.
 //!
 //! ```text
-//! entry  logged     a quorum of the others   durable here
-//!    70    0 ms                       2 ms         330 ms   slow: another member should lead
-//!    71  400 ms                     740 ms         735 ms   all disks are slow: none is faster
-//!    72  800 ms                     802 ms              -   after an election timeout: the disk has stalled
+//! entry  logged at  others' quorum at  durable here at  conclusion
+//!    70       0 ms               2 ms           330 ms  this disk is slow
+//!    71     400 ms             740 ms           735 ms  all disks are slow
+//!    72     800 ms             802 ms            never  stalled (after an election timeout)
 //! ```
 
 use cored_store::types::CoreId;
@@ -39,8 +39,8 @@ pub struct DiskComparison {
     next_ms: u64,
     /// Slow samples minus normal ones, clamped to between 0 and [`SLOW_ENTRIES`].
     slow_entries: u32,
-    /// The other voters that most recently formed a quorum for a sampled entry before it was
-    /// durable here.
+    /// The other voters that formed a quorum for a sampled entry before it was durable here, the
+    /// last time that this happened.
     faster: Vec<u64>,
 }
 
@@ -125,6 +125,7 @@ impl DiskComparison {
         None
     }
 
+    /// Called when this member stops leading.
     pub fn leave(&mut self) {
         *self = DiskComparison::default();
     }
@@ -142,9 +143,12 @@ fn quorum_with(core: &Core, group: &Group, index: u64) -> Option<Vec<u64>> {
     Some(others().map(|(member, _)| member).collect())
 }
 
-/// The other voters that have the lane's first entry that is not durable here. `None` if there are
-/// none, or if the responding voters form no quorum without this member. Not all of that quorum
-/// need the entry: one may be waiting for a checkpoint from this member's stalled disk.
+/// The voters that could take over from this leader, whose disk has stalled: those that have an
+/// entry of this lane that is not durable here. Returns `None` if there are none, or if the
+/// responding voters form no quorum without this member.
+///
+/// The voters of that quorum need only respond, and need not all have the entry. One of them may be
+/// unable to get it, because it is waiting for a checkpoint from the stalled disk.
 fn successors(core: &Core, state: &LaneState) -> Option<Vec<u64>> {
     let voters = || state.group.followers().filter(|(member, _)| core.members.is_voter(*member));
     let responding = voters().filter(|(member, _)| !state.is_silent(*member)).count();

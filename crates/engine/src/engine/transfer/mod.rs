@@ -1,5 +1,6 @@
 //! Leadership transfer, on an operator's request, at shutdown, because of a slow disk, or by
-//! priority. No request fails unless it takes too long to drain. The cores exchange these messages:
+//! priority. The leader first *drains*: it completes the requests in flight. A request therefore
+//! fails only if draining times out. The cores exchange these messages:
 //!
 //! ```text
 //! message        sender     when
@@ -11,8 +12,8 @@
 //! campaign immediately and steps down. The epoch ends as usual (R7), and each core forwards its
 //! held requests to the new leader.
 //!
-//! A transfer is never cancelled, because requests that followers forward meanwhile are rejected
-//! and must be retried with the next leader.
+//! A transfer is never cancelled. While it is in progress, the leader rejects the requests that
+//! followers forward, and the followers retry them until the next leader accepts them.
 //!
 //! If a disk write or a core (see `stall_detector`) has stalled, requests cannot complete, so core
 //! 0 steps down immediately without draining.
@@ -29,8 +30,8 @@ use cored_store::types::CoreId;
 use crate::engine::message::transfer::Message;
 use crate::engine::{core::Core, turn::Effects};
 
-/// Breaks ties between equally suitable successors. The choice varies by term, in case one of them
-/// has a fault that only shows when it leads.
+/// Breaks ties between equally suitable successors. The choice varies by term, so that a member
+/// with a fault that shows only while it leads is not chosen every time.
 pub fn tie_breaker(member: u64, term: u64) -> u64 {
     // Fibonacci hashing: the factor is 2^64 divided by the golden ratio.
     (member ^ term).wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -1,18 +1,19 @@
 //! Moves the leadership to the healthy voter with the highest `--leader-priority`.
 //!
 //! Members report their priorities to each other. Nothing is logged, and no vote or commit depends
-//! on a priority, so a stale one costs at most an election. A cluster in which all members have the
-//! default sends no reports.
+//! on a priority, so a stale priority costs at most an election. A cluster in which all members
+//! have the default sends no reports.
 //!
-//! ```text
-//! an election, or a transfer to any voter   higher priorities go first
-//! a better voter has been ready for 10 s    the leader transfers to it; with priority 0, after 1 s
-//! it keeps leading for less than 10 minutes the wait for it doubles, up to 10 minutes
-//! an operator has chosen the leader         it stays for 10 minutes
-//! ```
+//! - In an election, or a transfer without a given target, voters with higher priorities go first.
+//! - A leader transfers to a voter with a higher priority once that voter has been *ready* (caught
+//!   up and responding) for 10 s. A leader with priority 0 waits only 1 s.
+//! - If that voter repeatedly loses the leadership within 10 minutes, the wait before the next
+//!   transfer to it doubles each time, up to 10 minutes.
+//! - A leader that an operator has chosen stays for 10 minutes, whatever the priorities are.
 //!
 //! raft-rs's own priorities are not used. With them, a voter rejects a candidate with a lower
-//! priority and an equal log, so lane 0's winner could not win the other lanes (R5).
+//! priority and an equal log. The winner of lane 0 could then lose in the other lanes, all of which
+//! it must win (R5).
 
 use std::collections::BTreeMap;
 
@@ -31,12 +32,15 @@ const REPORT_LIFETIME: u64 = 4;
 /// How long a voter must be ready before the first transfer to it.
 const WAIT_MS: u64 = 10_000;
 
-/// Replaces [`WAIT_MS`] on a leader with priority 0, which waits only long enough to hear whether
-/// an operator has chosen it.
+/// Replaces [`WAIT_MS`] on a leader with priority 0 (an *arbiter*), which should not lead at all.
+/// It waits only long enough to hear whether an operator has chosen it.
 const ARBITER_WAIT_MS: u64 = 1_000;
 
-/// The longest wait before a transfer to a voter. Also how long that voter must lead for its
-/// backoff to be reset, and how long an operator's choice lasts.
+/// Ten minutes, used for three purposes:
+///
+/// - The longest wait before a transfer to a voter.
+/// - How long that voter must then lead for the wait to be reset.
+/// - How long an operator's choice of leader lasts.
 const SETTLED_MS: u64 = 600_000;
 
 /// The coordinator's knowledge of priorities. It outlives epochs.
@@ -45,13 +49,16 @@ pub struct Priorities {
     own: u64,
     reports: BTreeMap<u64, Report>,
     report_due_ms: u64,
-    /// For each member, the number of transfers to it. Reset once it has led for [`SETTLED_MS`].
+    /// For each member, how often this member has transferred leadership to it. A member's count is
+    /// reset once it has led for [`SETTLED_MS`].
     attempts: BTreeMap<u64, u32>,
     leader: Option<u64>,
     leader_since_ms: u64,
-    /// The last choice that an operator has made through this member.
+    /// The leader that an operator last chose with a request to this member. This member tells the
+    /// chosen one in its reports.
     choice: Option<Choice>,
-    /// Until when this member is an operator's choice.
+    /// Until this time, this member is the leader that an operator has chosen, and does not
+    /// transfer leadership because of priorities.
     chosen_until_ms: u64,
     /// When an operator last chose a leader through this member, or a peer last reported that this
     /// member is the chosen one.
@@ -61,8 +68,8 @@ pub struct Priorities {
 struct Report {
     priority: u64,
     received_ms: u64,
-    /// The last tick at which this member did not lead, or the report's sender was not ready to
-    /// take over.
+    /// The wait before a transfer to the report's sender counts from this time. Each tick resets
+    /// it, unless this member leads and the sender has a higher priority and is ready to take over.
     unready_ms: u64,
 }
 
@@ -77,7 +84,8 @@ impl Priorities {
         Priorities { own, ..Priorities::default() }
     }
 
-    /// Handles a [`PeerMessage::Priority`].
+    /// Handles a [`PeerMessage::Priority`]. A `chosen_ms` above 0 means that an operator has chosen
+    /// this member as the leader, and is the time for which that choice still holds.
     pub fn receive(&mut self, core: &Core, from: u64, priority: u64, chosen_ms: u64) {
         let now_ms = core.now_ms();
         let unready_ms = self.reports.get(&from).map_or(now_ms, |report| report.unready_ms);
@@ -88,7 +96,8 @@ impl Priorities {
         }
     }
 
-    /// Restarts the wait for a member whose process has exited.
+    /// Called when the process of `member` has exited. Forgets its report, so that the wait before
+    /// a transfer to it starts over.
     pub fn member_gone(&mut self, member: u64) {
         self.reports.remove(&member);
     }
@@ -130,11 +139,12 @@ impl Priorities {
         self.choice.as_ref().map(|choice| choice.member)
     }
 
-    /// Tracks who leads since when, and expires the choices and attempts that depend on that.
+    /// Records which member leads and since when. Also expires an operator's choice and the counts
+    /// in `attempts`, which both depend on that.
     fn note_tenure(&mut self, core: &Core) {
         let leader = core.lanes[0].group.leader();
         if leader != self.leader {
-            // A choice lasts only as long as that member leads.
+            // An operator's choice expires when the chosen member stops leading.
             if self.chosen_member() == self.leader {
                 self.choice = None;
             }
@@ -177,8 +187,8 @@ impl Priorities {
         }
     }
 
-    /// Whether this member could win an election and then serve. The leader cannot tell, so an
-    /// unfit member reports priority 0.
+    /// Whether this member could win an election and then serve clients. The leader cannot see that
+    /// from outside, so an unfit member reports priority 0 to avoid being picked.
     fn is_fit(&self, core: &Core) -> bool {
         let heard = self.reports.keys().filter(|member| core.members.is_voter(**member)).count();
         heard + 1 >= core.members.quorum()
@@ -199,8 +209,9 @@ impl Priorities {
             }
         }
         let due_ms = |member: u64| self.reports[&member].unready_ms + self.wait_ms(member);
-        // Include the voters that are due within two report intervals. Otherwise the leadership
-        // would first go to a voter with a lower priority whose report happened to arrive earlier.
+        // Also consider the voters whose wait ends within two report intervals. Otherwise the
+        // leadership would first go to a voter with a lower priority, just because its report
+        // happened to arrive earlier.
         let candidates = self.reports.iter().filter(|(member, report)| {
             report.unready_ms < now_ms && due_ms(**member) <= now_ms + 2 * REPORT_INTERVAL_MS
         });
@@ -230,7 +241,8 @@ impl Priorities {
     fn wait_ms(&self, member: u64) -> u64 {
         let first_ms = if self.own == 0 { ARBITER_WAIT_MS } else { WAIT_MS };
         let attempts = self.attempts.get(&member).copied().unwrap_or(0);
-        // The first repeated transfer has no backoff, because one restart is no sign of a fault.
+        // The wait doubles only from the third transfer on. The second may be due to a single
+        // restart of the voter, which is no sign of a fault.
         let doublings = attempts.saturating_sub(1);
         first_ms.saturating_mul(2u64.saturating_pow(doublings)).min(SETTLED_MS)
     }

@@ -11,9 +11,11 @@ use crate::engine::{core::Core, turn::Effects};
 /// of its own. Counted in ticks rather than time, because the whole member may have been paused.
 const STALL_TICKS: u32 = 50;
 
-/// Minimum ticks between transfers of lane 0, since the peers' cores may be stalled too. Not a
-/// multiple of the election timeout, or each attempt could come just after raft-rs has reset its
-/// record of which peers are active.
+/// While a core is stalled, a transfer of lane 0 is attempted only every this many ticks. The
+/// peers' cores may be stalled too, and leadership should not then circulate on every tick.
+///
+/// raft-rs forgets which peers are active once per election timeout. If this interval were a
+/// multiple of that timeout, every attempt could come just afterwards and find no successor.
 const RETRY_TICKS: u32 = 7;
 
 pub struct StallDetector {

@@ -21,7 +21,7 @@ pub struct CheckpointBuild {
     pub at: Position,
     /// History below this revision is omitted.
     pub compacted: Revision,
-    /// For each lane, the last entry up to which the checkpoint contains all records.
+    /// Each lane's cut at `at`: the checkpoint contains the lane's entries up to and including it.
     pub cuts: Arc<[Cut]>,
     /// Control state and membership, encoded as redo records.
     pub control: Bytes,
@@ -48,8 +48,9 @@ impl CheckpointBuild {
         }
     }
 
-    /// Moves the checkpoint `bump` revisions ahead, and omits all history. Only for a stopped member
-    /// without peers: it then ignores the records after the cuts.
+    /// Raises the checkpoint's revision by `bump`, and omits all history. Used to recover from
+    /// quorum loss, on a stopped member without peers. Log records after the cuts then lie below
+    /// the checkpoint's position, so the member ignores them.
     pub fn raise_revision(&mut self, bump: i64) {
         self.at.revision = Revision(self.at.revision.0 + bump);
         self.compact(self.at.revision);

@@ -1,4 +1,5 @@
-//! Engine events, which the drive loop writes to the server log, or which change a condition.
+//! Events that the engine reports to operators. The drive loop writes them to the server log, or
+//! uses them to update the member's conditions (the list of what is wrong with it).
 
 use cored_proto::compaction::Retention;
 use cored_proto::etcdserverpb as pb;
@@ -61,9 +62,9 @@ pub enum MembershipChange {
         urls: Vec<String>,
         is_learner: bool,
     },
-    /// It was promoted from learner.
+    /// The member was promoted from learner.
     Promoted,
-    /// It has caught up and is now a voter.
+    /// A new member has caught up, and now counts as a voter (R14).
     Votes,
     Updated {
         urls: Vec<String>,

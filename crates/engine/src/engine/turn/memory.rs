@@ -8,9 +8,10 @@ pub enum Pressure {
     Low,
     /// Writes are throttled.
     Moderate,
-    /// Whatever pins old state is canceled, and the largest clients are not read from.
+    /// Operations that pin old versions are canceled, and the server stops reading from the clients
+    /// that use the most memory.
     High,
-    /// The largest clients are disconnected.
+    /// The clients that use the most memory are disconnected.
     Critical,
     /// The other measures have not freed enough, so the cluster rejects writes that need space.
     Full,
@@ -23,10 +24,11 @@ pub struct Memory {
     /// How many more bytes writes may use before the memory is full. The value cache counts as
     /// free.
     pub room_bytes: u64,
-    /// A checkpoint is due when the versions since the last one use this much, or earlier if there
-    /// is little room.
+    /// A checkpoint is due when the versions written since the last checkpoint use this much
+    /// memory, or earlier if `room_bytes` is low.
     pub versions_bytes_max: u64,
-    /// The member is also full when the index of a checkpoint exceeds this size.
+    /// The memory counts as full when a checkpoint's index exceeds this size, even if there is room
+    /// left.
     pub index_bytes_max: u64,
 }
 

@@ -38,9 +38,10 @@ pub struct Setup {
     pub start: InitialState,
     /// This core's recovered lanes, in ascending order.
     pub groups: Vec<(LaneId, RecoveredLane)>,
-    /// The checkpoint that belongs to `start`.
+    /// The checkpoint from which `start` was recovered, if there is one.
     pub checkpoint: Option<Arc<Checkpoint>>,
-    /// The size of the logs with records after that checkpoint, including padding.
+    /// The total size of the member's logs including padding, or 0 if the checkpoint already
+    /// contains all their records.
     pub log_bytes: u64,
     pub settings: EngineSettings,
 }
@@ -58,9 +59,9 @@ pub struct EngineSettings {
     pub order: Arc<Order>,
     /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
-    /// Whether that threshold scales with the store size. It is raised to the size of the last
-    /// checkpoint's blocks, so that a large index is not rewritten for every small log, and a
-    /// small store checkpoints early to save disk space.
+    /// Whether `checkpoint_bytes` adapts to the size of the store. If so, it is raised to the size
+    /// of the last checkpoint's blocks, so that a large index is not rewritten for a small log. A
+    /// small store instead checkpoints early, to save disk space.
     pub scales_wal_limit: bool,
     /// The memory at startup. [`Input::Memory`] updates it.
     pub memory: Memory,
@@ -69,7 +70,7 @@ pub struct EngineSettings {
     /// The Raft tick interval, a tenth of the election timeout. Must be at least the
     /// [`Input::Tick`] interval.
     pub raft_tick_ms: u64,
-    /// The healthy voter with the highest priority leads.
+    /// This member's `--leader-priority`. The healthy voter with the highest priority leads.
     pub priority: u64,
     pub hub: HubConfig,
     /// How much history automatic compaction keeps; `None` disables it.
@@ -81,13 +82,15 @@ pub struct EngineSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ValueReadId(pub(crate) u64);
 
-/// The leader's offer of a place in the cluster to whatever runs at these URLs (R18).
+/// An offer from the leader to the process that listens at `peer_urls`, if any, to join the cluster
+/// (R18).
 #[derive(Clone, Debug)]
 pub struct Invitation {
-    /// Empty if any name will do.
+    /// The name that the applicant must have. Empty if any name is accepted.
     pub name: String,
     pub peer_urls: Vec<String>,
-    /// The version of the membership in which the place was vacant.
+    /// The version of the membership when the leader made the offer. A response is ignored if the
+    /// membership has changed since.
     pub version: u64,
 }
 
@@ -112,7 +115,7 @@ pub enum Input {
     Mesh(CoreId, CoreMessage),
     /// A message from the member with this Raft ID. It has passed [`PeerMessage::check`].
     Peer(u64, PeerMessage),
-    /// To the coordinator: a member's directory ID. This member's own comes first.
+    /// To the coordinator: a member's directory ID. This member's own ID is sent before any peer's.
     DirectoryId {
         member: u64,
         directory_id: u64,
@@ -148,12 +151,12 @@ pub enum Input {
         range: KeyRange,
         to: LaneId,
     },
-    /// To the coordinator: the checkpoint from [`BackgroundWork::Build`] is durable, or `None` if the
-    /// build failed.
+    /// To the coordinator: the result of [`BackgroundWork::Build`]. Contains the checkpoint that
+    /// was built, or `None` if the build failed.
     Built(Option<Arc<Checkpoint>>),
     /// To the coordinator: the disk is full, or has space again.
     Full(bool),
-    /// To the coordinator: the use or the limit of the memory has changed.
+    /// To the coordinator: the member's memory use or its memory limit has changed.
     Memory(Memory),
     /// Stop accepting requests, and finish the pending ones.
     Stop,
@@ -181,7 +184,8 @@ pub struct Effects {
     /// the role must change.
     pub wake: Vec<CoreId>,
     pub replies: Vec<(RequestId, Result<Reply, Error>)>,
-    /// To carry out in order, after `replies` and before `watch`.
+    /// Infrequent effects. The drive loop must carry them out in order, after `replies` and before
+    /// `watch`.
     pub rare: Vec<Effect>,
     /// Encoded `WatchResponse`s for this core's streams, in order.
     pub watch: Vec<(StreamId, MessageRun)>,
@@ -207,15 +211,17 @@ pub enum Effect {
     /// This stream is suspended here, and can be resumed on another core from the given state.
     /// [`Effects::watch`] has its last responses from this core.
     SuspendedWatch(StreamId, Box<SuspendedStream>),
-    /// For each lane, the latest entry that this core's log no longer needs.
+    /// For each lane, the entry up to which this core's log is no longer needed. Segments with only
+    /// such entries can be recycled.
     Recycle(Arc<[Cut]>),
     /// This member has lost entries that it acknowledged, or its log conflicts with the leader's.
     /// The process must exit immediately and never rejoin with this data.
     Contradiction(Contradiction),
     /// From the coordinator: the new membership, which may not include this member.
     Members(Arc<Configuration>),
-    /// From the coordinator: send this with the current membership, and pass any response to
-    /// [`Input::Application`]. It may be lost, because it is repeated.
+    /// From the coordinator: send this invitation together with the current membership, and pass
+    /// any response to [`Input::Application`]. Delivery may fail, because the coordinator repeats
+    /// it.
     Invite(Box<Invitation>),
     /// From the coordinator: the cluster has removed this member, so the process must exit.
     Removed,
@@ -228,13 +234,15 @@ pub enum Effect {
 pub enum BackgroundWork {
     /// Build a checkpoint, and then send [`Input::Built`].
     Build(Box<CheckpointBuild>),
-    /// Run the build unthrottled up to this progress, in percent. 100 if clients are waiting for it.
+    /// Do not throttle the current build until it is this many percent complete. The value is 100
+    /// if clients are waiting for the build.
     Hurry(u8),
     /// This member is missing entries that a peer has only in its checkpoint. Copy that checkpoint
-    /// and restart the member (R16). Repeated until then.
+    /// and restart the member (R16). The engine repeats this request until the restart.
     CatchUp(NeedsCheckpoint),
-    /// The checkpoint is corrupt. Get the lost values from this peer, or else replace the checkpoint
-    /// with the peer's latest one and restart the member. Repeated until then.
+    /// The checkpoint is corrupt. Get the lost values from the peer with this ID, or else replace
+    /// the checkpoint with that peer's latest one and restart the member. The engine repeats this
+    /// request while the checkpoint is corrupt.
     Repair(u64),
     /// Free the data that a checkpoint has replaced.
     Drop(Vec<ReplacedLayers>),

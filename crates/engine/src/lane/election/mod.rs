@@ -1,13 +1,14 @@
-//! A group's timers: when a voter campaigns, and when a leader gives up.
+//! A group's timers: when a voter campaigns, and when a leader without a quorum steps down.
 //!
 //! Voters campaign in a fixed order, one tick apart, instead of after a random timeout. That bounds
 //! the time without a leader and keeps the simulation deterministic. With the default 100 ms ticks:
 //!
 //! ```text
-//! the leader is silent      1.2 s   the first voter campaigns, the second at 1.3 s, and so on
-//! a pre-vote fails          0.2 s   later it is retried, since it disturbs no leader
-//! the vote is split         0.2 s   later only the better candidate retries
-//! the leader hears nothing  1.3 s   it steps down; its pre-vote tells the followers
+//! situation                   after   action
+//! the leader is silent        1.2 s   the first voter campaigns, the second at 1.3 s, and so on
+//! a pre-vote fails            0.2 s   the voter retries; a pre-vote disturbs no leader
+//! the vote is split           0.2 s   only the candidate with the better log retries
+//! the leader hears no quorum  1.3 s   it steps down; followers learn that from its next pre-vote
 //! ```
 
 use std::cmp::Reverse;
@@ -19,16 +20,17 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::{Cut, ELECTION_TICKS, Group};
 
-/// When the first voter campaigns. The others ignore pre-votes for [`ELECTION_TICKS`] after the
-/// last heartbeat, and their ticks are not in phase with this member's.
+/// The ticks without a leader after which the first voter campaigns. The other voters ignore
+/// pre-votes for [`ELECTION_TICKS`] after the last heartbeat. The two extra ticks allow for their
+/// timers not being in phase with this member's.
 const CAMPAIGN_TICKS: usize = ELECTION_TICKS + 2;
 
-/// When the first voter retries after a failed pre-vote or a split vote.
+/// The ticks after which the first voter retries a failed pre-vote or a split vote.
 const RETRY_TICKS: usize = 2;
 
-/// How long lane 0's leader may go without responses from a quorum. raft-rs checks only once per
-/// election timeout, so it can take two timeouts to step down. Meanwhile, the leader's heartbeats
-/// would keep the followers from campaigning.
+/// How long lane 0's leader may go without responses from a quorum before it steps down. raft-rs
+/// has such a check too, but runs it only once per election timeout, so it can take two timeouts.
+/// Meanwhile, the leader's heartbeats would keep the followers from campaigning.
 const QUORUM_TICKS: usize = ELECTION_TICKS + 3;
 
 /// The default of `--leader-priority`.
@@ -38,18 +40,20 @@ pub const DEFAULT_PRIORITY: u64 = 1;
 pub(super) struct Election {
     campaigns_late: bool,
     priorities: BTreeMap<u64, u64>,
-    /// The latest term in which this member split the vote with a worse candidate: one whose log is
-    /// behind ours, or equal with a higher member ID. Reset to 0 by a better candidate.
+    /// The latest term in which this member split the vote with a worse candidate, and so retries
+    /// early. A candidate is worse if its log is behind ours, or if the logs are equal and its
+    /// member ID is higher. A vote request from a better candidate resets this to 0.
     split_term: u64,
     /// The latest term in which this member led, or 0 once it has transferred leadership.
     led_term: u64,
-    /// The members that have responded to this leader in the last `silent_ticks`. Both are reset
-    /// once they form a quorum.
+    /// On the leader: the members that have responded in the last `silent_ticks` ticks. As soon as
+    /// they form a quorum with the leader, this list and `silent_ticks` are reset.
     responded: Vec<u64>,
     silent_ticks: usize,
     /// Ticks since this member last heard from a leader. A campaign does not reset them.
     leaderless_ticks: usize,
-    /// A `MsgTimeoutNow` that waits until all entries are durable.
+    /// A leadership transfer to this member (`MsgTimeoutNow`), deferred until all local entries are
+    /// durable.
     pub(super) transfer: Option<Message>,
 }
 
@@ -65,6 +69,7 @@ impl Group {
             self.node.tick();
             self.check_quorum();
         } else if self.is_durable() {
+            // The timer runs only while all entries are durable, because a campaign requires that.
             self.node.raft.election_elapsed += 1;
             if self.node.raft.promotable() && self.node.raft.election_elapsed >= self.timeout() {
                 self.campaign();
@@ -80,6 +85,7 @@ impl Group {
         let Election { led_term, responded, silent_ticks, .. } = &mut self.election;
         let heard = voters.iter().filter(|voter| **voter == id || responded.contains(voter));
         *silent_ticks += 1;
+        // Restart the count if a quorum has responded, or if this is the first tick as leader.
         if heard.count() > voters.len() / 2 || *led_term != term {
             *led_term = term;
             *silent_ticks = 0;
@@ -96,7 +102,9 @@ impl Group {
         let mut order = self.voters();
         order.retain(|voter| *voter != raft.leader_id);
         order.sort_unstable();
-        // The order rotates with the term, in case a voter has a fault that shows only as leader.
+        // Rotate the order with the term, so that a voter with a fault that shows only while it
+        // leads is not always first. The sort by priority is stable, and so keeps this order among
+        // equal priorities.
         let rotation = raft.term % order.len().max(1) as u64;
         order.rotate_right(rotation as usize);
         order.sort_by_key(|voter| Reverse(self.priority(*voter)));
@@ -114,7 +122,8 @@ impl Group {
         self.node.raft.prs().conf().voters().ids().iter().collect()
     }
 
-    /// Notes what a valid message means for the timers, before raft-rs handles it.
+    /// Updates the election state for a valid message, before raft-rs handles it: notes which
+    /// members respond to this leader, and detects a split vote.
     pub(super) fn observe(&mut self, message: &Message) {
         let Message { msg_type, from, term, index, log_term, .. } = *message;
         if term != self.term() {
@@ -153,14 +162,15 @@ impl Group {
         self.election.priorities.get(&member).copied().unwrap_or(DEFAULT_PRIORITY)
     }
 
-    /// Whether another election timeout has just elapsed without hearing from a leader.
+    /// Whether this member has heard from no leader for a whole number of election timeouts. While
+    /// there is no leader, this is true for one tick per timeout.
     pub fn misses_leader(&self) -> bool {
         let ticks = self.election.leaderless_ticks;
         ticks > 0 && ticks.is_multiple_of(ELECTION_TICKS)
     }
 
-    /// Whether this member leads, and another election timeout is about to elapse without a
-    /// response from `member`.
+    /// Whether this member leads, and `member` has not responded in the election timeout that is
+    /// about to end. While `member` is silent, this is true for one tick per timeout.
     pub fn misses_follower(&self, member: u64) -> bool {
         let is_last_tick = self.node.raft.election_elapsed + 1 == ELECTION_TICKS;
         self.is_leader() && is_last_tick && !self.has_heard_from(member)
@@ -197,8 +207,8 @@ impl Group {
         message
     }
 
-    /// Campaigns for a pending leadership transfer, once all entries are durable. raft-rs ignores
-    /// the message if the term has changed since.
+    /// If leadership is being transferred to this member and all its entries are durable, starts
+    /// the campaign. raft-rs ignores the deferred message if the term has changed since it arrived.
     pub(super) fn accept_transfer(&mut self) {
         probe_if(
             "a transfer waits for the disk",

@@ -1,20 +1,21 @@
 //! Load balancing: decides how many cores hold keys, and picks the next range to move (R10).
 //!
 //! Every lane in use costs log writes, messages and wake-ups, so the keys stay on one core until
-//! the load is high. Core k uses only lane k; its other lanes stay silent. Lanes 0 to n - 1 are
-//! also on different cores of every other member that has n cores.
+//! the load is high. A leader with n cores gives keys only to lanes 0 to n - 1. Each core thus has
+//! at most one lane with keys, also on every follower with at least n cores.
 //!
 //! ```text
+//! condition                     action
 //! load high for 2 s             spread: use more cores, and even out their work
 //! load lower for 8 s or more    gather: empty the lanes that are not needed, which merges ranges
-//! no load                       nothing moves, and the time does not count
+//! almost no operations          nothing moves; these seconds do not count toward the 8 s
 //! ```
 //!
-//! The *load* is the measured busy time of the busiest member, which decides how many cores are
-//! used. Samples of the operations decide which keys they get.
+//! The *load* is the measured busy time of the busiest member. It decides how many cores are used.
+//! Samples of the operations decide which keys each core gets.
 //!
-//! The cores in use are read from the range map, so a new leader continues from any map. Time is
-//! counted in calls of [`Balancer::record`]; there is no clock.
+//! The balancer reads from the range map which cores are in use, so a new leader can continue from
+//! any map. It has no clock: each call of [`Balancer::record`] counts as one second.
 
 mod search;
 
@@ -27,24 +28,25 @@ use super::RangeMap;
 use super::load::Distribution;
 use search::MoveSearch;
 
-/// Limit on the moves in one second, per core. It ends cycles among moves that each improve only
-/// some of the sampled seconds.
+/// Limit on the moves in one second, per core. A move may improve some of the sampled seconds and
+/// worsen others, so without a limit, moves could undo each other forever.
 const MOVES_PER_CORE_MAX: usize = 4;
 
-/// The recent seconds whose samples decide which range moves.
+/// How many of the latest seconds' samples decide which range moves.
 const SAMPLED_SECONDS: usize = 3;
 
-/// A core is given up only if the others would also suffice for this multiple of the load.
+/// The keys leave a core only if the remaining cores would suffice for this multiple of the load.
 const GATHER_MARGIN: f64 = 1.25;
 
-/// The seconds of lower load before ranges are gathered. The delay doubles, up to the maximum,
-/// whenever they have to spread again within [`RECURRENCE_SECONDS`].
+/// For how many seconds the load must be lower before ranges are gathered. The delay doubles, up to
+/// the maximum, whenever the ranges spread again within [`RECURRENCE_SECONDS`] of being gathered.
 const GATHER_DELAY_MIN: usize = 8;
 const GATHER_DELAY_MAX: usize = 256;
 const RECURRENCE_SECONDS: u64 = 120;
 
-/// At low load, the keys move to a core that receives this share of the requests, which saves
-/// cross-core messages. They stay there while that core receives at least `HOME_SHARE_MIN`.
+/// At low load, all keys are on one core, their *home*. A core becomes the home if it receives this
+/// share of the requests, because that saves cross-core messages. It remains the home while its
+/// share is at least `HOME_SHARE_MIN`.
 const HOME_SHARE: f64 = 0.9;
 const HOME_SHARE_MIN: f64 = 0.5;
 
@@ -70,7 +72,7 @@ pub struct Second {
     pub keys: Distribution,
     /// The client requests that each of this member's cores received.
     pub requests: Vec<u64>,
-    /// The total busy time of a member's cores, on the member where that is longest.
+    /// The busy time of the busiest member, summed over its cores.
     pub busy_us: u64,
 }
 
@@ -79,9 +81,12 @@ impl Second {
         self.requests[core] as f64 / self.requests.iter().sum::<u64>().max(1) as f64
     }
 
-    /// The work of `core` that moves cannot change, as a fraction of the work on all keys.
-    /// Receiving a request costs about as much as an operation. Only requests above the average
-    /// count: a core with few connections may get the next ones.
+    /// The work of `core` that no range move can change, as a fraction of the work on all keys. It
+    /// consists of receiving client requests and, on core 0, coordinating.
+    ///
+    /// Receiving a request costs about as much as an operation on a key. Only the requests above
+    /// the average of all cores are counted. A core below the average is not treated as less
+    /// loaded, because new connections may go to it.
     fn fixed_share(&self, core: usize, is_cluster: bool) -> f64 {
         let total = self.requests.iter().sum::<u64>() as f64;
         let excess = (self.requests[core] as f64 - total / self.requests.len() as f64).max(0.0);
@@ -92,8 +97,8 @@ impl Second {
 
 /// Decides which range moves next. Runs on the leader's coordinator.
 ///
-/// Each sample counts toward its key's current owner, so samples stay valid after a move and the
-/// next move can follow immediately.
+/// A sample is a key, and is attributed to whichever lane owns that key when a move is chosen.
+/// Samples therefore stay valid after a move, and the next move can follow immediately.
 #[derive(Debug)]
 pub struct Balancer {
     /// The number of cores that have a lane.
@@ -102,14 +107,15 @@ pub struct Balancer {
     operations_min: f64,
     /// How many more calls of `decide` may return a move in this second.
     decisions_left: usize,
-    /// Up to `SAMPLED_SECONDS` consecutive seconds, latest first. An *idle* second, which has fewer
-    /// than `operations_min` operations, clears them.
+    /// The last `SAMPLED_SECONDS` seconds or fewer, latest first. An *idle* second, which has fewer
+    /// than `operations_min` operations, empties this list.
     recent: VecDeque<Second>,
     /// The busy time in each of the last seconds that were not idle, latest first.
     history: VecDeque<u64>,
     /// For how many seconds of `history` the load must be lower before ranges are gathered.
     gather_delay: usize,
-    /// The seconds since ranges were gathered, unless they have spread since.
+    /// The seconds since gathering began. `None` if it never did, or if the ranges have spread
+    /// since.
     since_gathering: Option<u64>,
     /// The seconds until all keys may move from one core to another again.
     home_delay: u64,
@@ -130,12 +136,14 @@ impl Balancer {
         }
     }
 
-    /// Discards the observed load, which will be outdated when this member leads again.
+    /// Called when this member stops leading. Discards the observed load, which will be outdated
+    /// when the member leads again.
     pub fn forget(&mut self) {
         self.recent.clear();
         self.history.clear();
     }
 
+    /// Adds the load of the second that has just ended. The leader calls this once per second.
     pub fn record(&mut self, second: Second) {
         self.since_gathering = self.since_gathering.map(|seconds| seconds + 1);
         self.home_delay = self.home_delay.saturating_sub(1);
@@ -160,7 +168,8 @@ impl Balancer {
         if self.recent.len() < 2 {
             return None;
         }
-        // A single second may be a burst, or the backlog after a stall.
+        // Use the lower of the last two seconds, because a single busy second may be only a burst,
+        // or the backlog after a stall.
         let sustained = self.recent[0].busy_us.min(self.recent[1].busy_us);
         let is_high = sustained > self.one_core_busy_us;
         let used = map.lanes();
@@ -206,8 +215,9 @@ impl Balancer {
         Some(next)
     }
 
-    /// The cores to use for this busy time per second. With the server's limits, that is 2 just
-    /// above 0.5 s, 8 at 1 s (one saturated core), and 64 at 2 s.
+    /// How many cores to use when a member's cores are busy for `busy_us` per second in total. With
+    /// the server's limits, that is 2 just above 0.5 s, 8 at 1 s (one saturated core), and 64 at 2
+    /// s.
     ///
     /// The number grows much faster than the load, because a saturated core hides how much more
     /// work is waiting. Too many cores cost some CPU time, whereas too few cost throughput.
@@ -216,8 +226,11 @@ impl Balancer {
         ((ratio * ratio * ratio).ceil() as usize).clamp(1, self.cores)
     }
 
-    /// The most cores that the load has justified during the gathering delay, ignoring the busiest
-    /// second unless it is the latest. `None` until the load has been observed for that long.
+    /// How many cores may keep keys: enough for the peak load of the last `gather_delay` seconds,
+    /// with a margin. `None` until the load has been observed for that long.
+    ///
+    /// The busiest second may be an outlier, so the peak is the second-highest load, or the latest
+    /// load if that is higher.
     fn cores_max(&self) -> Option<usize> {
         let mut loads: Vec<u64> = self.history.iter().take(self.gather_delay).copied().collect();
         if loads.len() < self.gather_delay {
@@ -228,7 +241,8 @@ impl Balancer {
         Some(self.cores_for(GATHER_MARGIN * latest.max(loads[1]) as f64))
     }
 
-    /// The `min` to `max` lanes that should hold the keys. Lanes in use come first.
+    /// The lanes that should hold the keys: as many as are in use now, but at most `max` and at
+    /// least `min`. Lanes that are already in use are preferred.
     fn lanes(&self, used: &BTreeSet<LaneId>, min: usize, max: usize) -> Vec<LaneId> {
         let all = (0..self.cores as u16).map(LaneId);
         let (mut lanes, unused): (Vec<_>, Vec<_>) = all.partition(|lane| used.contains(lane));
@@ -241,8 +255,8 @@ impl Balancer {
         lanes
     }
 
-    /// The lane for all keys at low load. It is lane 0, whose core gets new connections, unless
-    /// another core receives most requests.
+    /// The lane that should hold all keys at low load; see `HOME_SHARE`. If no core receives enough
+    /// of the requests, it is lane 0, because new connections go to core 0.
     fn home(&self, current: LaneId) -> LaneId {
         if self.recent.len() < SAMPLED_SECONDS {
             return current;

@@ -1,8 +1,11 @@
 //! Finds the range to move, given the lanes that should hold the keys.
 //!
-//! All loads here are fractions of a second's operations. A move's gain is computed for each second
-//! separately. Summed over all seconds, ascending inserts would look worth splitting, although at
-//! any moment all their load is on one side.
+//! A load here is a fraction of all operations of one second. The *even load* is the load that each
+//! core with keys would have if the keys were divided perfectly.
+//!
+//! A move's gain is computed for each sampled second separately. Consider inserts in ascending key
+//! order: summed over all seconds, their range would look worth splitting, although at any moment
+//! all inserts are on one side of the split.
 
 use cored_store::types::{KeyRange, LaneId};
 
@@ -12,15 +15,17 @@ use crate::route::RangeMap;
 /// A lane sheds ranges if its load exceeds the even load by this factor.
 const IMBALANCE: f64 = 1.2;
 
-/// The minimum load reduction for the busier of the two lanes, as a fraction of the even load.
+/// A move must reduce the higher of its two lanes' loads by at least this fraction of the even
+/// load.
 const GAIN_MIN: f64 = 0.1;
 
-/// Like `GAIN_MIN`, for a move that adds no range to the map. A range with less than this fraction
-/// of the even load counts as unused, and may be merged.
+/// Replaces `GAIN_MIN` for a move that adds no range to the map. It is also the threshold for
+/// merging: a range with less than this fraction of the even load counts as unused.
 const WHOLE_GAIN_MIN: f64 = 0.03;
 
-/// Favors moves that add no range: this fraction of the even load is subtracted from their distance
-/// to the ideal load to move.
+/// Favors moves that add no range to the map. Candidates are ranked by how far their load is from
+/// the ideal load to move. For these moves, that distance is reduced by this fraction of the even
+/// load.
 const WHOLE_BONUS: f64 = 0.05;
 
 /// With more ranges per lane than this, unused ranges are merged.
@@ -42,7 +47,7 @@ pub(super) struct MoveSearch<'a> {
     seconds: Vec<&'a Second>,
     /// The lanes that should hold the keys, with their cores' loads, least loaded first.
     lanes: Vec<LaneLoad>,
-    /// The *even load*: the load of each core with keys, if the keys were divided perfectly.
+    /// The even load; see the module documentation.
     even: f64,
 }
 
@@ -61,14 +66,16 @@ impl<'a> MoveSearch<'a> {
         let mut lanes: Vec<_> =
             lanes.into_iter().map(|lane| LaneLoad { lane, load: fixed(lane) }).collect();
         search.sort_by_load(&mut lanes);
-        // A core's *fixed load* is the work that no move changes. If the n cores with the least of
-        // it share all keys, whose load is 1, each carries (1 + their fixed loads) / n. The even
-        // load is the lowest result over all n.
+        // Compute the even load. So far, each lane has only its core's *fixed load*, the work that
+        // no move changes. All keys together have a load of 1. If the n cores with the lowest fixed
+        // loads share them, each core carries (1 + the sum of their fixed loads) / n. The even load
+        // is the lowest result over all n.
         let mut total = 1.0;
         for (before, fixed) in lanes.iter().enumerate() {
             total += search.median(fixed.load);
             search.even = search.even.min(total / (before + 1) as f64);
         }
+        // Add the load of each range to the lane that owns it.
         for (index, (_, owner)) in map.starts().iter().enumerate() {
             if let Some(LaneLoad { load, .. }) =
                 lanes.iter_mut().find(|target| target.lane == *owner)
@@ -85,7 +92,9 @@ impl<'a> MoveSearch<'a> {
         lanes.sort_by(|a, b| self.median(a.load).total_cmp(&self.median(b.load)));
     }
 
-    /// Moves the busiest range that is outside the lanes that should hold the keys into one of them.
+    /// Finds the busiest range whose owner should hold no keys, and moves it to one of `lanes`. The
+    /// target is the owner of an adjacent range if that lane has room, and otherwise the least
+    /// loaded lane.
     pub(super) fn gather(&self) -> Option<Move> {
         let starts = self.map.starts();
         let is_stray =
@@ -126,19 +135,23 @@ impl<'a> MoveSearch<'a> {
         Some(Move { range: self.map.slot(index), to: self.neighbor(index)?.lane })
     }
 
-    /// Among the ranges that are worth moving, the one whose load is closest to the ideal.
+    /// The best range to move from `from` to `to`. The candidates are each range of `from`, and its
+    /// parts before and after each sampled key. Of those with enough gain, the one whose load is
+    /// closest to the ideal load to move is chosen.
     fn best_range(&self, from: &LaneLoad, to: &LaneLoad) -> Option<KeyRange> {
         let excess = self.median(from.load) - self.even;
         let room = self.even - self.median(to.load);
-        // Ideally, one of the two lanes reaches exactly the even load, and needs no second move.
-        // Aim for at least a quarter of the even load, but no more than makes the two lanes equal.
+        // Ideally, the move brings one of the two lanes exactly to the even load, so that this lane
+        // needs no second move. Aim to move at least a quarter of the even load, but never more
+        // than the amount that makes the two lanes equal.
         let ideal = excess.min(room).max(self.even / 4.0).min(f64::midpoint(excess, room));
         let starts = self.map.starts();
         let may_split = starts.len() < RANGES_PER_LANE_MAX * self.lanes.len();
         let mut best: Option<(f64, KeyRange)> = None;
         let mut offer = |start: &[u8], end: Option<&[u8]>, adds_range: bool| {
             let moving = self.load_between(start, end);
-            // The gain is how far the higher of the two lanes' loads falls (lower median).
+            // The gain is how far the move reduces the higher of the two lanes' loads. Take the
+            // lower median over the sampled seconds.
             let (gain, _) = self.middle(std::array::from_fn(|second| {
                 let from = from.load[second];
                 let to = to.load[second];
@@ -175,7 +188,7 @@ impl<'a> MoveSearch<'a> {
         [before, after]
     }
 
-    /// The least loaded of the lanes that own a range next to range `index`.
+    /// The least loaded of `lanes` that owns a range next to range `index`.
     fn neighbor(&self, index: usize) -> Option<&LaneLoad> {
         let adjacent = self.adjacent(index);
         self.lanes.iter().find(|target| adjacent.contains(&Some(target.lane)))

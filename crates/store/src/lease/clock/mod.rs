@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Table;
 use crate::types::LeaseId;
 
-/// A lease's remaining TTL is logged again once it has dropped below the logged value by
-/// `max(RELOG_MIN_S, ttl / RELOG_TTL_DIVISOR)` seconds.
+/// A lease's remaining TTL is logged again once it is `max(RELOG_MIN_S, ttl / RELOG_TTL_DIVISOR)`
+/// seconds below the last logged value.
 const RELOG_MIN_S: i64 = 5;
 const RELOG_TTL_DIVISOR: i64 = 10;
 
@@ -68,7 +68,8 @@ impl Lease {
 /// - `deadlines` has exactly one entry for each lease that is not expiring.
 /// - `log_due` has exactly one entry for each lease whose remaining TTL must be logged again.
 ///
-/// Both are keyed by a lease's fields, so every change to a lease replaces its entries.
+/// The times in both sets are computed from a lease's fields, so every change to a lease must
+/// replace its entries there.
 #[derive(Debug, Default)]
 pub struct Clock {
     leases: BTreeMap<LeaseId, Lease>,
@@ -79,8 +80,8 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Starts all leases with their logged remaining TTLs. Granting them one by one, in order, would
-    /// leave the nodes of the trees half empty.
+    /// Starts all leases with their logged remaining TTLs. The B-trees are built in bulk, because
+    /// inserting the leases one by one, in order, would leave their nodes half empty.
     pub fn of(table: &Table, now_ms: u64) -> Clock {
         let leases: BTreeMap<LeaseId, Lease> = table
             .iter()
@@ -109,12 +110,14 @@ impl Clock {
         let lease = *lease;
         self.unindex(id, &before);
         self.index(id, &lease);
-        // A restart could find either the durable record or the one in flight.
+        // After a restart, the lease could get its remaining TTL from the durable record or from
+        // the record in flight. Assume the shorter of the two.
         let known_s = lease.logging_s.map_or(lease.logged_s, |s| s.min(lease.logged_s));
         Some(Renewal { ttl_s: lease.ttl_s, must_log: known_s < lease.ttl_s })
     }
 
-    /// Gives each lease at least its logged remaining TTL again, as a new leader would.
+    /// Extends each lease to at least its logged remaining TTL, as a new leader would. Called when
+    /// a fence that blocked renewals is lifted, so that clients have time to renew.
     pub fn restart(&mut self, now_ms: u64) {
         for (id, mut lease) in std::mem::take(self).leases {
             let left_ms = millis(lease.last_logged_s());
@@ -129,7 +132,7 @@ impl Clock {
         Some((lease.ttl_s, (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64))
     }
 
-    /// All leases in expiry order.
+    /// All leases in expiry order. Those that are already being revoked come first, by ID.
     pub fn by_expiry(&self) -> impl Iterator<Item = LeaseId> + '_ {
         let expiring = self.leases.iter().filter(|(_, lease)| lease.is_expiring).map(|(id, _)| *id);
         expiring.chain(self.deadlines.iter().map(|(_, id)| *id))

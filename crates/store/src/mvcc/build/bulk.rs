@@ -1,5 +1,6 @@
-//! Builds a first checkpoint from a stream of sorted keys, for a restore or a conversion. Values
-//! are written in key order, because sorting them by revision would take memory for every value.
+//! Builds a first checkpoint from a stream of sorted keys, for a restore or a conversion. Unlike
+//! other builds, it writes the values in key order, because sorting them by revision would take
+//! memory for every value.
 
 use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use super::super::value::Value;
@@ -16,7 +17,7 @@ pub struct BulkBuild<'s, S> {
 }
 
 impl<'s, S: Sink> BulkBuild<'s, S> {
-    /// A build that drops the garbage of a compaction at `compacted`.
+    /// Starts a build that omits the versions that a compaction at `compacted` removes.
     pub fn new(sink: &'s mut S, compacted: Revision, settings: &ValueSettings) -> BulkBuild<'s, S> {
         BulkBuild {
             blocks: Builder::new(sink, settings.block_bytes),
@@ -34,7 +35,8 @@ impl<'s, S: Sink> BulkBuild<'s, S> {
         self.add_each(key, versions.iter().copied())
     }
 
-    /// Like [`BulkBuild::add`], without a buffer for the versions.
+    /// Like [`BulkBuild::add`], but takes an iterator, so that the caller need not collect the
+    /// versions.
     pub fn add_each<'a>(
         &mut self,
         key: &[u8],

@@ -1,9 +1,9 @@
 //! Chooses the files that a checkpoint empties.
 //!
 //! Compactions leave garbage in the segments. *Cleaning* copies the live values out of the emptiest
-//! ones. It needs space before it frees any, so a build cleans only as much as fits on the disk,
-//! and the next build can use the freed space. *Defragmenting* is cleaning until almost no garbage
-//! is left.
+//! segments, so that their files can be deleted. The copies take disk space before any is freed, so
+//! a build cleans only as much as fits on the disk. The next build can then use the freed space.
+//! *Defragmenting* is cleaning until almost no garbage is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,8 @@ use super::super::checkpoint::{Checkpoint, FileId, Format, SegmentUse};
 use super::segments::SEGMENT_VALUES_MAX;
 
 /// Cleaning keeps the segments' total size at this percentage of their live bytes. Under uniform
-/// updates it then copies about 0.7 bytes per byte written, and at 125 % it would copy 1.6.
+/// updates, it then copies about 0.7 bytes per byte written. A target of 125 % would raise that to
+/// 1.6 bytes.
 const SPACE_PERCENT: u64 = 150;
 
 /// If the segments' total size exceeds this percentage of their live bytes, plus
@@ -22,8 +23,9 @@ const SPACE_SLACK_BYTES: u64 = 1 << 20;
 /// Defragmenting leaves a file alone if at most this fraction (1/n) of it is garbage.
 const GARBAGE_DIVISOR: u64 = 32;
 
-/// A build's budget for copying is twice the bytes that it adds, but at least this many full
-/// segments. A much longer build would throttle writes.
+/// Cleaning may copy twice as many bytes as the build's new values have, but at least the size of
+/// this many full segments. With a much larger budget, a build would take so long that writes would
+/// be throttled.
 const CLEANED_SEGMENTS_MIN: u64 = 4;
 
 /// Cleaning takes memory for each value that it moves. A build stops choosing segments once their
@@ -32,8 +34,9 @@ const CLEANED_SEGMENTS_MIN: u64 = 4;
 const MOVED_VALUES_MIN: u64 = 2 * SEGMENT_VALUES_MAX;
 const MOVED_VALUES_DIVISOR: u64 = 128;
 
-/// Above this many block files, or this many small segments, the smallest are merged. A segment is
-/// small if it has less than a quarter of both the bytes and the values of a full one.
+/// If there are more block files than this, the smallest are emptied, which merges them. The same
+/// applies separately to small segments. A segment is small if it has less than a quarter of the
+/// bytes and less than a quarter of the values of a full one.
 const SMALL_FILES_MAX: usize = 32;
 
 /// How much a build copies in order to free files.
@@ -41,8 +44,8 @@ const SMALL_FILES_MAX: usize = 32;
 pub struct Cleaning {
     /// The disk space that the build may use, including that for its new versions.
     pub space_bytes: u64,
-    /// Defragment the files of the checkpoints up to this number. Without such a bound, a
-    /// defragmentation would never end while clients write.
+    /// If set, defragment the files written by the checkpoints up to this number. Newer files are
+    /// excluded, because otherwise a defragmentation would never finish while clients write.
     pub defragments_through: Option<u64>,
 }
 
@@ -50,11 +53,14 @@ impl Cleaning {
     pub const NONE: Cleaning = Cleaning { space_bytes: 0, defragments_through: None };
     pub const ORDINARY: Cleaning = Cleaning { space_bytes: u64::MAX, defragments_through: None };
 
+    /// Whether a defragmentation is in progress, and has to empty `file`.
     fn defragments(self, file: &FileUse) -> bool {
-        file.is_fragmented() && self.defragments_through >= Some(file.id.checkpoint)
+        let Some(through) = self.defragments_through else { return false };
+        file.id.checkpoint <= through && file.is_fragmented()
     }
 }
 
+/// How much of a block file or a segment is still live.
 #[derive(Clone, Copy)]
 struct FileUse {
     id: FileId,
@@ -89,8 +95,8 @@ struct Selection {
 }
 
 impl Selection {
-    /// Returns false if the file was chosen before, its live data does not fit, or the budget of
-    /// moved values is exhausted.
+    /// Chooses `file`, and charges it to the budgets. Returns false instead if the file was chosen
+    /// before, its live data does not fit, or the budget of moved values is exhausted.
     fn add(&mut self, file: &FileUse) -> bool {
         let fits = file.live_bytes <= self.space_bytes && self.values > 0;
         if !fits || self.files.contains(&file.id) {
@@ -102,7 +108,8 @@ impl Selection {
         true
     }
 
-    /// Adds the smallest of `files` until [`SMALL_FILES_MAX`] remain, as far as the budgets allow.
+    /// Chooses the smallest of `files` until only [`SMALL_FILES_MAX`] are left, as far as the
+    /// budgets allow.
     fn add_smallest(&mut self, mut files: Vec<FileUse>) {
         files.sort_unstable_by_key(|file| (file.live_bytes, file.id));
         files.truncate(files.len().saturating_sub(SMALL_FILES_MAX));
@@ -113,7 +120,7 @@ impl Selection {
 }
 
 impl Checkpoint {
-    /// The size of the segments, and of the live values in them.
+    /// Returns the total size of the segments, and the size of the live values in them.
     pub fn segment_bytes(&self) -> (u64, u64) {
         let mut all = 0;
         let mut live = 0;
@@ -145,7 +152,9 @@ impl Checkpoint {
         files.any(|file| cleaning.defragments(&file) && !faulty.contains(&file.id))
     }
 
-    /// The files that the next checkpoint should empty. `added` counts its new values.
+    /// The files that the next checkpoint should empty. `added` is the count and size of the new
+    /// values that this next checkpoint writes. Faulty files are always included, whatever the
+    /// budgets.
     pub(super) fn files_to_empty(&self, added: SegmentUse, cleaning: Cleaning) -> BTreeSet<FileId> {
         let space_bytes = cleaning.space_bytes.saturating_sub(added.bytes);
         let values =
@@ -172,7 +181,8 @@ impl Checkpoint {
         chosen.space_bytes = chosen.space_bytes.saturating_sub(staying_bytes);
     }
 
-    /// Chooses the surplus of small segments, and then the emptiest ones.
+    /// Chooses the small segments beyond `SMALL_FILES_MAX`. Then chooses segments, emptiest first,
+    /// that are needed to reach `SPACE_PERCENT`, are outdated, or must be defragmented.
     fn choose_segments(&self, chosen: &mut Selection, added: SegmentUse, cleaning: Cleaning) {
         let full_bytes = u64::from(self.settings().segment_bytes);
         let mut segments = self.segment_files();
@@ -184,8 +194,9 @@ impl Checkpoint {
         let (mut all, live) = self.segment_bytes();
         let mut budget = (2 * added.bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
         if cleaning.defragments_through.is_some() {
-            // Each build may rewrite the whole index, so let it copy at least as many bytes of
-            // values. Otherwise a large store would rewrite its index for every few segments.
+            // Moving values can rewrite every block of the index. So let a build copy at least as
+            // many bytes of values as the index has. Otherwise a large store would rewrite its
+            // whole index for every few segments that it cleans.
             budget = budget.max(self.block_bytes());
         }
         for segment in &segments {

@@ -1,5 +1,5 @@
-//! Builds a member's checkpoint by merging all shards' frozen layers into the old one. Only
-//! the blocks that change are rewritten.
+//! Builds a member's next checkpoint by merging all shards' frozen layers into the previous
+//! checkpoint. Only the blocks that change are rewritten.
 //!
 //! Values are written first, because the blocks record their places:
 //!
@@ -23,11 +23,12 @@ use super::{Builder, Cleaning, Sink, is_garbage, with_next};
 use crate::types::{KeyRange, Revision};
 
 /// The input of a build. The layers must have disjoint keys, and their versions must be newer than
-/// the previous checkpoint's. A partial `previous` must come from a build of the same layers.
+/// the previous checkpoint's. If `previous` is a partial checkpoint, it must come from an earlier
+/// build of the same layers.
 pub struct Build<'a> {
     pub previous: Option<&'a Checkpoint>,
     pub layers: &'a [&'a Layer],
-    /// The garbage of a compaction at this revision is dropped.
+    /// The build omits the versions that a compaction at this revision removes.
     pub compacted: Revision,
     pub settings: &'a ValueSettings,
     pub cleaning: Cleaning,
@@ -64,14 +65,18 @@ impl<'a> Build<'a> {
 
     /// Writes the new segments and blocks, and returns the new checkpoint's contents.
     ///
-    /// An old block is reused if it has no garbage, no layer has a key in its range, and neither it
-    /// nor its values move. The exception is a block that follows an undersized one: the two are
-    /// merged. If a key spans several blocks, new versions change only its last block, and a
-    /// compaction only the first block that survives.
+    /// An old block is reused, unless one of these applies:
+    ///
+    /// - It has garbage, or a layer has a key in its range.
+    /// - Its file, or a segment with some of its values, is being emptied.
+    /// - It follows an undersized block, with which it is then merged.
+    ///
+    /// If a key spans several blocks, new versions change only the last of them. A compaction drops
+    /// whole blocks from the start, and changes only the first block that remains.
     ///
     /// # Errors
-    /// Sink errors, and those of reading the values that move. What was stored so
-    /// far is then unusable.
+    /// If the sink fails, or if an I/O error prevents reading a value that must move. Everything
+    /// that the sink has stored so far is then unusable.
     pub fn run<S: Sink>(&self, sink: &mut S) -> Result<Contents, S::Error> {
         let mut writer = SegmentWriter::new(self.settings, self.previous);
         let mut places = NewPlaces::default();
@@ -109,8 +114,9 @@ impl<'a> Build<'a> {
     }
 
     /// Writes the values that now belong in segments, in revision order, and returns their count
-    /// and size. These are the layers' large values, and the small ones that the layers supersede.
-    /// A written value that is its key's latest is also put in the cache.
+    /// and size. These are the layers' large values, and small values that a newer version has
+    /// superseded; see `ValueSettings::is_stored`. A written value is also put in the cache if it
+    /// is its key's latest.
     fn write_values<S: Sink>(
         &self,
         sink: &mut S,
@@ -121,7 +127,8 @@ impl<'a> Build<'a> {
         let mut values = Vec::new();
         for entry in self.new_keys() {
             let superseded = self.previous.and_then(|checkpoint| checkpoint.latest(entry.key()));
-            // Old values are rarely read, so they make room in the cache for the new ones.
+            // A superseded value is rarely read, so evict it to make room in the cache for the new
+            // values.
             if let Some(replaced) = superseded.and_then(|version| version.stored()) {
                 self.settings.cache.remove(&replaced);
             }
@@ -153,9 +160,10 @@ impl<'a> Build<'a> {
         SortedMerge::new(self.layers, self.previous.map_or(&[], Checkpoint::merged_end))
     }
 
-    /// Whether the build has at least twice the disk space of the old blocks plus the layers. Only
-    /// then does it move small superseded values to segments, which saves memory but takes more
-    /// disk space. Otherwise they stay in their blocks until they are compacted.
+    /// Whether the disk space that the build may use is at least twice the size of the old blocks
+    /// and the layers together. Only then does the build move small superseded values to segments,
+    /// which saves memory but takes more disk space. Otherwise these values stay in their blocks
+    /// until they are compacted.
     fn has_space_for_old_values(&self) -> bool {
         let layer_bytes: usize = self.layers.iter().map(|layer| layer.bytes()).sum();
         let block_bytes = self.previous.map_or(0, Checkpoint::block_bytes);
@@ -208,7 +216,8 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
         Ok(())
     }
 
-    /// Whether block `number`, the next to be added, must be rewritten even without new versions.
+    /// Whether block `number` must be rewritten even without new versions. All earlier blocks must
+    /// have been added.
     fn is_outdated(
         &self,
         checkpoint: &Checkpoint,
@@ -246,7 +255,7 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
         self.add_new_keys(range.end.as_deref())
     }
 
-    /// Adds the layers' keys before `end`. The checkpoint must not have them.
+    /// Adds the layers' remaining keys before `end`. None of them may be in the old checkpoint.
     fn add_new_keys(&mut self, end: Option<&[u8]>) -> Result<(), S::Error> {
         while let Some(key) = self.new_keys.key_before(end) {
             let entry = self.new_keys.next().expect("the key was just peeked");
@@ -256,8 +265,8 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
         Ok(())
     }
 
-    /// Adds those of a key's `versions` that are not garbage, with their values in their new places.
-    /// `after` is the revision of the key's next version after `versions`, if it has one.
+    /// Adds a key's `versions`, except for garbage. A version whose value has moved gets the new
+    /// place. `after` is the revision of the key's next version after `versions`, if it has one.
     fn add_versions(
         &mut self,
         key: &[u8],

@@ -46,17 +46,19 @@ pub trait Sink {
     fn end_segment(&mut self) -> Result<(u64, u64), Self::Error>;
 }
 
-/// Builds blocks from versions, in the order of their keys and IDs. It buffers about three blocks.
+/// Builds blocks from versions, which must arrive ordered by key and then by version ID. It buffers
+/// about three blocks' worth of versions.
 ///
-/// Blocks are usually 1/2 to 5/4 of the target size. They can be smaller between reused blocks, and
-/// larger if a single version is. A key whose versions exceed the target is split into *parts*,
-/// each in a block of its own.
+/// Blocks are usually 1/2 to 5/4 of the target size. A block between two reused blocks can be
+/// smaller, and a block with a very large version can be larger. A key whose versions together
+/// exceed the target is split into *parts*, each in a block of its own.
 pub(super) struct Builder<'s, S> {
     sink: &'s mut S,
     block_bytes: usize,
     open: OpenBlock,
     /// Whether the last buffered key can get more versions.
     is_key_open: bool,
+    /// The descriptors of the blocks written or reused so far.
     rows: Vec<BlockRef>,
     /// The last key added or reused.
     last_key: Option<Vec<u8>>,
@@ -103,7 +105,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         }
     }
 
-    /// Adds the next version of `key`. [`Builder::end_key`] must follow its last one.
+    /// Adds the next version of `key`. Call [`Builder::end_key`] after the key's last version.
     ///
     /// # Panics
     /// If keys or versions are not ascending.
@@ -112,8 +114,8 @@ impl<'s, S: Sink> Builder<'s, S> {
             let before = self.open.versions.last().expect("a key has a version");
             let before = (Revision(before.modified), before.sub);
             assert!(before < version.id(), "a key's versions must be ascending");
-            // Each part repeats the key. Allow twice the key's length, so that a very long key
-            // still leaves room for versions.
+            // Each part repeats the key. So a part may be twice as large as the key, even beyond
+            // the target size, or a very long key would leave no room for versions.
             let part_bytes = self.block_bytes.max(2 * key.len());
             if self.open.last_key().size + bytes_at_most(version) > part_bytes {
                 self.end_part(version.modified)?;
@@ -168,14 +170,17 @@ impl<'s, S: Sink> Builder<'s, S> {
         assert!(!self.is_key_open, "the last key is incomplete");
         self.flush()?;
         self.advance_to_key(&block.first_key);
-        // A long first key points into its block, and would keep that block in memory.
+        // A long first key is a slice of the old block, and would keep that block in memory. Drop
+        // it here; it is set again when the new checkpoint is loaded.
         let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
         self.rows.push(BlockRef { first_key, ..block });
         Ok(())
     }
 
-    /// Writes the buffered keys if they fill half a block. Called where an old block ends, because a
-    /// [step](super::checkpoint::CheckpointLoader::step) needs a boundary that both checkpoints have.
+    /// Writes the buffered keys if they fill half a block. Called where a block of the old
+    /// checkpoint ends, so that the new checkpoint tends to have a block boundary at the same key.
+    /// The new checkpoint is loaded in [steps](super::checkpoint::CheckpointLoader::step), and a
+    /// step can end only at such a common boundary.
     pub(super) fn end_block(&mut self) -> Result<(), S::Error> {
         if self.open.size >= self.block_bytes / 2 { self.flush() } else { Ok(()) }
     }
@@ -185,14 +190,15 @@ impl<'s, S: Sink> Builder<'s, S> {
         self.open.size > 0 && self.open.size < self.block_bytes / 4
     }
 
-    /// Writes the last block, and returns the descriptors of all.
+    /// Writes the remaining keys, and returns the descriptors of all blocks.
     pub fn finish(mut self) -> Result<Vec<BlockRef>, S::Error> {
         assert!(!self.is_key_open && !self.has_next_part(), "the last key is incomplete");
         self.flush()?;
         Ok(self.rows)
     }
 
-    /// Whether the key of the last block written or reused must continue in the next (`keys == 0`).
+    /// Whether the last block written or reused is a part whose key continues in the next block.
+    /// Such a block has `keys == 0`, because a key is counted only in its last block.
     fn has_next_part(&self) -> bool {
         self.rows.last().is_some_and(|row| row.keys == 0)
     }
@@ -277,15 +283,18 @@ fn bytes_at_most(version: &VersionRef<'_>) -> usize {
     }
 }
 
-/// Whether a compaction at `compacted` removes `version`, given the revision of its key's `next`
-/// one. It keeps all versions at or above that revision, plus the latest one below it, unless that
-/// is a tombstone or is superseded at exactly `compacted`.
+/// Whether a compaction at `compacted` removes `version`. `next` is the revision of the key's next
+/// version, if there is one.
+///
+/// A compaction keeps all versions at or above `compacted`. It keeps an older version only if a
+/// read at `compacted` returns it, which rules out tombstones and superseded versions.
 fn is_garbage(version: &VersionRef<'_>, next: Option<Revision>, compacted: Revision) -> bool {
     version.modified < compacted
         && (version.is_tombstone() || next.is_some_and(|next| next <= compacted))
 }
 
-/// Pairs each version of a key with the revision of the next one, which for the last is `after`.
+/// Pairs each version of a key with the revision of the key's next version. The last of `versions`
+/// is paired with `after`.
 fn with_next<'a>(
     versions: impl Iterator<Item = VersionRef<'a>>,
     after: Option<Revision>,
@@ -311,11 +320,11 @@ impl OpenBlock {
     fn push(&mut self, key: &[u8], version: &VersionRef<'_>) {
         let start = self.heap.len();
         let at = u32::try_from(start).expect("the buffer holds about three blocks");
-        // The version's elements of `places` and `order`.
+        // Each version takes one element of the block's `places`, and one `u32` of its `order`.
         let mut size = size_of::<VersionPlace>() + 4;
         if self.last_key().size == 0 {
             push_key(key, &mut self.heap);
-            // The key's hint.
+            // Each key takes one `u32` of the block's `hints`.
             size += 4;
         }
         self.versions.push(VersionPlace { modified: version.modified.0, sub: version.sub, at });

@@ -1,7 +1,7 @@
 //! Writes a checkpoint's new segments.
 //!
-//! A value is written once, in revision order, so that history is read sequentially and the values
-//! of a segment tend to become garbage together.
+//! A build writes its new values in revision order. History can then be read sequentially, and the
+//! values of a segment tend to become garbage together.
 
 use super::super::checkpoint::{Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings};
 use super::super::value::{PLACE_BYTES, Place, Value};
@@ -9,7 +9,8 @@ use super::super::version::{VersionId, VersionRef};
 use super::{Sink, is_garbage};
 use crate::types::Revision;
 
-/// The maximum number of values in a segment. Cleaning takes 80 bytes of memory for each.
+/// The maximum number of values in a segment. It bounds the memory for cleaning a segment, which
+/// takes 80 bytes per value.
 pub(super) const SEGMENT_VALUES_MAX: u64 = 1 << 16;
 
 /// Appends values to new segments.
@@ -23,7 +24,8 @@ pub(super) struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// A writer that numbers its segments after the highest of `previous`, or from 1.
+    /// The new segments are numbered after the highest segment number in `previous`, or from 1 if
+    /// there is none.
     pub(super) fn new(settings: &ValueSettings, previous: Option<&Checkpoint>) -> SegmentWriter {
         let last = previous.and_then(|checkpoint| checkpoint.segments().keys().next_back());
         let number = last.map_or(1, |last| last + 1);
@@ -71,9 +73,9 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Copies the values that survive `compacted` out of the segments of `checkpoint` that
-    /// `is_emptied` selects. A corrupt value is skipped and stays in its old segment, so that it
-    /// cannot prevent a member from creating checkpoints.
+    /// Copies the live values out of the segments of `checkpoint` that `is_emptied` selects. A
+    /// value is live if a compaction at `compacted` keeps it. A corrupt value is skipped and stays
+    /// in its old segment, so that it cannot prevent a member from creating checkpoints.
     pub(super) fn move_values<S: Sink>(
         &mut self,
         sink: &mut S,

@@ -125,17 +125,18 @@ pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>
 
 /// A verified block, read in place.
 ///
-/// No method panics, even during verification: an out-of-bounds offset yields an empty key or no
-/// version.
+/// Verification uses this view too, so its accessors do not panic on invalid contents: an
+/// out-of-bounds offset yields an empty key or no version.
 #[derive(Clone, Copy)]
 pub(in crate::mvcc) struct BlockView<'a> {
     block: &'a ArchivedBlock,
-    /// The first key, used for the common prefix. It comes from the descriptor, which is more
-    /// likely to be in the CPU cache than the block.
+    /// The block's first key, from which searches read the common prefix. It is taken from the
+    /// block's descriptor, which is more likely to be in the CPU cache than the block.
     first_key: &'a [u8],
 }
 
-/// The count and total size of stored values, such as those of one segment that a block refers to.
+/// The count and total size of some values in segments. For example, a block has one of these for
+/// each segment that it refers to.
 #[derive(Clone, Copy, Default)]
 pub(in crate::mvcc) struct SegmentUse {
     pub(in crate::mvcc) values: u64,
@@ -150,8 +151,8 @@ type SegmentUses = BTreeMap<u32, SegmentUse>;
 pub(super) struct ValidArchive(Bytes);
 
 impl ValidArchive {
-    /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that the
-    /// contents match the descriptor `row`. All revisions must be at most `at`.
+    /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
+    /// the contents match the descriptor `row`. All revisions must be at most `at`.
     pub(super) fn check(
         bytes: Bytes,
         row: &BlockRef,
@@ -166,7 +167,8 @@ impl ValidArchive {
         let view = BlockView { block, first_key };
         let mut stored = SegmentUses::new();
         let stats = view.check_contents(&mut stored).ok_or(CorruptionKind::Content)?;
-        // `LongKey::of_verified` expects the first key at the start of the block.
+        // `LongKey::of_verified` reads the first key at a fixed offset in the block, so the heap
+        // must come first.
         let starts_with_heap = block.heap.as_ptr() == bytes.as_ptr();
         if !starts_with_heap
             || !row.starts_with(first_key)
@@ -183,7 +185,8 @@ impl ValidArchive {
         &self.0
     }
 
-    /// Only searches and comparisons use `first_key`. Other callers may pass an empty one.
+    /// `first_key` is the block's first key. A caller that will not search or compare keys in the
+    /// view may pass an empty slice instead.
     #[inline]
     pub(super) fn view<'a>(&'a self, first_key: &'a [u8]) -> BlockView<'a> {
         // SAFETY: the bytes are immutable, and either `ValidArchive::check` has validated them or
@@ -223,6 +226,7 @@ impl<'a> BlockView<'a> {
         ValidArchive(Bytes::copy_from_slice(&block.encode(Vec::new())))
     }
 
+    /// The number of keys.
     pub(in crate::mvcc) fn keys(&self) -> usize {
         self.block.hints.len()
     }
@@ -236,11 +240,11 @@ impl<'a> BlockView<'a> {
         self.entry(self.first_version(k)).and_then(split_key).unwrap_or_default().0
     }
 
-    /// Compares key `k` with `key`, reading it only if the hints are equal.
+    /// Compares key `k` with `key`. Key `k` is read only if the two have the same hint.
     ///
     /// With `is_ahead`, the caller promises that `key` is in the checkpoint at index `k` or later.
-    /// If key `k` has the hint of `key` and key `k + 1` does not, key `k` must then be `key`, and
-    /// is not read.
+    /// That can save the read even if the hints are equal: if key `k + 1` has a different hint, no
+    /// later key can be `key`, so key `k` must be.
     #[inline]
     pub(super) fn compare(&self, k: usize, key: &[u8], is_ahead: bool) -> Ordering {
         let skip = match self.compare_shared(key) {
@@ -282,7 +286,8 @@ impl<'a> BlockView<'a> {
             Err(_) => return Err(0),
         };
         let wanted = hint(key, skip);
-        // Count the lower hints rather than binary search: the loads are independent, so the CPU
+        // Find the group in `tops`, and then the position in that group. Both steps count the lower
+        // hints instead of doing a binary search: the loads are then independent, so the CPU
         // fetches their cache lines in parallel.
         let below = |hints: &[ArchivedU32]| {
             hints.iter().map(|h| u32::from(h.to_native() < wanted)).sum::<u32>() as usize

@@ -8,8 +8,8 @@ use crate::types::{KeyRange, Revision};
 
 use super::super::version::VersionRef;
 
-/// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block does
-/// not read it.
+/// A cursor over a key range. [`Cursor::peek`] does not allocate, and advancing within a block only
+/// increments an index, without reading the block.
 pub struct Cursor<'a> {
     checkpoint: &'a Checkpoint,
     /// The block of the next key.
@@ -54,8 +54,9 @@ impl<'a> Cursor<'a> {
 
     /// Compares the next key with `key`. Returns `None` at the end.
     ///
-    /// Compares only hints where they suffice. They almost always do if `is_ahead` is set, by which
-    /// the caller promises that `key` is among the checkpoint's remaining keys.
+    /// Where possible, this compares only the block's four-byte hints, and does not read the next
+    /// key. With `is_ahead`, the caller promises that `key` is among the checkpoint's remaining
+    /// keys. The hints then almost always suffice.
     #[inline]
     pub fn compare(&mut self, key: &[u8], is_ahead: bool) -> Option<Ordering> {
         self.settle().map(|open| open.view.keys.compare(open.next, key, is_ahead))
@@ -85,7 +86,8 @@ impl<'a> Cursor<'a> {
         self.open.as_ref()
     }
 
-    /// Opens the current block. If its key spans several blocks, moves to the last.
+    /// Opens the current block. If that block holds a part of a key that spans several blocks,
+    /// opens the key's last block instead.
     fn open_block(&mut self) {
         self.block = self.checkpoint.last_part(self.block);
         let view = self.checkpoint.view(self.block);

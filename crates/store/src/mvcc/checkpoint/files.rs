@@ -31,7 +31,8 @@ impl<T: AsRef<[u8]> + Send + Sync> CheckpointFile for T {
     }
 }
 
-/// Stands for a segment whose file is missing. All its values are lost.
+/// Takes the place of a segment's file that is missing. All its values are lost, so every read
+/// fails.
 pub(super) struct MissingFile;
 
 impl CheckpointFile for MissingFile {
@@ -44,7 +45,7 @@ impl CheckpointFile for MissingFile {
     }
 }
 
-/// Names a file.
+/// Identifies a file of a checkpoint. `Display` gives its file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileId {
     /// The number of the checkpoint that wrote it.
@@ -91,8 +92,11 @@ impl SegmentId {
         id.map_or(0, |id| id.0.get())
     }
 
-    /// The checksum of `value` as the value of `version` in this segment. It cannot be a CRC, even a
-    /// seeded one: values that end in their own CRC all have the same CRC if their lengths match.
+    /// The *tag* that follows a value in this segment: a hash of the value, its version ID and the
+    /// segment's ID.
+    ///
+    /// A CRC would not do, even with a seed. All values of one length that end in their own CRC
+    /// have the same CRC, so it could not tell them apart.
     pub(in crate::mvcc) fn tag(self, version: VersionId, value: &[u8]) -> [u8; Self::TAG_BYTES] {
         let (revision, sub) = version;
         let place = [self.0.get(), revision.0 as u64, sub.into()].map(u64::to_le_bytes);
@@ -106,9 +110,9 @@ impl SegmentId {
 pub struct SegmentRef {
     /// The number by which blocks refer to the segment. It is local to this member.
     pub number: u32,
-    /// `None` if the segment has been in a checkpoint for release 0.4. It then never counts as a
-    /// copy of another member's segment, and its values are verified by their CRC, but not their
-    /// tag.
+    /// `None` if the segment has ever been part of a checkpoint in the format of release 0.4, which
+    /// records no IDs. Such a segment never counts as a copy of another member's segment. Its
+    /// values are verified only by their CRC, because checking a tag requires the ID.
     pub id: Option<SegmentId>,
     /// The number of the checkpoint that wrote it.
     pub file: u64,

@@ -12,20 +12,21 @@ use super::Checkpoint;
 use super::loaded::LoadedView;
 use crate::types::{KeyRange, Revision};
 
-/// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, those versions
-/// are collected and sorted, instead of scanning the block's whole revision index.
+/// If the requested ranges cover less than `1 / PICKED_SHARE` of a block's versions, it is cheaper
+/// to collect and sort those versions than to scan the block's whole revision index.
 const PICKED_SHARE: usize = 8;
 
 /// Iterates over versions in version ID order.
 ///
-/// O(log blocks) per version. Opening a block also costs a search in its revision index, or a sort
-/// of its versions that are in the ranges.
+/// O(log blocks) per version. Opening a block also costs either a search in its revision index, or
+/// sorting those of its versions that are in the requested ranges.
 pub struct History<'a> {
     checkpoint: &'a Checkpoint,
     merge: HistoryMerge,
 }
 
-/// The state of a paused [`History`], valid only for the same checkpoint.
+/// The state of a [`History`], without the borrow of the checkpoint. A paused iteration can be
+/// resumed from it, but only on the same checkpoint.
 #[derive(Debug)]
 pub struct HistoryMerge {
     ranges: Vec<KeyRange>,
@@ -44,10 +45,11 @@ struct BlockWalk {
     walk: Option<Walk>,
 }
 
+/// Iterates over one block's versions in the requested ranges, in version ID order.
 #[derive(Debug)]
 enum Walk {
-    /// Scans the block's revision order from `place`, skipping versions whose index is not in
-    /// `wanted`.
+    /// Scans the block's revision index, in which `place` is the next position. `wanted` has the
+    /// indexes of the versions in the requested ranges; other versions are skipped.
     Order { place: usize, wanted: Vec<Range<usize>> },
     /// The indexes of the remaining versions, by descending version ID, so the next one is last.
     Picked(Vec<usize>),
@@ -115,7 +117,8 @@ impl HistoryMerge {
         }
     }
 
-    /// Restores the heap after the walk of its top block has started or advanced.
+    /// Called after the walk of the block at the top of the heap has started or advanced. Reinserts
+    /// that block with the ID of its next version, or removes it if it has none up to `through`.
     fn settle(&mut self, view: LoadedView<'_>) {
         let Some(Reverse((_, index))) = self.next.pop() else { return };
         let Some(walk) = &mut self.walks[index].walk else { return };

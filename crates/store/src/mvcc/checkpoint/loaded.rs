@@ -1,8 +1,8 @@
 //! A block in memory, and how its versions are found.
 //!
 //! The latest version of each key is in an rkyv archive, which is read in place. If every key has
-//! one version, the archive is the block as it is on disk. Otherwise it is encoded again without
-//! the older versions, which are [packed](PackedHistory).
+//! one version, that archive is the block as it is on disk. Otherwise the archive is encoded again
+//! with only the latest versions, and the older versions are [packed](PackedHistory) separately.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct LoadedBlock {
     /// The latest version of each key.
     latest: ValidArchive,
     history: Option<Arc<PackedHistory>>,
-    /// The values that it refers to, by segment number.
+    /// For each segment number, the count and size of this block's values in that segment.
     pub(super) stored: Arc<[(u32, SegmentUse)]>,
     pub(super) live_key_bytes: u64,
     /// [`BlockRef::hash_of`] the block on disk.
@@ -53,7 +53,7 @@ impl LoadedBlock {
         self.latest == other.latest && self.history == other.history
     }
 
-    /// The archive, which has the keys.
+    /// The bytes of the archive with the latest versions. They include all of the block's keys.
     #[inline]
     pub(super) fn bytes(&self) -> &Bytes {
         self.latest.bytes()
@@ -70,7 +70,8 @@ impl LoadedBlock {
     }
 }
 
-/// Reads a loaded block. `k` is the index of a key and `v` that of a version, both as on disk.
+/// Reads a loaded block. In the methods, `k` is the index of a key and `v` the index of a version.
+/// Versions are numbered as in the block on disk, including the older ones.
 #[derive(Clone, Copy)]
 pub(super) struct LoadedView<'a> {
     /// The keys with their latest versions.
@@ -134,8 +135,8 @@ impl<'a> LoadedView<'a> {
         self.last_version(k, |other| other <= id).filter(|version| version.id() == id)
     }
 
-    /// The last version of key `k` whose ID satisfies `is_early`. Such versions must precede all
-    /// others.
+    /// The last version of key `k` whose ID satisfies `is_early`. This is a binary search, so
+    /// `is_early` must be true up to some version, and false for all later ones.
     fn last_version(
         &self,
         k: usize,
@@ -169,8 +170,8 @@ impl<'a> LoadedView<'a> {
         partition_point(0..self.versions(), |place| id(place).is_some_and(|id| id < from))
     }
 
-    /// The indexes in `keys` of the keys with a version above `at`, each once. Reads no key or
-    /// value.
+    /// Of the key indexes in `keys`, returns those whose key has a version above `at`, each once.
+    /// Reads no key or value.
     pub(super) fn keys_changed_since(
         self,
         keys: Range<usize>,

@@ -1,12 +1,14 @@
 //! A checkpoint, as the store reads it. Its keys are in memory, and its large values on disk.
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
-//! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and summarizes
-//! each one. A block holds the latest small values. The other values are *stored*: they are in
-//! files called *segments*, and the block holds their *places* (segment, offset, length and CRC).
+//! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and
+//! summarizes each block. Small values are in the blocks. The other values are *stored*: they are
+//! in files called *segments*, and the block holds their *places* (segment, offset, length and
+//! CRC).
 //!
-//! The blocks are verified when they are [loaded](CheckpointLoader), and a checkpoint with a corrupt
-//! one does not exist in memory. No method here reads from the disk, except those in `values`.
+//! The blocks are verified when they are [loaded](CheckpointLoader), and loading fails if one is
+//! corrupt. Reading the index therefore cannot fail. Only the methods in `values` read from the
+//! disk.
 
 mod block;
 mod cursor;
@@ -65,7 +67,8 @@ const BLOCK_STEPS: usize = 4;
 /// - Every block matches its descriptor, and has no version above `latest`.
 /// - The blocks are in key order and do not overlap, except that a key with many versions spans
 ///   consecutive blocks, its *parts*. A part has no other key.
-/// - The descriptor of each part but the last has `keys == 0`, so the final block has `keys > 0`.
+/// - A key is counted only in its last part, so the descriptors of its other parts have
+///   `keys == 0`. The checkpoint's final block therefore has `keys > 0`.
 /// - Every segment that a block refers to is in `segments`.
 /// - `loaded` has one element per descriptor, and `files` has the file of every block and segment.
 /// - `at <= latest`. They differ only in a partial checkpoint.
@@ -103,6 +106,7 @@ struct FirstKeys {
     hints: Vec<u32>,
 }
 
+// Asserts at compile time that a checkpoint is `Send + Sync`, because all cores share it.
 const _: () = {
     const fn shared_by_cores<T: Send + Sync>() {}
     shared_by_cores::<Checkpoint>();
@@ -136,7 +140,8 @@ impl Checkpoint {
         self.files[&file].len_bytes()
     }
 
-    /// The open files. They must stay on the disk while anything else holds them.
+    /// The open files. A file must not be deleted while anything, such as a read in progress, still
+    /// holds its handle.
     pub fn files(&self) -> &BTreeMap<FileId, Arc<dyn CheckpointFile>> {
         &self.files
     }
@@ -147,7 +152,7 @@ impl Checkpoint {
         self.at
     }
 
-    /// Whether it may have versions above `at`.
+    /// Whether the checkpoint may have versions above the given revision.
     #[inline]
     pub(super) fn is_newer_than(&self, at: Revision) -> bool {
         self.latest > at
@@ -182,7 +187,7 @@ impl Checkpoint {
         self.logical_bytes
     }
 
-    /// The size of all blocks on disk. A checkpoint rewrites up to this much.
+    /// The size of all blocks on disk, which bounds how much of the index the next build rewrites.
     pub fn block_bytes(&self) -> u64 {
         self.block_bytes
     }
@@ -197,16 +202,21 @@ impl Checkpoint {
         self.index_bytes
     }
 
-    /// The estimated size of the tombstones at the checkpoint's own revision, in the blocks that
-    /// have no older history. No compaction can remove these tombstones before another write.
+    /// The estimated size of the keys that were deleted at the checkpoint's own revision. A
+    /// compaction keeps the tombstones at its revision, so none can remove these before another
+    /// write.
+    ///
+    /// Only blocks from which a compaction at that revision would remove nothing are counted.
     pub fn last_deleted_bytes(&self) -> u64 {
         self.last_deleted_bytes
     }
 
-    /// The free disk space that a deletion and a compaction can need before they free any.
+    /// The free disk space needed to recover from a full disk by deleting keys and compacting. Both
+    /// write data before they free any.
     ///
-    /// It is the larger of two costs: rewriting every block, and deleting every key. A deletion logs
-    /// its keys, and its tombstones survive a compaction at its own revision.
+    /// It is the larger of two costs: rewriting every block, and deleting every key. A deletion
+    /// takes space because its keys are logged, and because its tombstones survive a compaction at
+    /// the deletion's own revision.
     pub fn recovery_bytes(&self) -> u64 {
         let rewritten_bytes = self.block_bytes.saturating_sub(self.last_deleted_bytes);
         rewritten_bytes.max(deletion_bytes(self.live(), self.live_key_bytes))
@@ -297,6 +307,8 @@ impl Checkpoint {
             let view = self.view(number);
             let newer_versions = view.versions() - view.versions_before((at.next(), 0));
             spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
+            // Only the first block can have keys before `range`. If its key spans several blocks,
+            // the loop skips to the key's last part, so a last part needs the same check.
             let is_first = number == blocks.start || self.continues(number);
             let first = if is_first { view.keys.lower_bound(&range.start) } else { 0 };
             let end = match &range.end {
@@ -316,9 +328,9 @@ impl Checkpoint {
         Some(change)
     }
 
-    /// Binary-searches the keys. Calls `is_early` for O(log n) of them, including the last one for
-    /// which it is true, so the callback can record the result. The keys for which it is true must
-    /// come first.
+    /// Binary search for the last key for which `is_early` is true. All such keys must precede the
+    /// others. Nothing is returned: `is_early` is called for O(log n) keys, including the one that
+    /// is sought, and must record the result itself.
     pub(super) fn bisect<'a>(&'a self, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
         let blocks = self.blocks();
         let early = partition_point(0..blocks.len(), |number| is_early(&blocks[number].first_key));
@@ -407,7 +419,8 @@ impl Checkpoint {
         number > 0 && self.contents.blocks[number - 1].keys == 0
     }
 
-    /// The revision at which the block's key continues in the next block, if it does.
+    /// If the only key of block `number` continues in the next block, returns the revision of its
+    /// first version there.
     pub(super) fn next_part_from(&self, number: usize) -> Option<Revision> {
         if self.blocks()[number].keys > 0 { None } else { Some(self.blocks()[number + 1].oldest) }
     }

@@ -27,12 +27,13 @@ pub struct Contents {
 /// The format of a checkpoint. Its discriminant is the version of the manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// All values are in the blocks, and would be in memory, so a member
-    /// [converts](crate::mvcc::build::BulkBuild) such a checkpoint first. Backups before 0.4 have
-    /// this format, and so does a directory that 0.4 has restored, until its next checkpoint.
+    /// All values are in the blocks. Using such a checkpoint would keep them all in memory, so a
+    /// member [converts](crate::mvcc::build::BulkBuild) it first. Backups from before release 0.4
+    /// have this format. So does a data directory that 0.4 has restored, until its next checkpoint.
     Inline = 2,
-    /// For release 0.4. The files are those of the current format, but the manifest omits the IDs
-    /// of segments and the hashes of blocks. So neither an upgrade nor a downgrade copies data.
+    /// The format that release 0.4 can read. The files are the same as in the current format, but
+    /// the manifest omits the IDs of segments and the hashes of blocks. Only the manifest differs,
+    /// so neither an upgrade nor a downgrade copies data.
     Anonymous = 3,
     #[default]
     Current = 4,
@@ -57,7 +58,8 @@ impl Contents {
 pub struct ValueSettings {
     pub cache: Arc<ValueCache>,
     /// A key's latest value stays in its block, and so in memory, if it has at most this many
-    /// bytes. In a segment, its place and its cache entry would take about that much memory anyway.
+    /// bytes. Moving so small a value to a segment would save nothing, because its place and its
+    /// cache entry would take about as much memory.
     pub inline_bytes: usize,
     /// The target size of a segment. It is closed after the value that brings it to this size.
     pub segment_bytes: u32,
@@ -113,7 +115,8 @@ pub struct CheckpointLoader<'a> {
     /// The segments whose files are missing or too short.
     lost: Vec<Corruption>,
     pub(super) loaded: Vec<OnceLock<LoadedBlock>>,
-    /// The blocks of `previous`, to recognize one that has only moved to another file.
+    /// The blocks of `previous`, by hash. A block that has only moved to another file is found
+    /// here, and shares its memory with `previous`.
     by_hash: HashMap<u64, &'a LoadedBlock>,
 }
 
@@ -257,7 +260,8 @@ impl<'a> CheckpointLoader<'a> {
         for corruption in lost {
             faults.add_lost(corruption);
         }
-        // A compaction at `at` removes nothing from these blocks, so their tombstones are at `at`.
+        // The blocks from which a compaction at `at` would remove nothing. It would remove any
+        // older tombstone, so all tombstones in these blocks are at `at`.
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
         let latest_file = rows.iter().map(|row| row.file).max();
         let written = rows.iter().filter(|row| Some(row.file) == latest_file);

@@ -1,5 +1,6 @@
-//! The history of a block in memory. On disk, an old version whose value is in a segment takes 57
-//! bytes. Here it takes 8 to 15, because the versions of a block differ in few bits.
+//! The compact in-memory form of a block's old versions, those that are not their key's latest. On
+//! disk, an old version whose value is in a segment takes 57 bytes. Here it takes 8 to 15, because
+//! the versions of a block have similar fields, and a `Table` stores only their differences.
 
 use super::super::search::partition_point;
 use super::super::value::{Place, Value};
@@ -8,26 +9,29 @@ use super::block::BlockView;
 use super::table::Table;
 use crate::types::{LeaseId, Revision};
 
-/// The order of a block's V versions, and the contents of all but the latest of each of its K keys.
-/// Keys and versions have the same indexes as on disk.
-/// A version is *old* if it is not the latest of its key in this block.
+/// The IDs and the revision order of all of a block's versions, and the contents of its old ones. A
+/// version is *old* if it is not the latest of its key in this block.
+///
+/// `k` is the index of a key in the block, and `v` that of a version. Both are the same as on disk:
+/// versions are sorted by key, and then by version ID.
 #[derive(PartialEq)]
 pub(super) struct PackedHistory {
-    /// For each key the index of its first version, and then V.
+    /// For each key, the index of its first version. A final row holds the number of versions.
     firsts: Table<1>,
     /// For each version: revision, sub-revision.
     ids: Table<2>,
-    /// For each position in revision order, the index of its version minus that position. The
-    /// difference needs no bits if the versions are already in revision order, as with a single
-    /// key.
+    /// Lists the versions in revision order. If version v comes i-th in that order, row i holds v -
+    /// i. That difference is always zero, and takes no space, if the versions are already in
+    /// revision order, as in a block with a single key.
     order: Table<1>,
     /// For each old version: its index in `runs`, whether its value is stored, and where the value
     /// is. Version v of key k has row v - k, because the latest versions of the k earlier keys have
     /// no row.
     ///
     /// ```text
-    /// value in a segment   run  1  segment  offset  length  CRC
-    /// value in `heap`      run  0  0        offset  length  0
+    ///                      run  stored  segment  offset     length  CRC
+    /// value in a segment   run  1       segment  in it      length  CRC
+    /// value in `heap`      run  0       0        in `heap`  length  0
     /// ```
     old: Table<6>,
     /// For each run: create revision, etcd's `version` field minus the version's index v, lease. A
@@ -93,7 +97,7 @@ impl PackedHistory {
         self.ids.len()
     }
 
-    /// The index of key `k`'s first version, or V if `k` is past the last key.
+    /// The index of key `k`'s first version, or the number of versions if `k` is past the last key.
     #[inline]
     pub(super) fn first(&self, k: usize) -> usize {
         self.firsts.get(k).map_or(self.versions(), |[first]| first as usize)

@@ -26,13 +26,13 @@ pub struct BlockRef {
     pub len: u32,
     /// CRC-32C of the block.
     pub crc: u32,
-    /// [`BlockRef::hash_of`] the block. The CRC alone cannot distinguish values of equal length
-    /// that end in their own CRC, so it misses a swap of two. `None` in a checkpoint for release
-    /// 0.4.
+    /// [`BlockRef::hash_of`] the block. The CRC alone is not enough: it stays the same if two
+    /// values of equal length are swapped, provided that each ends in its own CRC. `None` in a
+    /// checkpoint for release 0.4.
     pub hash: Option<u64>,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     ///
-    /// With `long_key`, it is empty until the block is loaded.
+    /// If `long_key` is set, this field is empty until the block is loaded.
     pub first_key: Bytes,
     pub long_key: Option<LongKey>,
     /// Keys whose latest version is in this block. Zero if its only key continues in the next
@@ -173,8 +173,10 @@ impl BlockStats {
         self.leased = u32::from(version.lease.is_some());
     }
 
-    /// Notes that a single key has another version, at `next`. A value becomes garbage at the
-    /// revision that replaces it, or one later if both were written in the same revision.
+    /// Updates `garbage_from` in the statistics of a single key, whose next version is at revision
+    /// `next`. A compaction at `next` removes the replaced version. If that version is also at
+    /// `next`, it takes a compaction one revision later, because all versions at the compaction
+    /// revision are kept.
     pub(in crate::mvcc) fn supersede(&mut self, next: Revision) {
         if self.garbage_from == Revision::MAX {
             self.garbage_from = next.max(self.latest.next());

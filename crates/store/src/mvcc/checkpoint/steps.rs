@@ -1,19 +1,21 @@
-//! Loads a new checkpoint in steps, so that its blocks and those they replace are never all in memory.
+//! Loads a new checkpoint in steps, so that its blocks and the old blocks that they replace are
+//! never all in memory together.
 //!
-//! Each step but the last yields a *partial* checkpoint: the new blocks before some key, and the old
-//! ones from there on. The stores swap it in, which frees the old blocks before that key.
+//! Each step but the last yields a *partial* checkpoint: the new blocks before some key, and the
+//! old ones from there on. The stores swap it in, which frees the old blocks before that key.
 //!
 //! ```text
-//!            a        h        p
-//! old        [ old  ] [ old  ] [ old  ]     the frozen layers add their versions to all keys
-//! step 1     [ new  ] [ old  ] [ old  ]     only to those from h on
-//! step 2     [ new  ] [ new  ] [ old  ]     only to those from p on
-//! step 3     [ new  ] [ new  ] [ new  ]     complete: the frozen layers are dropped
+//!            blocks, by first key
+//! state      a        h        p            keys that still need the frozen layers
+//! old        [ old  ] [ old  ] [ old  ]     all
+//! step 1     [ new  ] [ old  ] [ old  ]     from h on
+//! step 2     [ new  ] [ new  ] [ old  ]     from p on
+//! step 3     [ new  ] [ new  ] [ new  ]     none: the frozen layers are dropped
 //! ```
 //!
-//! Together with the frozen layers, each of these has the same keys and versions, apart from garbage.
-//! A partial checkpoint has no manifest, and is never copied. If a step fails, the next build starts
-//! from it.
+//! Combined with the frozen layers, every state has the same keys and versions, apart from garbage.
+//! A partial checkpoint has no manifest, and is never copied. If a step fails, the next build
+//! starts from the latest partial checkpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +25,8 @@ use bytes::Bytes;
 use super::row::FIRST_KEY_BYTES_MAX;
 use super::{BlockRef, Checkpoint, CheckpointLoader, ReadError};
 
-/// A step loads at least this fraction (1/n) of the index, because each step costs O(blocks).
+/// Limits the number of steps, because each step costs O(blocks). A step loads at least the size of
+/// the previous index divided by this number.
 const STEPS_MAX: u64 = 32;
 
 /// What distinguishes a partial checkpoint.
@@ -34,7 +37,8 @@ pub(super) struct Partial {
     complete_blocks: Arc<[BlockRef]>,
 }
 
-/// A key at which both the old and the new blocks can be divided.
+/// A key at which a partial checkpoint can switch from new blocks to old ones, because no old or
+/// new block has keys on both sides of it.
 struct Boundary {
     /// The number of new blocks before it.
     new_blocks: usize,
@@ -54,20 +58,21 @@ impl Checkpoint {
         self.partial.as_ref().map_or(&[], |partial| &partial.end)
     }
 
-    /// The descriptors of the last complete checkpoint, which end at [`Checkpoint::at`]. Sizes use
-    /// these, because a partial checkpoint's new blocks repeat versions of the frozen layers.
+    /// The descriptors of the last complete checkpoint, whose revision is [`Checkpoint::at`]. Size
+    /// statistics use these descriptors. A partial checkpoint's new blocks include versions that
+    /// are also in the frozen layers, and those would be counted twice.
     pub(in crate::mvcc) fn complete_blocks(&self) -> &[BlockRef] {
         self.partial.as_ref().map_or(self.blocks(), |partial| &partial.complete_blocks)
     }
 }
 
 impl CheckpointLoader<'_> {
-    /// Loads about [`step_bytes`](super::ValueSettings::step_bytes) of blocks. Returns a partial
-    /// checkpoint if more remain, which is the `previous` one of the next step. Calls `pause` after
-    /// each block, with the progress of all steps in percent.
+    /// Loads about [`step_bytes`](super::ValueSettings::step_bytes) of blocks. If more remain,
+    /// returns a partial checkpoint, which the caller passes as `previous` to the next step's
+    /// loader. Calls `pause` after each block, with the overall progress in percent.
     ///
-    /// A step does not end between the blocks of one key. That makes it only slightly larger,
-    /// because one build rewrites only a few of those blocks.
+    /// If a key spans several blocks, one step loads all of them. That exceeds `step_bytes` only
+    /// slightly, because a build rewrites only a few of a key's blocks.
     pub fn step(self, pause: &mut dyn FnMut(usize)) -> Result<Checkpoint, ReadError> {
         let index_bytes = self.previous.map_or(0, Checkpoint::index_bytes);
         let step_bytes = self.settings.step_bytes.max(index_bytes / STEPS_MAX);
@@ -85,8 +90,9 @@ impl CheckpointLoader<'_> {
         self.finish()
     }
 
-    /// The boundary between the new blocks `number - 1` and `number`, which must be loaded. `None`
-    /// unless an old block starts after the former's last key, and at or before the latter's first.
+    /// The boundary between the new blocks `number - 1` and `number`, which must be loaded. There
+    /// is one only if an old block starts between them: after the last key of block `number - 1`,
+    /// and at or before the first key of block `number`.
     fn boundary_before(&self, number: usize) -> Option<Boundary> {
         let keys = |number: usize| Some(self.loaded[number].get()?.view(&[]).keys);
         let last_key = keys(number.checked_sub(1)?)?.last_key();
@@ -128,7 +134,8 @@ impl CheckpointLoader<'_> {
     }
 }
 
-/// A copy of `row` that does not keep its block in memory.
+/// A copy of `row` that does not keep its block in memory. A long first key is a slice of the
+/// block, so it is replaced with a truncated copy.
 fn detached(row: &BlockRef) -> BlockRef {
     let mut row = row.clone();
     if row.long_key.is_some() {

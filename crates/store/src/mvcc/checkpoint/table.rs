@@ -1,20 +1,22 @@
 //! An immutable table of integers that uses as few bits as their ranges allow.
 
-/// Rows of `N` integers. A column stores the difference to its lowest value, in as many bits as the
-/// highest needs, so one whose values are all equal takes no space. Reading a value is O(1).
+/// Rows of `N` integers. Each value is stored as its difference from the lowest value of its
+/// column, in as many bits as the column's largest difference needs. A column whose values are all
+/// equal thus takes no space. Reading a value is O(1).
 #[derive(PartialEq)]
 pub(super) struct Table<const N: usize> {
     columns: [Column; N],
     row_bits: usize,
     len: usize,
-    /// The rows, contiguous, and padded so that two words can be read at any of their bits.
+    /// The rows, packed without gaps. A value can span two words, so `get` always reads two.
+    /// Padding at the end keeps the second one in bounds.
     words: Box<[u64]>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 struct Column {
     lowest: i64,
-    /// The lowest n bits are set, where n is the column's width.
+    /// A mask of n one-bits, where n is the column's width in bits.
     mask: u64,
     /// The column's first bit in a row.
     start_bit: usize,

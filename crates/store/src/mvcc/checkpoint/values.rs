@@ -29,8 +29,8 @@ const WINDOWS_MAX: usize = 32;
 /// A read continues a run if it starts in the run's `Window`, or less than this far past its end.
 const GAP_BYTES_MAX: u64 = 64 << 10;
 
-/// Readahead doubles with each read of a run, up to this size. A write to the log may have to wait
-/// behind such a read.
+/// Readahead doubles with each disk read of a run, up to this size. The limit exists because a
+/// write to the WAL may have to wait for such a read.
 const READAHEAD_BYTES_MAX: u64 = 512 << 10;
 
 /// A segment's location, and how much of it is still in use.
@@ -39,7 +39,8 @@ pub(in crate::mvcc) struct Segment {
     pub(in crate::mvcc) file: FileId,
     /// The segment's byte range in `file`.
     pub(in crate::mvcc) part: Range<u64>,
-    /// The bytes that are not garbage: the ID, and the values that blocks refer to with their tags.
+    /// The bytes that are not garbage: the segment's ID, and each value that a block refers to,
+    /// including the value's tag.
     pub(in crate::mvcc) live_bytes: u64,
     pub(in crate::mvcc) live_values: u64,
 }
@@ -81,7 +82,7 @@ pub(super) struct Faults {
     /// The first value that could not be read.
     pub(super) bad_value: OnceLock<Corruption>,
     /// Whether a checkpoint is requested to replace the faulty files. A build clears the request
-    /// even if some remain, because an immediate retry would repair nothing more.
+    /// even if some faulty files remain, because an immediate retry would repair nothing more.
     needs_repair: AtomicBool,
     repairs: Mutex<Repairs>,
 }
@@ -103,7 +104,8 @@ struct SuppliedValue {
 }
 
 impl Faults {
-    /// The faults of `previous` that concern `files`.
+    /// The initial faults of a new checkpoint: those of `previous` whose files are still in
+    /// `files`.
     pub(super) fn inherit(
         previous: Option<&Checkpoint>,
         files: &BTreeMap<FileId, Arc<dyn CheckpointFile>>,
@@ -121,8 +123,9 @@ impl Faults {
             faults.bad_value.get_or_init(|| *fault);
         }
         drop(new);
-        // A build satisfies the repair request of the checkpoint that it started from. A request
-        // made of a partial checkpoint came after the files were written, so it is still open.
+        // A repair request is normally dropped here, because the build has just handled it. But if
+        // `previous` is partial, the request was made after the build had written its files, so it
+        // needs another build.
         if previous.is_partial() && previous.needs_repair() {
             faults.needs_repair.store(true, Relaxed);
         }
@@ -191,7 +194,8 @@ impl ValueReader<'_> {
         Ok(read(version.with_value(&self.read(&value)?)))
     }
 
-    /// Announces the next values, which are in one segment and in order, so that one read suffices.
+    /// Announces the values that will be read next, so that a single disk read fetches them all.
+    /// They must be in one segment, in file order.
     pub(in crate::mvcc) fn expect(&mut self, values: &[StoredValue]) {
         if let Some(last) = values.last() {
             self.expected_end = self.checkpoint.segments[&last.place.segment].end_of(last.place);
@@ -227,7 +231,7 @@ impl ValueReader<'_> {
                 let read =
                     |end| files::read(handle, segment.file, offset..segment.part.start + end);
                 let bytes = match read(end) {
-                    // A bad sector must not fail the values before it.
+                    // The bad sector may be in the readahead, so retry with only this value.
                     Err(ReadError::Corrupt(_)) if end > value_end => read(value_end),
                     read => read,
                 };
@@ -259,7 +263,7 @@ impl Checkpoint {
         (*file, part.start.saturating_add(place.offset)..part.start.saturating_add(place.end()))
     }
 
-    /// Finds and verifies a value in `file`, the whole content of the file that has it.
+    /// Finds and verifies a value in `file`, which is the entire contents of the value's file.
     pub fn value_in<'a>(
         &self,
         file: &'a [u8],
@@ -271,7 +275,8 @@ impl Checkpoint {
         self.segments[&value.place.segment].verify(value, stored).ok_or(corrupt)
     }
 
-    /// The descriptor of a block with its hash, even if the manifest is for release 0.4 and omits it.
+    /// The descriptor of a block, including its hash even if the manifest omits it, as one for
+    /// release 0.4 does.
     pub fn row_with_hash(&self, block: usize) -> BlockRef {
         let mut row = self.contents.blocks[block].clone();
         row.hash.get_or_insert(self.loaded[block].hash);

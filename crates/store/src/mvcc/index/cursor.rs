@@ -68,7 +68,7 @@ impl<'a> IndexCursor<'a> {
             if self.prefetched_to <= self.next && self.next < self.end {
                 self.prefetched_to = self.leaf.keys.prefetch(self.next, self.end, self.visit.slots);
             }
-            // If the range ends in this leaf, there are no more keys.
+            // Stop if a key remains in this leaf, or if the range ends in this leaf.
             if self.next < self.end || self.end < self.leaf.keys.len() {
                 return;
             }

@@ -93,7 +93,8 @@ impl Leaf {
         bits
     }
 
-    /// The index of the first entry at or after `end`. One comparison if all entries are before it.
+    /// The index of the first entry at or after `end`, or the number of entries if there is none.
+    /// The latter is the usual case in a scan, and takes only one comparison.
     pub(super) fn stop(&self, end: Option<&[u8]>, slots: &Slots) -> usize {
         let len = self.keys.len();
         match end {

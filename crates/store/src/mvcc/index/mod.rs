@@ -23,14 +23,15 @@ const MERGE_THRESHOLD: usize = 32;
 /// Maximum size of a merged node. Less than full, so that the next insert does not split it again.
 const JOINED_MAX: usize = 96;
 
-/// Find, insert, remove and rank are O(log n). A key takes 8 bytes in a full leaf, and about 12
-/// with random insertion order.
+/// A B+ tree of a layer's keys. Find, insert, remove and rank are O(log n). A key takes 8 bytes in
+/// a full leaf, and about 12 with random insertion order.
 ///
 /// # Invariants
 /// - Keys are strictly ascending, and the slot of each is allocated.
 /// - All leaves are at the same depth. Only the root can be empty, and an inner root has at least
 ///   two children.
-/// - An inner node has the first key and the [`Sum`] of each child. `sum` is that of the root.
+/// - An inner node has the first key and the [`Sum`] of each child. The field `sum` is the total of
+///   the whole tree.
 /// - `nodes` is the number of nodes.
 pub(super) struct Index {
     root: Node,
@@ -53,8 +54,8 @@ pub(super) struct Sum {
 pub(super) struct Bits {
     /// The latest version is not a tombstone.
     pub(super) live: bool,
-    /// The key is live in the layers below. It must never be set wrongly: scans trust it to match
-    /// the key in the checkpoint by its hint alone.
+    /// The key is live in the layers below. This must never be set wrongly, because a scan can then
+    /// assume that the checkpoint has the key, and identify it there by its hint alone.
     pub(super) below: bool,
 }
 
@@ -245,8 +246,8 @@ impl Index {
     }
 
     /// Binary search for the last key for which `is_early` is true. All such keys must precede the
-    /// others. `is_early` is called for O(log n) keys, including that one, and must record the
-    /// result itself.
+    /// others. Nothing is returned: `is_early` is called for O(log n) keys, including the one that
+    /// is sought, and must record the result itself.
     pub(super) fn bisect<'a>(&self, slots: &'a Slots, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
         let mut count_early = |keys: &NodeKeys| {
             partition_point(0..keys.len(), |at| is_early(slots.key(keys.slot(at))))

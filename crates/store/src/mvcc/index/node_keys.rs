@@ -77,8 +77,8 @@ impl NodeKeys {
         }
         let hint = hint(key, skip);
         let hints = &self.hints[..len];
-        // Count the lower hints rather than binary search: the loads are independent, so the CPU
-        // fetches the node's cache lines in parallel.
+        // Count the lower hints instead of using a binary search. The loads are then independent,
+        // so the CPU fetches the node's cache lines in parallel.
         let mut low = hints.iter().map(|h| u32::from(*h < hint)).sum::<u32>() as usize;
         // The keys in `low..high` have the same hint as `key`. Usually there is at most one.
         let mut high = match hints[low..] {

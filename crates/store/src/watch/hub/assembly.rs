@@ -26,8 +26,9 @@ impl Hub {
     /// sub-revision `next_sub`. Buffers the events and requests the rest. If another watcher's
     /// revision is being assembled, this watcher waits and starts over later.
     ///
-    /// `resumed` is this watcher's assembly, which `end_read` took out of `self.assembly`. One that
-    /// is still there belongs to another watcher.
+    /// `resumed` is this watcher's assembly from its previous read, if any. The caller took it out
+    /// of `self.assembly` with `end_read`. If `self.assembly` is still set, it therefore belongs to
+    /// another watcher.
     pub(super) fn assemble(
         &mut self,
         watcher: WatcherId,
@@ -69,9 +70,10 @@ impl Hub {
         out.push(self.read_from(index, next_sub));
     }
 
-    /// Whether the response may grow further. The spare memory is measured, so it shrinks as the
-    /// response grows. It must exceed 1.5 times the current message, which leaves room for a copy
-    /// in JSON (a third larger).
+    /// Whether there is enough memory to continue with this response. The spare memory must exceed
+    /// 1.5 times the message being built, which leaves room for a copy in JSON (a third larger).
+    /// The response itself is not added, because the spare memory is measured and already reflects
+    /// it.
     fn has_memory_for(&self, response: &LargeResponse) -> bool {
         let copy_bytes = response.message_bytes() as u64 / 2 * 3;
         response.bytes <= GUARANTEED_BYTES || copy_bytes < self.spare_memory_bytes
@@ -121,7 +123,8 @@ impl Hub {
         }
     }
 
-    /// Queues the next waiting watcher, unless a large revision is being read.
+    /// Moves the next watcher in `awaiting_assembly` back to the queue for history reads, unless a
+    /// large revision is still being assembled.
     pub(super) fn queue_next_assembly(&mut self) {
         if self.assembly.is_some() {
             return;

@@ -14,23 +14,25 @@ use crate::watch::{Event, StreamId, WatcherId};
 /// it bounds the memory used for history.
 const READS_MAX: usize = 16;
 
-/// How many watchers can get the events of one read. Encoding them for one watcher takes about as
-/// long as the read.
+/// The most watchers that share the events of one history read. The limit keeps a turn short,
+/// because encoding the events for each watcher takes about as long as the read itself.
 const SHARING_MAX: usize = 4;
 
-/// A registering watcher that buffers more than this falls back to reading history.
+/// A watcher buffers live events while it registers. If they exceed this size, it drops them and
+/// reads the history instead.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// No further read starts in a turn whose reads have returned this many events. The reads of
-/// watchers that filter out all events cause no responses, so nothing else would slow them down.
+/// Once a turn's history reads have returned this many events, no further read starts in that turn.
+/// The limit on unread bytes is not enough to keep turns short, because a watcher that filters out
+/// all its events produces no responses.
 const TURN_EVENTS_MAX: usize = 2048;
 
 /// The fixed cost of a history read, in events. It counts toward `TURN_EVENTS_MAX` in addition to
 /// the events that the read returns.
 const READ_EVENTS: usize = 8;
 
-/// A read counts as at least one event per this many bytes, which bounds the memory of a turn's
-/// responses.
+/// For `TURN_EVENTS_MAX`, a read counts as at least one event per this many bytes. This bounds the
+/// memory of a turn's responses even if the events are large.
 const BYTES_PER_EVENT: usize = 1 << 10;
 
 /// The cost of the current turn's history reads, in events. `TURN_EVENTS_MAX` limits it.
@@ -65,28 +67,31 @@ impl ReadBudget {
 }
 
 impl Hub {
-    /// Whether queued reads may be waiting for the next turn.
+    /// Whether this turn's budget for history reads is used up. The caller must then schedule
+    /// another turn, because reads may still be queued.
     pub fn is_out_of_budget(&self) -> bool {
         self.read_budget.reads_max() == 0
     }
 
-    /// Makes the watchers whose events were too many to queue catch up from the history. Live
-    /// watchers have been sent all events up to `through`.
+    /// Makes the watchers in `overflowed` catch up from the history, because their events were too
+    /// many to queue. Live watchers have been sent all events up to `through`.
     pub(super) fn restart_overflowed(&mut self, through: Revision, out: &mut Vec<Action>) {
         for number in std::mem::take(&mut self.overflowed) {
             let Some(index) = self.watchers.find(number) else { continue };
             match self.watchers.get(index).live_from() {
                 Some(next) => self.read_again(index, next.max(through.next()), out),
-                // The watcher is still registering. Queueing renumbers it, so the reply to the
-                // stale registration will unregister it.
+                // The watcher is still registering. Queueing renumbers it, so when the registration
+                // completes, `registered` finds no watcher with the old number and undoes the
+                // registration.
                 None => self.queue(index, out),
             }
         }
     }
 
-    /// Handles the reply to [`Action::History`]: all events from the requested version ID up to but
-    /// excluding `next`, in version ID order and not above the watermark. Events at or after `next`
-    /// came from only some shards, so they are dropped and read again later.
+    /// Handles the reply to [`Action::History`]. `events` are in version ID order, and none is
+    /// above the watermark. They are complete from the requested version ID up to but excluding
+    /// `next`. Any events at or after `next` came from only some of the shards, so they are dropped
+    /// and read again later.
     pub fn history(
         &mut self,
         watcher: WatcherId,
@@ -100,7 +105,8 @@ impl Hub {
         if let Some(index) = self.watchers.find(watcher.number) {
             let (next_revision, next_sub) = next;
             if next_revision == self.watchers.get(index).next && next_sub > 0 {
-                // The read ended inside the revision in which it started.
+                // The read ended inside the revision in which it started, so that revision is too
+                // large for one read and must be assembled from several.
                 events.retain(|event| event.id() < next);
                 self.assemble(watcher, index, &events, next_sub, assembly, out);
                 return self.start_reads(out);
@@ -118,8 +124,9 @@ impl Hub {
     }
 
     /// Sends the events that were read for the watcher `first`, which are complete up to `through`.
-    /// Its *companions*, the stream's next queued watchers that need the same events, get them too.
-    /// Such watchers often fall behind together, and separate reads would all load the same core.
+    /// Its *companions* get them too: these are the stream's next queued watchers that need the
+    /// same events. Such watchers often fall behind together. With a separate read for each, the
+    /// core that owns their keys would do the same work repeatedly.
     fn send_history(
         &mut self,
         first: usize,
@@ -182,12 +189,13 @@ impl Hub {
     }
 
     /// Handles a successful [`Action::Register`]: every shard has added the watcher. `events` are
-    /// those that the shards already had from the requested revision on. All later ones go to
-    /// [`Hub::matched`], possibly before this call.
+    /// those that the shards already had, from the requested revision on. The shards send all later
+    /// events to [`Hub::matched`], where some may have arrived before this call.
     pub fn registered(&mut self, watcher: WatcherId, events: Vec<Event>, out: &mut Vec<Action>) {
         self.reads.remove(&watcher.number);
         self.read_budget.spend(&events);
         let Some(index) = self.watchers.find(watcher.number) else {
+            // The watcher was removed or renumbered while it registered.
             out.push(Action::Unregister { watcher });
             return self.start_reads(out);
         };
@@ -211,7 +219,7 @@ impl Hub {
     /// Handles a failed [`Action::Register`]: a shard has too many events to return in one reply.
     pub fn too_far(&mut self, watcher: WatcherId, out: &mut Vec<Action>) {
         self.reads.remove(&watcher.number);
-        // Other shards may have added it.
+        // Other shards may have added the watcher.
         out.push(Action::Unregister { watcher });
         if let Some(index) = self.watchers.find(watcher.number) {
             let next = self.watchers.get(index).next;
@@ -243,7 +251,8 @@ impl Hub {
 
     /// Handles a failed [`Action::Register`] or [`Action::History`]: a shard reports that the
     /// requested revision is compacted. `compacted` is the last compaction known to this core,
-    /// which may lag behind the shard's.
+    /// which may lag behind the shard's. In that case the watcher waits until this core learns of
+    /// the compaction, because the response must contain its revision.
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
         self.end_read(watcher);
         self.note_compaction(compacted, out);
@@ -327,8 +336,8 @@ impl Hub {
         *held_bytes += event.bytes();
         held.push(event.clone());
         if *held_bytes > HELD_BYTES_MAX || is_incomplete {
-            // Queueing renumbers the watcher, so the reply to the stale registration will
-            // unregister it.
+            // Give up on this registration, and read the events from the history. Queueing
+            // renumbers the watcher, so `registered` will undo the registration.
             self.pins.acquire(index);
             self.queue(index, out);
         }
@@ -361,9 +370,10 @@ impl Hub {
         if entry.next < self.compacted && self.pins.of(index).is_none_or(|pin| entry.next < *pin) {
             return self.cancel_compacted(index, out);
         }
-        // A stream's large reads run one at a time, and only while its unread bytes are at most
-        // half of the limit. That leaves room for all the watchers that share a read. Otherwise
-        // they would drift apart, and could not share later reads.
+        // If a stream's reads are large, they run one at a time, and start only while its unread
+        // bytes are at most half of the limit. The other half leaves room to send the events to the
+        // watcher's companions too (see `send_history`). A companion that missed them would fall
+        // behind, and could not share later reads.
         let has_large_reads = stream.has_large_reads;
         let mut waiting_bytes_max = self.config.waiting_bytes_max;
         if has_large_reads {

@@ -47,8 +47,9 @@ const TOO_MANY: &str = "etcdserver: too many requests";
 const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Limit on a stream's inputs that are deferred while its client has too many unread bytes. Further
-/// inputs are dropped.
+/// Limit on the inputs that a stream defers while its client has too many unread bytes. Further
+/// inputs are dropped, so that a client that sends requests but reads no responses cannot take
+/// unbounded memory.
 const DEFERRED_MAX: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +58,8 @@ pub struct HubConfig {
     pub cluster_id: u64,
     /// For response headers.
     pub member_id: u64,
-    /// `--max-request-bytes`. Fragments are smaller than this plus 512 KiB.
+    /// `--max-request-bytes`. As in etcd, the fragments of a response are limited to this plus 512
+    /// KiB.
     pub max_request_bytes: usize,
     /// `--watch-progress-notify-interval`. Each stream adds up to 10% jitter.
     pub progress_notify_ms: u64,
@@ -89,8 +91,9 @@ impl Default for HubConfig {
 /// The current time and revisions, passed to each hub call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
-    /// For [`Hub::advance`], the watermark as loaded before this core's queues were drained. For
-    /// [`Hub::input`], the latest watermark.
+    /// For [`Hub::advance`], this must be the watermark as loaded before this core's queues were
+    /// drained, so that the hub has all events up to it (R11). For [`Hub::input`], it is the latest
+    /// watermark.
     pub watermark: Revision,
     pub compacted: Revision,
     pub now_ms: u64,
@@ -108,7 +111,8 @@ pub enum Action {
         range: KeyRange,
         from: Revision,
         prev_kv: bool,
-        /// Allows reading the history from this revision on, even if it is compacted.
+        /// If set, the history from the pinned revision on may be read even if it has been
+        /// compacted.
         pin: Option<Pin>,
     },
     /// Remove `watcher` from all shards.
@@ -124,10 +128,12 @@ pub enum Action {
         /// As for [`Action::Register`].
         pin: Option<Pin>,
     },
-    /// Send encoded `WatchResponse`s. [`WatchInput::Sent`] must report their length once they are
-    /// sent.
+    /// Send encoded `WatchResponse`s. They count as unread until [`WatchInput::Sent`] reports their
+    /// length.
     Send { stream: StreamId, responses: MessageRun },
-    /// The stream has ended here. It continues with [`WatchInput::Resume`], after all its responses.
+    /// The stream has left this hub, because its connection moves to another core. Pass `state` to
+    /// that core's hub with [`WatchInput::Resume`]. This action follows the stream's last `Send`
+    /// from this hub.
     Suspended { stream: StreamId, state: Box<SuspendedStream> },
 }
 
@@ -145,7 +151,8 @@ pub struct Counts {
 /// The watch streams of one core.
 ///
 /// A watcher has an *index* in `watchers`, which is stable, and a *number*, which changes with each
-/// read or registration. The queues hold numbers, so an outdated entry is simply not found.
+/// read or registration. The queues below hold numbers. When a watcher is removed or renumbered,
+/// its old entries stay in the queues, and are skipped because no watcher has that number.
 ///
 /// Invariants:
 /// - `watermark` and `compacted` never decrease, and no event above the watermark is sent.
@@ -170,14 +177,17 @@ pub struct Hub {
     pending: BTreeMap<VersionId, MatchedEvent>,
     /// The number of recipients, summed over all `pending` events.
     pending_deliveries: usize,
-    /// Numbers of the watchers that have received an [overflow](super::Event::overflow).
+    /// Numbers of the watchers that have received an [overflow](super::Event::overflow). The next
+    /// [`Hub::advance`] makes them catch up from the history.
     overflowed: Vec<u64>,
     read_budget: ReadBudget,
     /// Each client's share of the response memory, and the queue of watchers in phase `Queued`.
     shares: Shares,
-    /// Watcher numbers of the in-flight reads that may return a lot of data.
+    /// The numbers of the watchers with a request in flight that may return many events: a history
+    /// read, or the registration that follows a catch-up.
     reads: BTreeSet<u64>,
-    /// For each of `reads`, the `Queued` watchers of the same stream that wait for it to complete.
+    /// A stream whose reads are large runs only one at a time. This maps the watcher number of that
+    /// read to the stream's `Queued` watchers that wait for it to complete.
     awaiting_read: BTreeMap<u64, Vec<u64>>,
     /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
@@ -190,7 +200,9 @@ pub struct Hub {
     awaiting_compaction: Vec<u64>,
     /// Watchers in phase `Ahead`, each with the watermark that it awaits.
     awaiting_watermark: Vec<(Revision, u64)>,
+    /// The streams that wait for the response to a progress request.
     progress_requests: BTreeSet<StreamId>,
+    /// When `progress_requests` are checked next.
     progress_check_due_ms: u64,
     /// The lowest watermark at which one of the `progress_requests` can be served.
     progress_at: Option<Revision>,
@@ -220,8 +232,9 @@ impl Hub {
         self.spare_memory_bytes = bytes;
     }
 
-    /// Keeps the history from `pin` on readable, so that live watchers can read the large revision
-    /// `pin + 1` from it (R12). The caller must also pass its placeholder event to `Hub::matched`.
+    /// Called before `Hub::matched` for an incomplete event at revision `pin + 1`: the placeholder
+    /// of a large revision (R12), or an event that lacks its `prev_kv`. Keeps the history from
+    /// `pin` on readable, so that live watchers can read that revision from it.
     pub fn pin(&mut self, pin: Pin) {
         self.pins.add(pin);
     }
@@ -267,7 +280,8 @@ impl Hub {
         }
     }
 
-    /// Counts the stream's next watchers toward a user's limit.
+    /// Sets the user's quota, toward which the watchers that the stream creates from now on are
+    /// counted.
     pub fn set_quota(&mut self, id: StreamId, quota: WatcherQuota) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.quota = Some(quota);
@@ -336,7 +350,7 @@ impl Hub {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.cancel(id, cancel.watch_id, now.watermark, out);
             }
-            // As in etcd, a stream without watchers gets no response.
+            // As in etcd, a progress request is ignored unless the stream has watchers.
             Some(RequestUnion::ProgressRequest(_)) if !stream.watchers.is_empty() => {
                 self.progress_requests.insert(id);
             }
@@ -430,14 +444,15 @@ impl Hub {
         }
     }
 
-    /// Cancels the watchers whose clients may no longer read their keys. O(watchers).
+    /// Called when permissions are revoked. Cancels the watchers whose clients may no longer read
+    /// their keys. O(watchers).
     pub fn cancel_forbidden(&mut self, auth: &auth::Store, out: &mut Vec<Action>) {
         let mut forbidden = Vec::new();
         for stream in self.streams.values() {
             for &index in stream.watchers.values() {
                 let Watcher { range, phase, .. } = self.watchers.get(index);
                 if matches!(phase, Phase::Canceled) {
-                    // The client has already been told.
+                    // A compaction has canceled this watcher, and the client has been notified.
                     continue;
                 }
                 if !auth.may_watch(stream.principal.as_ref(), range) {
@@ -503,7 +518,8 @@ impl Hub {
         stream.received(bytes);
         if stream.waiting_bytes <= self.config.waiting_bytes_max / 2 {
             let mut stalled = Vec::from_iter(std::mem::take(&mut stream.stalled));
-            // The stream may stall again before all have read, so those furthest behind go first.
+            // The stream may stall again before each of these watchers has had a history read, so
+            // those that are furthest behind go first.
             stalled.sort_by_key(|index| self.watchers.get(*index).next);
             for index in stalled {
                 self.queue(index, out);

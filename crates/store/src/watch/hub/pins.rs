@@ -1,6 +1,6 @@
-//! Pins the history for live watchers that must read a large revision from it. Shards send no
-//! events for a large revision, only a *placeholder* (R12). The same holds for an event whose
-//! `prev_kv` is on the disk.
+//! Pins the history for live watchers that must read a revision from it, because the shards' events
+//! are incomplete. There are two cases. For a large revision, shards send no events, only a
+//! *placeholder* (R12). An event also lacks its `prev_kv` if that value is on the disk.
 //!
 //! Such a watcher has not fallen behind, so a compaction, which often follows a large deletion,
 //! must not cancel it. The history therefore stays pinned until the watcher is live again.
@@ -33,11 +33,13 @@ const CHECK_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct HistoryPins {
-    /// For each large revision still waiting for the watermark, a pin on the revision before it.
+    /// For each incomplete event that still waits for the watermark, a pin on the revision before
+    /// it.
     pending: Vec<Pin>,
     /// The pins of the watchers that are catching up, by watcher index.
     watchers: BTreeMap<usize, WatcherPin>,
-    /// When expired pins were last removed. New pins use it as the current time.
+    /// When expired pins were last removed. This also serves as the approximate current time, from
+    /// which a new pin's expiry is computed.
     checked_ms: u64,
 }
 
@@ -46,19 +48,23 @@ impl HistoryPins {
         self.pending.push(pin);
     }
 
-    /// Keeps the pins of the large revisions that are still pending.
+    /// Drops the pins of the incomplete events that no longer wait for the watermark. `is_pending`
+    /// is called with each event's revision.
     pub(super) fn retain(&mut self, is_pending: impl Fn(Revision) -> bool) {
         self.pending.retain(|pin| is_pending(pin.next()));
     }
 
-    /// Pins the history for a watcher that must read events which the shards did not send.
+    /// Pins the history for a watcher that must read events which the shards did not send. It gets
+    /// the oldest pending pin, if there is any. A watcher that already has a pin keeps that one and
+    /// its expiry time.
     pub(super) fn acquire(&mut self, index: usize) {
         if let Some(pin) = self.pending.iter().min() {
             self.watchers.entry(index).or_insert(WatcherPin::new(pin, self.checked_ms));
         }
     }
 
-    /// The pin that a watcher takes to another core: its own, or else `fresh`.
+    /// Called when a watcher moves to another core. Removes and returns its pin. If it has none,
+    /// returns a new one made from `fresh`.
     pub(super) fn export(&mut self, index: usize, fresh: Option<&Pin>) -> Option<WatcherPin> {
         let fresh = fresh.map(|pin| WatcherPin::new(pin, self.checked_ms));
         self.watchers.remove(&index).or(fresh)

@@ -14,16 +14,17 @@ use crate::watch::run::id_len;
 use crate::watch::watcher::{Phase, Stream, WatchOptions, Watcher};
 use crate::watch::{Event, MatchedEvent, MessageRun, StreamId};
 
-/// Target size of a multi-revision response. Clients often accept at most 4 MiB, and only a single
-/// revision may exceed that.
+/// Target size of a response with events. Clients often accept at most 4 MiB per message. A
+/// response ends only between revisions, so a large revision can still exceed that limit.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// Average number of watchers checked per millisecond for progress requests. A stream can have any
-/// number of watchers, and all are checked repeatedly until every one is synced.
+/// Limits how many watchers are checked per millisecond, on average, to serve progress requests. A
+/// pending request causes all watchers of its stream to be checked again and again until they are
+/// synced, and a stream can have any number of watchers.
 const CHECKS_PER_MS: usize = 2048;
 
-/// The previous watcher's events and responses. Many watchers watch the same keys, so the next one
-/// often gets the same responses except for the watch ID.
+/// Caches the events and encoded responses of the watcher that was served last. Many watchers watch
+/// the same keys, so the next watcher often gets the same responses except for the watch ID.
 #[derive(Default)]
 struct SharedBatch<'a> {
     wants: Option<WatchOptions>,
@@ -33,12 +34,14 @@ struct SharedBatch<'a> {
     needs_history: bool,
     /// The responses without a watch ID; empty until they are needed.
     bodies: Vec<Bytes>,
-    /// The length of the watch ID for which `bodies` were split into fragments.
+    /// The encoded length of the watch ID that `bodies` were built for. It affects where a response
+    /// is split into fragments.
     id_len: usize,
 }
 
 impl Hub {
-    /// Adds events from shards, in any order. They are sent when the watermark reaches them.
+    /// Queues events that shards have matched to this core's watchers. They may arrive in any
+    /// order, and are sent when the watermark reaches them.
     pub fn matched(&mut self, events: Vec<MatchedEvent>) {
         for MatchedEvent { event, watchers } in events {
             if event.is_overflow() {
@@ -49,7 +52,7 @@ impl Hub {
         }
     }
 
-    /// Watchers × events that wait for the watermark.
+    /// The number of events that wait for the watermark, each counted once per recipient.
     pub fn pending_deliveries(&self) -> usize {
         self.pending_deliveries
     }
@@ -63,7 +66,8 @@ impl Hub {
             Entry::Occupied(mut entry) => {
                 let known = entry.get_mut();
                 known.watchers.extend(watchers);
-                // Keep the copy that was made for watchers that want `prev_kv`.
+                // The event has arrived twice. Prefer the copy that was made for watchers that want
+                // `prev_kv`, because it can serve the other watchers too.
                 if (event.has_previous() || event.lacks_previous) && !known.event.has_previous() {
                     known.event = event;
                 }
@@ -71,8 +75,8 @@ impl Hub {
         }
     }
 
-    /// Sends all events up to `now.watermark`, which must already have been added, and any due
-    /// progress notifications.
+    /// Sends all events up to `now.watermark`, and any progress notifications that are due. The
+    /// caller must already have passed all of those events to [`Hub::matched`].
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
         let sent_through = self.watermark;
         self.watermark = self.watermark.max(now.watermark);
@@ -129,7 +133,9 @@ impl Hub {
             self.pending_deliveries -= matched.watchers.len();
         }
         self.pins.retain(|revision| revision <= watermark);
-        // The shards have dropped their void events too, so `Ahead` watchers can now register.
+        // The shards have dropped their void events too, so the watchers in phase `Ahead` need not
+        // wait any longer. Lowering the revision that they await resumes them in the next
+        // `advance`.
         for (awaited, _) in &mut self.awaiting_watermark {
             *awaited = watermark;
         }
@@ -181,8 +187,9 @@ impl Hub {
         }
     }
 
-    /// Sends each of the `touched` watchers its batch of `events`. A watcher that cannot take its
-    /// batch now stops being live, and reads the events from the history later.
+    /// Sends each of the `touched` watchers its batch of `events`. If the client has too many
+    /// unread bytes, or an event is incomplete, the watcher instead stops being live and reads the
+    /// events from the history later.
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
         let header = self.header(self.watermark);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
@@ -212,7 +219,8 @@ impl Hub {
                     } else {
                         self.read_again(index, next, out);
                     }
-                    // The outer loop borrows the stream again for the remaining watchers.
+                    // Those calls ended the borrow of `stream`. The outer loop looks it up again,
+                    // and continues with the remaining watchers.
                     break;
                 }
                 send_shared(shared.bodies(watcher, &header, fragment_bytes), watcher, stream, out);
@@ -224,7 +232,8 @@ impl Hub {
         }
     }
 
-    /// Sends events to one watcher, skipping those that it already has or filters out.
+    /// Sends events to one watcher, skipping those that it already has or filters out. `revision`
+    /// goes into the response header.
     pub(super) fn send_events(
         &mut self,
         index: usize,
@@ -256,6 +265,7 @@ impl Hub {
         stream.progress_due_ms = now_ms + period_ms;
         self.progress_due.insert((stream.progress_due_ms, id));
         if stream.waiting_bytes > self.config.waiting_bytes_max {
+            // The client is not reading its responses, so skip this round of notifications.
             return;
         }
         let mut notified = Vec::new();
@@ -271,7 +281,8 @@ impl Hub {
         }
     }
 
-    /// Responds to the progress requests of streams whose watchers are all synced.
+    /// Responds to the progress requests of streams whose watchers are all synced. The other
+    /// requests stay pending, unless they can get no response at all.
     fn serve_progress_requests(&mut self, now_ms: u64, out: &mut Vec<Action>) {
         let mut checked = 0;
         self.progress_at = None;
@@ -297,8 +308,8 @@ impl Hub {
         self.progress_check_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
     }
 
-    /// The lowest watermark at which all of a stream's watchers are synced, or `None` if one is not
-    /// live.
+    /// The lowest watermark at which all of a stream's watchers are synced (see
+    /// `Watcher::is_synced`), or `None` if any of them is not live.
     fn synced_at(&self, id: StreamId) -> Option<Revision> {
         let mut synced_at = Revision::ZERO;
         for &index in self.streams.get(&id)?.watchers.values() {
@@ -315,9 +326,11 @@ impl Hub {
 }
 
 impl<'a> SharedBatch<'a> {
-    /// Switches to the watcher's batch of `events`, unless it is the current one.
+    /// Makes the cache hold this watcher's batch of `events`. Does nothing if the previous watcher
+    /// had the same batch and options.
     fn select(&mut self, watcher: &Watcher, events: &'a [Event]) {
-        // Most batches have one event, for which a call of `memcmp` would be the main cost.
+        // Most batches have one event. Comparing it directly avoids a call to `memcmp`, which would
+        // be the main cost here.
         let is_same = match (&self.batch[..], &watcher.batch[..]) {
             ([own], [other]) => own == other,
             (own, other) => own == other,
@@ -334,7 +347,7 @@ impl<'a> SharedBatch<'a> {
         self.bodies.clear();
     }
 
-    /// The responses for the watcher that was selected last.
+    /// The encoded responses, without a watch ID, for the watcher last passed to `select`.
     fn bodies(
         &mut self,
         watcher: &Watcher,
@@ -353,8 +366,9 @@ impl<'a> SharedBatch<'a> {
     }
 }
 
-/// Sends `bodies` to the watcher, if possible by adding its ID to the stream's latest `MessageRun`.
-/// That is done only if there is a single body, so a watcher's fragments stay adjacent.
+/// Sends `bodies` to the watcher. A single body is sent, if possible, by adding the watcher's ID to
+/// the stream's latest `MessageRun`. Several bodies always start new runs, so that the fragments of
+/// a response stay adjacent.
 fn send_shared(bodies: &[Bytes], watcher: &Watcher, stream: &mut Stream, out: &mut Vec<Action>) {
     if let [body] = bodies
         && let Some(Action::Send { stream: to, responses }) = out.get_mut(stream.last_send)

@@ -1,8 +1,9 @@
-//! Takes a stream out of one core's hub, and continues it in another's, when its connection moves.
+//! Moves a watch stream from one core's hub to another's, when the stream's connection moves. The
+//! old hub *suspends* the stream, and the new hub *resumes* it.
 //!
-//! A suspended watcher keeps no events, only the revision of its next one. In the new hub, it catches
-//! up from the history. That history is pinned, because the watcher has not fallen behind and a
-//! compaction must not cancel it. The client notices nothing.
+//! A suspended watcher keeps no events, only the revision from which it needs them. In the new hub,
+//! it catches up from the history. That history is pinned, because the watcher has not fallen
+//! behind and a compaction must not cancel it. The client notices nothing.
 
 use std::collections::VecDeque;
 
@@ -55,13 +56,15 @@ impl Hub {
         !self.suspending.is_empty()
     }
 
-    /// Closes some of the streams that wait to be suspended, each with an [`Action::Suspended`].
-    /// Call this after [`Hub::advance`], with a pin on that call's watermark.
+    /// Removes streams that wait to be suspended, and emits each one's state in an
+    /// [`Action::Suspended`]. If they have many watchers, some streams are left for the next call.
+    /// Call this after [`Hub::advance`], with a `pin` on the watermark that was passed to it.
     pub fn suspend(&mut self, pin: &Pin, out: &mut Vec<Action>) {
         let mut suspended = 0;
         while suspended < TURN_WATCHERS_MAX
             && let Some(id) = self.suspending.pop()
         {
+            // The stream may have been closed since it asked to be suspended.
             let Some(stream) = self.streams.get_mut(&id) else { continue };
             suspended += stream.watchers.len();
             let mut watchers = Vec::with_capacity(stream.watchers.len());
@@ -72,7 +75,8 @@ impl Hub {
                     Some(next) => next.max(self.watermark.next()),
                     None => watcher.next,
                 };
-                // The new pin is of no use to a watcher that needs older history.
+                // `pin` keeps the history only from the watermark on, so it does not help a watcher
+                // that is further behind.
                 let fresh_pin = if next >= **pin { Some(pin) } else { None };
                 watchers.push(SuspendedWatcher {
                     id: watcher.id,

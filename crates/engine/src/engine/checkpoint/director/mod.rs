@@ -36,7 +36,7 @@ pub const STOP_MS: u64 = 5_000;
 ///
 /// Invariants:
 /// - One checkpoint runs at a time, through the [`Stage`]s in their order. After the swap of a
-///   partial checkpoint, it returns to `Building`.
+///   partial checkpoint, the stage returns to `Building`.
 /// - The lanes' cuts are held exactly in the stages `Wanted` and `Freezing`.
 /// - No client waits in the stage `Idle`.
 /// - `finished_defragmentation` is set only in the stage `Swapping`.
@@ -54,8 +54,8 @@ pub struct CheckpointDirector {
     defragmentation: Option<Defragmentation>,
     /// A defragmentation and its result, while the cores swap in its last checkpoint.
     finished_defragmentation: Option<(Defragmentation, DefragmentResult)>,
-    /// Whether `Pins::set_behind` has recorded that a checkpoint keeps compacted versions for
-    /// pinned reads. Stays set until a checkpoint without that garbage is complete.
+    /// The value last passed to `Pins::set_behind`: whether a checkpoint keeps compacted versions
+    /// for pinned reads. Stays set until a checkpoint without those versions is complete.
     has_pinned_garbage: bool,
     shutdown: Shutdown,
 }
@@ -75,7 +75,8 @@ struct Properties {
 struct Shutdown {
     /// The number of cores that have sent their final growth report.
     final_reports: u16,
-    /// Until when the shutdown waits for a checkpoint. `None` if it does not wait.
+    /// The time at which shutdown stops waiting for the checkpoint in progress. `None` if shutdown
+    /// does not wait for one.
     deadline_ms: Option<u64>,
 }
 
@@ -106,12 +107,13 @@ impl CheckpointDirector {
         }
     }
 
-    /// Whether a freeze or swap may have reached only some shards. No keys may move between shards
-    /// until it has reached all.
+    /// Whether a freeze or swap may have reached only some shards. Until it has reached all shards,
+    /// no range move may hand keys over from one shard to another.
     pub fn excludes_hand_overs(&self) -> bool {
         matches!(self.stage, Stage::Freezing { .. } | Stage::Swapping { .. })
     }
 
+    /// Whether a checkpoint has begun and is waiting for the call to `freeze`.
     pub fn is_wanted(&self) -> bool {
         matches!(self.stage, Stage::Wanted)
     }
@@ -127,8 +129,10 @@ impl CheckpointDirector {
         is_idle && self.shutdown.final_reports == cores
     }
 
-    /// The progress, in percent, up to which the build runs unthrottled. 100 if clients are waiting
-    /// for this checkpoint or the next, or if their writes are throttled.
+    /// The progress, in percent, up to which the build runs without pausing between its writes. It
+    /// is 100 if clients are waiting for this checkpoint or the next, during a defragmentation, and
+    /// while client writes are throttled. 100 if clients are waiting for this checkpoint or the
+    /// next, or if their writes are throttled.
     fn build_percent(&self) -> u8 {
         let is_awaited = !self.waiting.is_empty() || !self.waiting_for_next.is_empty();
         if is_awaited || self.defragmentation.is_some() || self.throttle.limits_writes() {
@@ -147,7 +151,7 @@ impl CheckpointDirector {
         self.latest.as_ref().map_or(0, |latest| latest.garbage_bytes())
     }
 
-    /// Why this member has no memory for further writes, if it has none.
+    /// The reason why this member's memory is too full for further writes, or `None` if it is not.
     pub fn full_memory(&self) -> Option<&'static str> {
         self.policy.full_memory()
     }
@@ -161,21 +165,23 @@ impl CheckpointDirector {
         releases.get(&core.members.id).is_some_and(|own| *own > core.release())
     }
 
-    /// After a version change, such as a restarted downgrade, records and checkpoints may use newer
-    /// formats again.
+    /// Called when the cluster version changes, for example because a downgrade was canceled or
+    /// restarted. Records in the newer formats may follow, so the latest checkpoint no longer
+    /// proves that the older release can read this member's data.
     pub fn version_changed(&mut self) {
         self.properties.has_older_formats = false;
     }
 
-    /// Abandons the shutdown checkpoint after [`STOP_MS`].
+    /// Called on each tick during shutdown. Stops waiting for the final checkpoint after
+    /// [`STOP_MS`].
     pub fn stop_tick(&mut self, core: &Core) {
         if self.shutdown.deadline_ms.is_some_and(|deadline_ms| core.now_ms() >= deadline_ms) {
             self.shutdown.deadline_ms = None;
         }
     }
 
-    /// Starts a checkpoint by holding the cuts, so that none passes the position that a later turn
-    /// freezes.
+    /// Starts a checkpoint by holding the lanes' cuts. A later call to `freeze` chooses the
+    /// position, and holding the cuts ensures that no cut has advanced beyond that position.
     fn begin(&mut self, reason: Reason, core: &mut Core, fx: &mut Effects) {
         assert!(self.stage.is_idle(), "a checkpoint began while another was in progress");
         let Growth { log_bytes, memory_bytes } = self.policy.grown();
@@ -187,14 +193,16 @@ impl CheckpointDirector {
         core.want_turn();
     }
 
-    /// Freezes all shards at this core's position, which must have been loaded since the checkpoint
-    /// became [wanted](CheckpointDirector::is_wanted). If another core has already collected
-    /// versions that the checkpoint would need, retries in the next turn.
+    /// Freezes all shards at this core's position. The caller must have loaded that position after
+    /// the checkpoint became [wanted](CheckpointDirector::is_wanted). If another core has already
+    /// garbage-collected versions that the checkpoint would need, this only requests another turn,
+    /// in which the caller tries again.
     pub fn freeze(&mut self, core: &mut Core, fx: &mut Effects) {
         assert!(self.is_wanted(), "a freeze began without the cuts being held");
         let at = core.position();
         let pins = core.order.pins();
-        // Keep the history that pinned reads need. Later reads never need older history.
+        // The checkpoint drops the history below `compacted`: the last compaction, or the oldest
+        // pinned read if that is lower. After this call, no read can pin a lower revision.
         let compacted = pins.limit_collection(core.control.compacted);
         let Some(pin) = pins.pin_for_checkpoint(compacted.max(Revision::ZERO)) else {
             return core.want_turn();
@@ -240,9 +248,9 @@ impl CheckpointDirector {
         if *missing > 0 {
             return;
         }
-        // The membership has no position, so it is read after the cuts: when the freeze began, this
-        // core may have committed a membership below lane 0's cut without having switched to it yet
-        // (R14).
+        // The checkpoint's membership must be at least as new as lane 0's cut. It is read only now,
+        // because a membership has no position (R14): when the freeze began, lane 0 may have
+        // committed a membership below its cut that this core had not switched to yet.
         let mut members = Vec::new();
         let configuration = (*core.members.configuration).clone();
         redo::encode(&mut members, &Record::Members(configuration), *release);
@@ -274,8 +282,8 @@ impl CheckpointDirector {
         }
     }
 
-    /// Handles the build result: a durable checkpoint, a partial one, or `None` on failure, in which
-    /// case the layers stay frozen for the retry.
+    /// Handles the build result: a durable checkpoint, a partial one, or `None` on failure. After a
+    /// failure, the layers stay frozen for the retry.
     pub fn built(
         &mut self,
         core: &mut Core,
@@ -309,7 +317,7 @@ impl CheckpointDirector {
         self.update_throttle(core, fx);
     }
 
-    /// Switches all shards to the new checkpoint, if one is ready.
+    /// Asks all cores to switch their shards to the new checkpoint, if one has been built.
     pub fn swap(&mut self, core: &mut Core, fx: &mut Effects) {
         let Stage::Built { checkpoint, cuts, rest } = &mut self.stage else { return };
         let checkpoint = Arc::clone(checkpoint);
@@ -335,7 +343,8 @@ impl CheckpointDirector {
     }
 
     /// Records that one core has switched to the new checkpoint. Once all have, responds to the
-    /// waiting clients, and starts another checkpoint if any need one.
+    /// waiting clients, and starts another checkpoint if further clients or a defragmentation need
+    /// one. After a partial checkpoint, continues the build instead.
     pub fn swapped(
         &mut self,
         core: &mut Core,
@@ -367,7 +376,7 @@ impl CheckpointDirector {
             core.respond(origin, Ok(Reply { revision, body: ReplyBody::Done }), fx);
         }
         self.waiting = std::mem::take(&mut self.waiting_for_next);
-        // Only clients are worth delaying a shutdown for.
+        // At shutdown, abandon a defragmentation that no client is waiting for.
         if let Some(defragmentation) = &self.defragmentation
             && core.is_stopping()
             && defragmentation.clients.is_empty()

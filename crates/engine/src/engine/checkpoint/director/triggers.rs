@@ -39,9 +39,10 @@ impl CheckpointDirector {
         self.update_throttle(core, fx);
     }
 
-    /// Records whether a checkpoint keeps compacted versions for pinned reads, and revokes the pins
-    /// that keep garbage if the quota is reached or the memory pressure is high. A write at the
-    /// quota revokes them too, but this member's clients may not be writing.
+    /// Tells `Pins` whether a checkpoint keeps compacted versions for pinned reads. If the quota is
+    /// reached or the memory pressure is high, also revokes the pins that keep garbage from being
+    /// collected. A write that reaches the quota revokes those pins too, but this member may be
+    /// receiving no writes from clients.
     fn update_pins(&mut self, core: &Core) {
         let awaits_replacement = self.has_pinned_garbage && !self.stage.is_idle();
         let has_pinned_garbage = self.properties.keeps_pinned || awaits_replacement;
@@ -64,7 +65,8 @@ impl CheckpointDirector {
     ) -> Observation {
         let usage = core.order.usage();
         let latest = self.latest.as_deref();
-        // The files are searched for garbage only when a checkpoint may remove it.
+        // Skip the search for garbage in the files while it is too soon for a checkpoint that would
+        // remove the garbage.
         let may_shrink = self.policy.may_shrink(core.now_ms());
         Observation {
             now_ms: core.now_ms(),
@@ -88,8 +90,9 @@ impl CheckpointDirector {
         self.latest.as_ref().is_some_and(|latest| latest.is_fragmented(u64::MAX))
     }
 
-    /// Frees the logs and the garbage on a full disk. `is_new` is set if the disk has just become
-    /// full.
+    /// Called repeatedly while the disk is full. Starts a defragmentation, whose checkpoints free
+    /// the logs and the garbage. It always does so if the disk has just become full (`is_new`), and
+    /// later only if there is something to free.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
         let collectable = core.order.pins().limit_collection(core.control.compacted);
         let may_retry = self.policy.may_retry_defragmentation(core.now_ms());
@@ -106,16 +109,16 @@ impl CheckpointDirector {
 
     pub fn memory_changed(&mut self, core: &mut Core, memory: Memory, fx: &mut Effects) {
         self.policy.memory = memory;
-        // 0 means "short of memory", and makes all cores free old state. Below high pressure, the
-        // value is therefore at least 1.
+        // The cores take 0 spare bytes to mean "short of memory", and then free all the old state
+        // that they can. Unless the pressure is high, the value must therefore be at least 1.
         let spare_bytes =
             if memory.pressure >= Pressure::High { 0 } else { memory.room_bytes.max(1) };
         core.order.usage().set_spare_memory_bytes(spare_bytes);
         self.update_throttle(core, fx);
     }
 
-    /// Records a core's usage since its last report or since it froze its shards. `last` marks its
-    /// final report at shutdown.
+    /// Records how much a core's log and memory usage have grown since its last report or its last
+    /// freeze, whichever is later. `last` marks the core's final report at shutdown.
     pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
         self.policy.add_growth(growth, core.now_ms());
         self.update_throttle(core, fx);
@@ -152,14 +155,16 @@ impl CheckpointDirector {
         }
     }
 
+    /// Starts a checkpoint for a range move that would otherwise have to send too many
+    /// uncheckpointed versions to another core.
     pub fn begin_before_move(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.stage.is_idle() {
             self.begin(Reason::RangeMove, core, fx);
         }
     }
 
-    /// Starts a checkpoint if another member needs one. Called every turn, because that member is
-    /// blocked.
+    /// Starts a checkpoint if a peer needs to copy one. Called every turn rather than every tick,
+    /// because that peer cannot catch up in the meantime.
     pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
         let can_begin = self.stage.is_idle() && !core.is_stopping();
         if can_begin && core.order.take_checkpoint_request() {
@@ -167,7 +172,9 @@ impl CheckpointDirector {
         }
     }
 
-    /// Starts a final checkpoint at shutdown, if the logs are large enough and it will be quick.
+    /// Called on the leader at shutdown. If the store is small enough for a quick checkpoint, makes
+    /// the shutdown wait for the one in progress, or starts a final one if the logs are large
+    /// enough to be worth it.
     fn stop(&mut self, core: &mut Core, fx: &mut Effects) {
         if !self.policy.is_quick() {
             return;
