@@ -229,7 +229,7 @@ impl Scrub {
                 None => Part::segment(&segments[self.part - blocks.len()]),
             };
             let bytes = part.len_bytes();
-            let all_bytes = checkpoint.block_bytes() + checkpoint.segment_bytes().0;
+            let all_bytes = checkpoint.block_bytes() + checkpoint.segment_bytes();
             let mut pace = Throttle::new(ThrottleOverride::default());
             if let Err(error) = part.check(checkpoint, &mut || pace.pause(0)) {
                 tracing::warn!(%error, "cannot read the checkpoint");
@@ -364,7 +364,7 @@ fn run(
                 compact_revision = found.manifest.compacted.0,
                 keys = found.checkpoint.keys(),
                 versions = found.checkpoint.versions(),
-                bytes = found.checkpoint.block_bytes() + found.checkpoint.segment_bytes().0,
+                bytes = found.checkpoint.block_bytes() + found.checkpoint.segment_bytes(),
                 index_bytes = found.checkpoint.index_bytes(),
                 took = ?began.elapsed(),
                 "created a checkpoint"

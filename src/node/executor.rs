@@ -350,8 +350,8 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
 
 fn storage_use(shared: &Shared) -> StorageUse {
     let checkpoint = shared.latest.in_memory();
-    let (segment_bytes, live_bytes) =
-        checkpoint.as_ref().map_or((0, 0), |checkpoint| checkpoint.segment_bytes());
+    let segment_bytes = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.segment_bytes());
+    let live_bytes = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.live_segment_bytes());
     let (used, memory) = shared.memory.get();
     StorageUse {
         index_bytes: checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.index_bytes()),

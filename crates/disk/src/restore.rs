@@ -13,7 +13,7 @@ use cored_engine::lane::Cut;
 use cored_proto::etcdserverpb::Member;
 use cored_store::cluster::Members;
 use cored_store::format_version::{ClusterVersion, Release};
-use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::build::{FileOffset, Sink};
 use cored_store::mvcc::checkpoint::Contents;
 use cored_store::redo::{self, Control, Epoch};
 use cored_store::types::Revision;
@@ -187,7 +187,7 @@ pub struct Blocks<'a>(CheckpointWriter<'a>);
 impl Sink for Blocks<'_> {
     type Error = io::Error;
 
-    fn block(&mut self, bytes: &[u8]) -> io::Result<(u64, u64)> {
+    fn block(&mut self, bytes: &[u8]) -> io::Result<FileOffset> {
         self.0.block(bytes).map_err(io_error)
     }
 
@@ -199,7 +199,7 @@ impl Sink for Blocks<'_> {
         self.0.append(segment, bytes).map_err(io_error)
     }
 
-    fn end_segment(&mut self) -> io::Result<(u64, u64)> {
+    fn end_segment(&mut self) -> io::Result<FileOffset> {
         self.0.end_segment().map_err(io_error)
     }
 }

@@ -128,13 +128,17 @@ impl Snapshot {
             while let Some(chunk) = part.next(&self.checkpoint)? {
                 sink.append(row.number, &chunk)?;
             }
-            (row.file, row.offset) = sink.end_segment()?;
+            let stored = sink.end_segment()?;
+            row.file = stored.file;
+            row.offset = stored.offset;
         }
         contents.format = Format::Current;
         for (number, row) in contents.blocks.iter_mut().enumerate() {
             *row = self.checkpoint.row_with_hash(number);
             let block = Part::block(row).next(&self.checkpoint)?.unwrap_or_default();
-            (row.file, row.offset) = sink.block(&block)?;
+            let stored = sink.block(&block)?;
+            row.file = stored.file;
+            row.offset = stored.offset;
         }
         Ok(contents)
     }

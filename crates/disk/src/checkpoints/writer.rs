@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Instant;
 
 use cored_engine::checkpoint_format::ALIGN_BYTES;
-use cored_store::mvcc::build::Sink;
+use cored_store::mvcc::build::{FileOffset, Sink};
 use cored_store::mvcc::checkpoint::FileId;
 use cored_wal::Buffer;
 
@@ -188,7 +188,7 @@ impl<'a> CheckpointWriter<'a> {
 impl Sink for CheckpointWriter<'_> {
     type Error = BuildError;
 
-    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), BuildError> {
+    fn block(&mut self, bytes: &[u8]) -> Result<FileOffset, BuildError> {
         let mut open = match self.blocks.take() {
             Some(open) => open,
             None => self.create(None)?,
@@ -197,7 +197,7 @@ impl Sink for CheckpointWriter<'_> {
         self.write(&mut open, bytes)?;
         open.buffer.pad_to(ALIGN_BYTES as usize);
         self.blocks = Some(open);
-        Ok((self.number, offset))
+        Ok(FileOffset { file: self.number, offset })
     }
 
     fn random(&mut self) -> u64 {
@@ -214,9 +214,9 @@ impl Sink for CheckpointWriter<'_> {
         Ok(())
     }
 
-    fn end_segment(&mut self) -> Result<(u64, u64), BuildError> {
+    fn end_segment(&mut self) -> Result<FileOffset, BuildError> {
         let open = self.segment.take().expect("a segment is not empty");
         self.close(open)?;
-        Ok((self.number, 0))
+        Ok(FileOffset { file: self.number, offset: 0 })
     }
 }

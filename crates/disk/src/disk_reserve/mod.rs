@@ -189,7 +189,7 @@ impl DiskReserve {
     /// Keeps room for the [recovery](Checkpoint::recovery_bytes) of the latest checkpoint. Call it at
     /// startup, and once the files that a new one has replaced are gone.
     pub fn set_checkpoint(&self, checkpoint: &Checkpoint) {
-        let (_, value_bytes) = checkpoint.segment_bytes();
+        let value_bytes = checkpoint.live_segment_bytes();
         self.state.checkpoint_bytes.store(checkpoint.block_bytes() + value_bytes, SeqCst);
         self.state.measure_index_room();
         self.state.index.set_checkpoint(checkpoint);

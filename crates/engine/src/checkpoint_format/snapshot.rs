@@ -29,10 +29,8 @@ const VERSION: u32 = 1;
 /// Alignment of the manifest, and of each block and segment.
 pub const ALIGN_BYTES: u64 = 4096;
 
-const HEAD_BYTES: usize = 4096;
-
 /// The number of leading bytes that [`Snapshot::has_magic`] and [`Snapshot::manifest_bytes`] need.
-pub const HEAD: usize = HEAD_BYTES;
+pub const HEAD_BYTES: usize = 4096;
 
 /// The layout of a backup stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,9 +81,9 @@ impl Snapshot {
         head.starts_with(MAGIC)
     }
 
-    /// Returns the manifest's offset and length, given the first [`HEAD`] bytes.
-    pub fn manifest_bytes(head: &[u8]) -> Result<(usize, usize), ManifestError> {
-        Ok((HEAD_BYTES, read_head(head)?.manifest_bytes))
+    /// Given the first [`HEAD_BYTES`], returns the length of the manifest that follows them.
+    pub fn manifest_bytes(head: &[u8]) -> Result<usize, ManifestError> {
+        Ok(read_head(head)?.manifest_bytes)
     }
 
     /// Decodes the start of a stream. `bytes` must include the whole manifest.

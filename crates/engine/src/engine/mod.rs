@@ -602,9 +602,8 @@ impl Engine {
         for state in self.core.lanes.iter() {
             let store = state.shard.store();
             stats.keys += store.keys();
-            let (hits, misses) = store.cache_lookups();
-            stats.cache_hits += hits;
-            stats.cache_misses += misses;
+            stats.cache_hits += store.cache_hits();
+            stats.cache_misses += store.cache_misses();
             stats.put_bytes += store.put_bytes();
             stats.allocated_bytes += store.bytes();
             stats.recovery_bytes += store.recovery_bytes();

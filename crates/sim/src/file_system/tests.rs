@@ -99,7 +99,7 @@ fn the_builds_write_and_clean_segments() {
     let mut checkpoints = open(&new_directory(0));
     let segment_bytes = [0, 1, 2, 3, 4].map(|number| {
         assert!(build(&mut checkpoints, number));
-        checkpoints.latest().expect("built").checkpoint.segment_bytes().0
+        checkpoints.latest().expect("built").checkpoint.segment_bytes()
     });
     assert_eq!(segment_bytes, [1616, 1824, 2840, 2240, 1640]);
 }

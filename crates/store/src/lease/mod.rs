@@ -11,6 +11,6 @@ mod clock;
 mod index;
 mod table;
 
-pub use clock::{Clock, Renewal};
+pub use clock::{Clock, Renewal, TimeToLive};
 pub use index::{AttachedKey, AttachedKeys, Binding};
 pub use table::{LoggedLease, Table};

@@ -252,9 +252,13 @@ impl Store {
         Some(MissingValues { reads, held, is_retry })
     }
 
-    /// How many stored values this store has found in the cache, and how many it has requested from
-    /// the disk.
-    pub fn cache_lookups(&self) -> (u64, u64) {
-        (self.attempt.cache_hits.get(), self.attempt.cache_misses.get())
+    /// How many stored values this store has found in the cache.
+    pub fn cache_hits(&self) -> u64 {
+        self.attempt.cache_hits.get()
+    }
+
+    /// How many stored values this store has requested from the disk.
+    pub fn cache_misses(&self) -> u64 {
+        self.attempt.cache_misses.get()
     }
 }

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::Path;
 
-use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD, Manifest, Snapshot};
+use cored_engine::checkpoint_format::{ALIGN_BYTES, HEAD_BYTES, Manifest, Snapshot};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::{Checkpoint, FileId, SegmentId};
 use cored_store::probe::{probe, probe_if};
@@ -236,14 +236,14 @@ impl Checkpoints {
         let path = self.file(FileId { checkpoint: number, segment: None });
         let corrupt =
             |what: String| failed_in(&path)(io::Error::new(io::ErrorKind::InvalidData, what));
-        let mut head = vec![0; HEAD];
+        let mut head = vec![0; HEAD_BYTES];
         from.read_exact(&mut head).map_err(failed_in(&path))?;
-        let (begin, len) = Snapshot::manifest_bytes(&head).map_err(|e| corrupt(e.to_string()))?;
+        let len = Snapshot::manifest_bytes(&head).map_err(|e| corrupt(e.to_string()))?;
         if len > MANIFEST_BYTES_MAX {
             return Err(corrupt(format!("its manifest has {len} bytes")));
         }
-        head.resize((begin + len).next_multiple_of(ALIGN_BYTES as usize), 0);
-        from.read_exact(&mut head[HEAD..]).map_err(failed_in(&path))?;
+        head.resize((HEAD_BYTES + len).next_multiple_of(ALIGN_BYTES as usize), 0);
+        from.read_exact(&mut head[HEAD_BYTES..]).map_err(failed_in(&path))?;
         let Snapshot { manifest, .. } =
             Snapshot::decode(&head).map_err(|error| corrupt(error.to_string()))?;
         if manifest.cluster != self.identity.cluster

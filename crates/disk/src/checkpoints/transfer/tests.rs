@@ -82,7 +82,7 @@ fn a_member_resumes_from_a_peers_checkpoint() {
     let request = own.request(Purpose::Repair).expect("needed");
     let bytes = response(&sender_of(&checkpoints), &request);
     assert!(matches!(own.receive(&request, &mut &[NO_CHECKPOINT][..]), Ok(None)));
-    for torn in [0, 10, HEAD + 10, bytes.len() - 1] {
+    for torn in [0, 10, HEAD_BYTES + 10, bytes.len() - 1] {
         own.receive(&request, &mut &bytes[..torn]).expect_err("cut short");
     }
     let mut corrupt = bytes.clone();

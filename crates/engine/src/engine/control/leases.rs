@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_store::lease::Clock;
+use cored_store::lease::{Clock, TimeToLive};
 use cored_store::redo::Control;
 use cored_store::tenants::Kind;
 use cored_store::txn::TxnError;
@@ -158,7 +158,7 @@ impl Leases {
         keys: bool,
     ) -> Option<ShardsOperation> {
         let time = self.ends.clock.time_to_live(lease, core.now_ms());
-        let Some((granted_s, ttl_s)) = time else {
+        let Some(TimeToLive { granted_s, remaining_s: ttl_s }) = time else {
             // As in etcd, a TTL of -1 means that the lease does not exist.
             let gone = ReplyBody::TimeToLive(TimeToLiveReply {
                 ttl_s: -1,

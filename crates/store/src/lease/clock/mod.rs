@@ -79,6 +79,14 @@ pub struct Clock {
     log_due: BTreeSet<(u64, LeaseId)>,
 }
 
+/// A lease's TTL, in seconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TimeToLive {
+    pub granted_s: i64,
+    /// Rounded down.
+    pub remaining_s: i64,
+}
+
 impl Clock {
     /// Starts all leases with their logged remaining TTLs. The B-trees are built in bulk, because
     /// inserting the leases one by one, in order, would leave their nodes half empty.
@@ -126,10 +134,11 @@ impl Clock {
         }
     }
 
-    /// Returns the granted TTL and the remaining TTL (rounded down), in seconds.
-    pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
+    /// Returns `None` if the lease does not exist.
+    pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
-        Some((lease.ttl_s, (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64))
+        let remaining_s = (lease.deadline_ms.saturating_sub(now_ms) / 1000) as i64;
+        Some(TimeToLive { granted_s: lease.ttl_s, remaining_s })
     }
 
     /// All leases in expiry order. Those that are already being revoked come first, by ID.

@@ -30,7 +30,7 @@ fn an_expired_lease_is_reported_once_unless_retried() {
     clock.grant(B, 5, 0, 1_000);
     assert_eq!(clock.expired(5_999, 9), []);
     assert!(clock.by_expiry().eq([B, A]));
-    assert_eq!(clock.time_to_live(B, 5_999), Some((5, 0)));
+    assert_eq!(clock.time_to_live(B, 5_999), Some(TimeToLive { granted_s: 5, remaining_s: 0 }));
     assert_eq!(clock.expired(20_000, 1), [B], "earliest deadline first");
     assert!(clock.by_expiry().eq([B, A]), "includes leases being revoked");
     assert_eq!(clock.expired(20_000, 9), [A]);
@@ -80,7 +80,7 @@ fn a_clean_shutdown_logs_the_remaining_ttls() {
     let mut clock = Clock::default();
     clock.grant(A, 100, 40, 0);
     clock.grant(B, 60, 0, 0);
-    assert_eq!(clock.time_to_live(A, 0), Some((100, 40)));
+    assert_eq!(clock.time_to_live(A, 0), Some(TimeToLive { granted_s: 100, remaining_s: 40 }));
     assert_eq!(clock.all_remaining(3_100), [(B, 57), (A, 37)]);
     assert_eq!(clock.all_remaining(3_100), [], "they are logged already");
     clock.grant(A, 9_000_000_000, 0, u64::MAX - 5);
@@ -191,7 +191,10 @@ fn run_random_history(seed: u64) {
         }
         for (id, known) in &model {
             let left_s = (known.deadline_ms.saturating_sub(now_ms) / 1000) as i64;
-            assert_eq!(clock.time_to_live(*id, now_ms), Some((known.ttl_s, left_s)));
+            assert_eq!(
+                clock.time_to_live(*id, now_ms),
+                Some(TimeToLive { granted_s: known.ttl_s, remaining_s: left_s })
+            );
             if log.iter().any(|(other, _)| other == id) {
                 continue;
             }

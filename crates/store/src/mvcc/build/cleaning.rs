@@ -120,27 +120,25 @@ impl Selection {
 }
 
 impl Checkpoint {
-    /// Returns the total size of the segments, and the size of the live values in them.
-    pub fn segment_bytes(&self) -> (u64, u64) {
-        let mut all = 0;
-        let mut live = 0;
-        for segment in self.segments().values() {
-            all += segment.len_bytes();
-            live += segment.live_bytes;
-        }
-        (all, live)
+    /// The total size of the segments, including their garbage.
+    pub fn segment_bytes(&self) -> u64 {
+        self.segments().values().map(|segment| segment.len_bytes()).sum()
+    }
+
+    /// The size of the live values in the segments.
+    pub fn live_segment_bytes(&self) -> u64 {
+        self.segments().values().map(|segment| segment.live_bytes).sum()
     }
 
     /// The garbage in the segments.
     pub fn garbage_bytes(&self) -> u64 {
-        let (all, live) = self.segment_bytes();
-        all.saturating_sub(live)
+        self.segment_bytes().saturating_sub(self.live_segment_bytes())
     }
 
     /// Whether a checkpoint is worthwhile just to clean the segments.
     pub fn needs_cleaning(&self) -> bool {
-        let (all, live) = self.segment_bytes();
-        self.fault().is_none() && all > live * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES
+        let bytes_max = self.live_segment_bytes() * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES;
+        self.fault().is_none() && self.segment_bytes() > bytes_max
     }
 
     /// Whether a build that [defragments through](Cleaning::defragments_through) this number has
@@ -191,7 +189,8 @@ impl Checkpoint {
         };
         chosen.add_smallest(segments.iter().copied().filter(is_small).collect());
         segments.sort_by_key(FileUse::live_fraction);
-        let (mut all, live) = self.segment_bytes();
+        let mut all = self.segment_bytes();
+        let live = self.live_segment_bytes();
         let mut budget = (2 * added.bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
         if cleaning.defragments_through.is_some() {
             // Moving values can rewrite every block of the index. So let a build copy at least as

@@ -1,7 +1,7 @@
 //! An in-memory sink, for tests and benchmarks.
 
 use super::super::checkpoint::ReadError;
-use super::Sink;
+use super::{FileOffset, Sink};
 
 /// A single in-memory file with the blocks and segments of one checkpoint.
 #[derive(Debug)]
@@ -21,11 +21,11 @@ impl MemorySink {
 impl Sink for MemorySink {
     type Error = ReadError;
 
-    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), ReadError> {
+    fn block(&mut self, bytes: &[u8]) -> Result<FileOffset, ReadError> {
         let offset = self.bytes.len().next_multiple_of(4096);
         self.bytes.resize(offset, 0);
         self.bytes.extend_from_slice(bytes);
-        Ok((self.file, offset as u64))
+        Ok(FileOffset { file: self.file, offset: offset as u64 })
     }
 
     /// Not random, but unique among the sinks with different `file` numbers.
@@ -38,9 +38,9 @@ impl Sink for MemorySink {
         Ok(())
     }
 
-    fn end_segment(&mut self) -> Result<(u64, u64), ReadError> {
+    fn end_segment(&mut self) -> Result<FileOffset, ReadError> {
         let offset = self.bytes.len() as u64;
         self.bytes.append(&mut self.segment);
-        Ok((self.file, offset))
+        Ok(FileOffset { file: self.file, offset })
     }
 }

@@ -33,8 +33,8 @@ use crate::types::Revision;
 pub trait Sink {
     type Error: From<ReadError>;
 
-    /// Stores the next block in key order. Returns its file number and offset.
-    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), Self::Error>;
+    /// Stores the next block in key order.
+    fn block(&mut self, bytes: &[u8]) -> Result<FileOffset, Self::Error>;
 
     /// A random number, for the ID of a new segment.
     fn random(&mut self) -> u64;
@@ -42,8 +42,17 @@ pub trait Sink {
     /// Appends to the segment with this number, and starts it if necessary.
     fn append(&mut self, segment: u32, bytes: &[u8]) -> Result<(), Self::Error>;
 
-    /// Completes the current segment. Returns its file number and offset.
-    fn end_segment(&mut self) -> Result<(u64, u64), Self::Error>;
+    /// Completes the current segment.
+    fn end_segment(&mut self) -> Result<FileOffset, Self::Error>;
+}
+
+/// Where a [`Sink`] has stored a block or a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileOffset {
+    /// The number of the checkpoint that has written the file.
+    pub file: u64,
+    /// In bytes, from the start of the file.
+    pub offset: u64,
 }
 
 /// Builds blocks from versions, which must arrive ordered by key and then by version ID. It buffers
@@ -252,7 +261,7 @@ impl<'s, S: Sink> Builder<'s, S> {
         self.open.drain(count);
         self.scratch.clear();
         let bytes = block.encode(std::mem::take(&mut self.scratch));
-        let (file, offset) = self.sink.block(&bytes)?;
+        let FileOffset { file, offset } = self.sink.block(&bytes)?;
         self.rows.push(BlockRef {
             file,
             offset,

@@ -6,7 +6,7 @@
 use super::super::checkpoint::{Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings};
 use super::super::value::{PLACE_BYTES, Place, Value};
 use super::super::version::{VersionId, VersionRef};
-use super::{Sink, is_garbage};
+use super::{FileOffset, Sink, is_garbage};
 use crate::types::Revision;
 
 /// The maximum number of values in a segment. It bounds the memory for cleaning a segment, which
@@ -113,7 +113,7 @@ impl SegmentWriter {
 
     fn end_segment<S: Sink>(&mut self, sink: &mut S) -> Result<(), S::Error> {
         if self.open.len > 0 {
-            let (file, offset) = sink.end_segment()?;
+            let FileOffset { file, offset } = sink.end_segment()?;
             self.open_values = 0;
             self.written.push(SegmentRef { file, offset, ..self.open });
             self.open =

@@ -282,7 +282,7 @@ impl From<ReadError> for NoSpace {
 impl Sink for FailingSink {
     type Error = NoSpace;
 
-    fn block(&mut self, _: &[u8]) -> Result<(u64, u64), NoSpace> {
+    fn block(&mut self, _: &[u8]) -> Result<FileOffset, NoSpace> {
         self.end_segment()
     }
 
@@ -294,9 +294,9 @@ impl Sink for FailingSink {
         self.end_segment().map(drop)
     }
 
-    fn end_segment(&mut self) -> Result<(u64, u64), NoSpace> {
+    fn end_segment(&mut self) -> Result<FileOffset, NoSpace> {
         self.0 = self.0.checked_sub(1).ok_or(NoSpace)?;
-        Ok((1, 0))
+        Ok(FileOffset { file: 1, offset: 0 })
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use cored_random::Random;
 
 use crate::mvcc::Layer;
-use crate::mvcc::build::{Build, Cleaning, Sink};
+use crate::mvcc::build::{Build, Cleaning, FileOffset, Sink};
 use crate::mvcc::checkpoint::{
     Checkpoint, CheckpointFile, CheckpointLoader, Contents, FileId, ReadError, SegmentId,
     ValueSettings,
@@ -172,8 +172,8 @@ impl Disk {
 impl Sink for Disk {
     type Error = ReadError;
 
-    fn block(&mut self, bytes: &[u8]) -> Result<(u64, u64), ReadError> {
-        Ok((self.checkpoint, self.write(None, bytes, 4096)))
+    fn block(&mut self, bytes: &[u8]) -> Result<FileOffset, ReadError> {
+        Ok(FileOffset { file: self.checkpoint, offset: self.write(None, bytes, 4096) })
     }
 
     fn random(&mut self) -> u64 {
@@ -189,8 +189,8 @@ impl Sink for Disk {
         Ok(())
     }
 
-    fn end_segment(&mut self) -> Result<(u64, u64), ReadError> {
-        Ok((self.checkpoint, 0))
+    fn end_segment(&mut self) -> Result<FileOffset, ReadError> {
+        Ok(FileOffset { file: self.checkpoint, offset: 0 })
     }
 }
 

@@ -120,7 +120,8 @@ fn cleaning_bounds_the_size_of_the_segments() {
         member.put((0..20).map(|_| random.index(200) as u16));
         member.compact();
         member.checkpoint();
-        let (all, live) = member.built().segment_bytes();
+        let all = member.built().segment_bytes();
+        let live = member.built().live_segment_bytes();
         assert_eq!(live, 200 * 100 + 8 * member.built().segments().len() as u64);
         // A build does not clean the garbage that it creates itself.
         assert!(all <= live * 3 / 2 + 20 * 100, "{all} bytes for {live}");
@@ -138,11 +139,13 @@ fn without_cleaning_nothing_is_copied_but_dead_segments_are_dropped() {
     member.compact();
     assert_eq!(member.checkpoint().len(), 46 * 96);
     assert_eq!(member.checkpoint(), []);
-    assert_eq!(member.built().segment_bytes(), (8_672, 5_072));
+    assert_eq!(member.built().segment_bytes(), 8_672);
+    assert_eq!(member.built().live_segment_bytes(), 5_072);
 
     member.checkpoints.cleaning = Cleaning::ORDINARY;
     assert_eq!(member.checkpoint(), [value(11), value(21)].concat(), "no more than necessary");
-    assert_eq!(member.built().segment_bytes(), (6_864, 5_064));
+    assert_eq!(member.built().segment_bytes(), 6_864);
+    assert_eq!(member.built().live_segment_bytes(), 5_064);
 }
 
 #[test]
