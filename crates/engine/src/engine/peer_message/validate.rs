@@ -152,6 +152,7 @@ fn check_entry(
             _ if lane != LaneId(0) => return Err(InvalidMessage::Control { lane: lane.0, index }),
             RecordRef::Other(Record::Control { control, .. }) => match control {
                 Control::Epoch(epoch) => {
+                    check_numbers([&epoch.number])?;
                     check_position(epoch.resume)?;
                     epoch.barriers.len() == usize::from(lanes)
                 }
@@ -215,6 +216,7 @@ mod tests {
         let whole_map = control(Control::Map { version: 2, ranges: vec![("".into(), LaneId(0))] });
         let epoch =
             |lanes| control(Control::Epoch(Epoch { barriers: vec![1; lanes], ..Epoch::default() }));
+        let last_epoch = control(Control::Epoch(Epoch { number: u64::MAX, ..Epoch::default() }));
         let no_op = control(Control::NoOp);
         let no_members = Record::Members(Configuration { version: 2, ..Configuration::default() });
         let unreadable = || {
@@ -232,6 +234,7 @@ mod tests {
             (append(1, 0, &no_op), Err(InvalidMessage::Term { index: 8, term: 0 })),
             (append(0, 1, &epoch(2)), Ok(())),
             (append(0, 1, &epoch(1)), Err(InvalidMessage::Lanes)),
+            (append(0, 1, &last_epoch), Err(InvalidMessage::Number(u64::MAX))),
             (append(0, 1, &map(1)), Ok(())),
             (append(0, 1, &map(2)), Err(InvalidMessage::Lanes)),
             (append(1, 1, &map(1)), Err(InvalidMessage::Control { lane: 1, index: 8 })),
