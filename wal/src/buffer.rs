@@ -37,8 +37,8 @@ impl Buffer {
         let capacity_bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         let layout = layout(capacity_bytes);
         // Huge pages are avoided on purpose. A VM with free page reporting returns free huge pages
-        // to its host first. Faulting them back in took two to three times as long as for small
-        // pages.
+        // to its host before it returns small ones. Faulting huge pages back in took two to three
+        // times as long as using small pages.
         let mut mapping = if capacity_bytes >= MAPPED_BYTES_MIN {
             Some(MmapMut::map_anon(capacity_bytes).unwrap_or_else(|_| handle_alloc_error(layout)))
         } else {

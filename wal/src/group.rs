@@ -37,8 +37,8 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// The sequence of the latest record that began before this group's first frame. If that frame
-    /// starts a record, this is the preceding record.
+    /// The sequence of the latest record that began in an earlier group. That record may continue
+    /// in this group.
     pub(crate) fn begun_before(&self) -> u64 {
         let first = record::header(&self.buffer);
         first.sequence - u64::from(first.flags & FIRST != 0)

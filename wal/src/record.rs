@@ -13,8 +13,8 @@ pub const FRAME_ALIGN: usize = 8;
 
 const _: () = assert!(HEADER_BYTES.is_multiple_of(FRAME_ALIGN), "payloads must start aligned too");
 
-/// The number of a record in its log, counting from 1. Zero means "none yet". The number of a
-/// record that a crash left half written is not reused.
+/// The number of a record in its log, counting from 1. Zero means "none yet". If recovery finds
+/// only the first frames of a record, it drops the record but does not reuse its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Sequence(pub u64);
 

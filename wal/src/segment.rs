@@ -17,7 +17,8 @@ pub const FIRST_FRAME: u64 = BLOCK_BYTES as u64;
 pub const MAGIC: [u8; 8] = *b"coredwal";
 
 /// The first block of every segment, little-endian. It is written and synced before the file is
-/// renamed into place, so a segment file without a valid header is corrupt.
+/// renamed into place, so a segment file without a valid header is corrupt. `epoch` and `salt` are
+/// inputs to the segment's [`Key`].
 ///
 /// ```text
 /// offset  size  field

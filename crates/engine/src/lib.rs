@@ -3,9 +3,9 @@
 //! the safety rules that the comments cite as R1, R2, and so on.
 //!
 //! **Invariants.** The engine never waits: [`Engine::step`] takes an [`Input`] and appends to
-//! [`Effects`], which the caller carries out. Nothing above the watermark leaves the member. The
-//! cores of a member share only the atomics in [`order`]; everything else is a message. A broken
-//! invariant is an assertion, also in release builds unless the check is costly or on a hot path.
+//! [`Effects`], which the caller carries out. No client sees anything above the watermark. The
+//! cores of a member share only the state in [`order`]; everything else is a message. Invariants
+//! are asserted, also in release builds unless the check is costly or on a hot path.
 //!
 //! **It must not know** about files, sockets, clocks, threads or randomness, nor whether the server
 //! or the simulation drives it.

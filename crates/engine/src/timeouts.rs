@@ -14,9 +14,9 @@ pub struct Timeouts {
     /// The election timeout, from which the others derive.
     pub election_ms: u64,
     /// How long to wait for a client's request on a follower, for a leadership transfer, and for a
-    /// peer's hash in the corruption check at startup. As in etcd, it is five seconds plus two
-    /// election timeouts. It is at least four election timeouts, because a slow transfer takes 20
-    /// round trips.
+    /// peer's hash in the corruption check at startup. As in etcd, the timeout is five seconds plus
+    /// two election timeouts. It is raised to four election timeouts if that is longer, because a
+    /// slow leadership transfer takes 20 round trips, each up to a fifth of an election timeout.
     pub request_ms: u64,
     /// How long to wait for an unknown auth token, which another member may have just issued and
     /// broadcast. The token is rejected only after this time.
@@ -31,9 +31,9 @@ pub struct Timeouts {
     /// delay gives it time to reach the other members, which may have newer data.
     pub serve_alone_ms: u64,
     /// How long a restarted member without a leader waits before it relies on its local users and
-    /// roles. The other members may have enabled authentication in the meantime, so the wait is
-    /// longer than the slowest connection to them takes to open. It is skipped if so many voters
-    /// have exited that no quorum is left.
+    /// roles. The other members may have enabled authentication in the meantime, so this must leave
+    /// enough time to connect to them: more than `connect_ms + handshake_ms + hello_ms`. The wait
+    /// is skipped if so many voters have exited that no quorum is left.
     pub authorize_alone_ms: u64,
     /// A member that has been waiting this long for the leader's entries should not be elected.
     pub lag_ms: u64,

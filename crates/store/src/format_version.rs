@@ -55,8 +55,8 @@ impl Release {
     pub const OLDEST: Release = V0_4;
 
     /// The first release that can *reseed* a standby, that is, replace its data with a new copy of
-    /// the source. One member copies the source, and the other members then copy that member.
-    /// Members of earlier releases would not do so.
+    /// the source. One member copies the source, and the other members then copy that member. All
+    /// members must therefore support it, so the cluster version must be at least this release.
     pub const WITH_SUCCESSORS: Release = V0_5;
 
     /// All releases that can be in a cluster, oldest first.

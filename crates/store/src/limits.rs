@@ -28,10 +28,11 @@ pub struct Limits {
     /// Bounds the memory of one request's range deletions. The engine derives the value from the
     /// smallest member's memory.
     ///
-    /// A deletion needs about twice the size of the keys that it lists, in addition to the
-    /// checkpoint's index. The limit applies to half of that sum: the request is rejected if
-    /// `listed bytes + index bytes / 2 > deleted_key_bytes`. The index counts for at most 7/8 of
-    /// the limit, so that small deletions are always possible. See `txn/reads.rs`.
+    /// A deletion holds two copies of the keys that it lists, so together with the checkpoint's
+    /// index it needs `2 * listed bytes + index bytes`. This field is half of the memory allowed
+    /// for that: the request is rejected if `listed bytes + index bytes / 2 > deleted_key_bytes`.
+    /// The index's term is capped at 7/8 of the limit, so that small deletions are always possible.
+    /// See `txn/reads.rs`.
     pub deleted_key_bytes: usize,
     /// Limit on the events in one read of a watcher's history. Reading that many takes about a
     /// millisecond. A revision is split across reads only if it alone has that many events.

@@ -140,8 +140,8 @@ impl Account {
     }
 
     /// How much of the pool must be free before this connection may take `more`. This is for
-    /// callers that wait instead of failing. `promised` is the amount set aside for the owner's
-    /// connections that are already waiting, so that they are served first.
+    /// callers that wait instead of failing. `promised` is the amount set aside for those of the
+    /// owner's connections that have already waited long, so that they are served first.
     ///
     /// Connections that wait take whatever becomes free, which could starve a new connection. Two
     /// more rules prevent that. A connection may always hold up to `small`. A connection that

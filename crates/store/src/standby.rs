@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    /// Whether the cluster has the latest data.
+    /// Whether the cluster has taken over, or is a standby that keeps up with its source.
     pub fn is_healthy(self) -> bool {
         matches!(self, State::Replicating | State::TakingOver | State::Serving)
     }

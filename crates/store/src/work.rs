@@ -84,9 +84,8 @@ impl Meter {
     }
 
     /// Whether a step that cannot be interrupted, such as a sort, may start. `bytes` is its
-    /// worst-case cost. The worst case is rare, so it may be up to twice the total budget. A step
-    /// that may cost more is rejected, and exhausts the meter. An admitted step is not charged
-    /// here.
+    /// worst-case cost. The worst case is rare, so the step is admitted if `bytes` is at most twice
+    /// the total budget. An admitted step is not charged here. A rejected step exhausts the meter.
     pub fn admits(&self, bytes: usize) -> bool {
         if bytes / 2 > self.bytes_max {
             self.bytes(bytes);

@@ -70,8 +70,8 @@ pub enum Completion {
 
 /// The files of one log.
 ///
-/// `list`, `read`, `read_through` and `sync` are used during recovery and may block. The other
-/// methods only start an operation, and `reap` returns the completions in any order.
+/// `list`, `read`, `read_through` and `sync` are used during recovery and may block. `prepare`,
+/// `retire` and `write` only start an operation, and `reap` returns the completions in any order.
 pub trait Disk {
     /// Lists the segments, in any order. Incomplete files are not listed; they are removed or
     /// reused.

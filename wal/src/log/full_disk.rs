@@ -49,9 +49,9 @@ impl<D: Disk> Log<D> {
         if self.is_prepare_blocked() { self.prepare_next() } else { Ok(()) }
     }
 
-    /// Stops waiting for space. If the last attempt to create the next segment failed, its error
-    /// becomes the log's permanent error and is returned. Pending records are then dropped without
-    /// ever being reported durable. Otherwise this does nothing.
+    /// Stops waiting for space or descriptors. If the last attempt to create the next segment
+    /// failed, its error becomes the log's permanent error and is returned. Pending records are
+    /// then dropped without ever being reported durable. Otherwise this does nothing.
     pub fn give_up(&mut self) -> Result<(), Error> {
         self.check()?;
         let Some(failure) = &self.prepare_failure else { return Ok(()) };

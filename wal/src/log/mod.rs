@@ -52,8 +52,8 @@ pub struct Log<D> {
     /// See [`Log::hold_back`].
     is_held_back: bool,
     durable: u64,
-    /// The highest `acked_through` in a durable frame. If a record up to here is lost, recovery
-    /// reports corruption instead of a torn write.
+    /// The highest `acked_through` in a durable frame. If a record up to this sequence is lost,
+    /// recovery reports corruption instead of a torn write.
     sealed_through: u64,
     seal_due: Option<SealDeadline>,
     now_ms: u64,
@@ -190,7 +190,8 @@ impl<D: Disk> Log<D> {
 
     /// Copies a record, the concatenation of the slices in `payload`, into the current group
     /// without starting a write. The record is durable once [`Log::durable`] reaches the returned
-    /// sequence. Records are atomic across crashes.
+    /// sequence. Records are atomic across crashes. The log stores `lane` and `kind` with the
+    /// record for the caller.
     ///
     /// The caller is responsible for backpressure; see [`Log::waiting_bytes`].
     ///
@@ -327,8 +328,9 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// When [`Log::tick`] should next be called, possibly in the past. `None` while writes are in
-    /// flight (check again after [`Log::complete`]), or if the log is idle and sealed.
+    /// When [`Log::tick`] should next be called, possibly in the past. `None` while a group is
+    /// queued or being written (check again after [`Log::complete`]), and if the log is sealed or
+    /// has failed.
     pub fn next_tick_ms(&self) -> Option<u64> {
         if self.failed.is_some() || self.pending() || self.is_sealed() {
             return None;
@@ -394,8 +396,9 @@ impl<D: Disk> Log<D> {
         Stats { job_steps: self.disk.job_steps(), ..self.stats }
     }
 
-    /// Blocks until all appended records are durable, and returns the latest durable sequence.
-    /// Fails if the disk has no space for the next segment.
+    /// Blocks until all appended records are durable, and returns the latest durable sequence. If
+    /// those records need a new segment and it cannot be created, the log fails permanently instead
+    /// of waiting for space.
     pub fn flush(&mut self) -> Result<Sequence, Error> {
         self.is_held_back = false;
         self.disk.hold_back_jobs(false);

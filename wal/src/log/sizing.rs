@@ -36,8 +36,10 @@ impl<D: Disk> Log<D> {
         self.io("remove a spare of", self.current.header.segment, 0, result)
     }
 
-    /// The size of the next segment, given that the last one has `last_bytes`. The size never grows
-    /// while the disk is full, so the log's user can tell how much space the retry will need.
+    /// The size of the next segment, given that the last one has `last_bytes`. It is based on the
+    /// previous cycle, or on the current cycle if that has already written more. After a failure to
+    /// create a segment, the size does not grow, so that the log's user knows how much space to
+    /// free for the retry.
     pub(super) fn next_segment_bytes(&self, last_bytes: u64) -> u64 {
         let cycle_bytes = self.cycle.previous_bytes.max(self.stats.bytes - self.cycle.began_bytes);
         let bytes = if cycle_bytes > CYCLE_SEGMENTS_MAX * last_bytes && !self.is_prepare_blocked() {

@@ -153,6 +153,10 @@ impl<D: Disk> Log<D> {
         group::with_head(&self.carried, group)
     }
 
+    /// Starts the write of `group`, in the next segment if `is_head`. Two orderings matter. The log
+    /// enters the segment before it computes the checksums, which depend on the segment and the
+    /// offset. And it builds the head before it applies `group.carries`, so that the carried state
+    /// in the head is not newer than the records after it.
     fn start_write(&mut self, group: Group, is_head: bool) -> Result<(), Error> {
         debug_assert!(self.failed.is_none(), "a failed log writes nothing");
         debug_assert!(self.in_flight.len() < self.options.in_flight_max, "too many writes");

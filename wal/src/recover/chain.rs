@@ -100,8 +100,8 @@ impl Chain {
         if follows && header.belongs_at(at) { Some(frame) } else { None }
     }
 
-    /// The sequence of the first record that begins in the segment that `window` starts, or in a
-    /// later segment.
+    /// The sequence of the first record that begins in this segment or a later one. `window` must
+    /// hold the start of the segment.
     pub(super) fn next_begin(&self, window: Window<'_>, key: Key) -> u64 {
         match self.next(&window, FIRST_FRAME, key) {
             Some(frame) if frame.header.flags & FIRST != 0 => frame.header.sequence,
@@ -182,8 +182,9 @@ impl Chain {
         segment: u64,
         window: &mut Window<'_>,
     ) {
-        // The earlier segments were recycled, so this first frame defines where the chain starts.
-        // Record `begun` began in one of them, and it is not known yet whether it is complete.
+        // If earlier segments were recycled, the first frame that is read defines where the chain
+        // starts. Record `begun` began in a recycled segment, and may continue in this one, so it
+        // does not count as complete yet.
         if !self.known {
             self.known = true;
             self.begun = header.sequence - u64::from(header.flags & FIRST != 0);
@@ -205,8 +206,8 @@ impl Chain {
         self.acked_through = self.acked_through.max(header.acked_through);
         match header.flags {
             SEAL => {
-                // A seal is written only when no record is queued. If a record is still open, a
-                // crash interrupted it, and its remaining frames will never follow.
+                // A seal is written only when no record is queued, so no record continues after it.
+                // If a record is still a `Part`, a crash interrupted it, and it is dropped.
                 self.open = PartialRecord::Nothing;
                 self.current_payload = 0..0;
                 self.completed = self.completed.max(header.acked_through);

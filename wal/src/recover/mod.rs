@@ -34,8 +34,8 @@
 //! of that block. Such a frame cannot become complete later: its missing part would lie in the
 //! following blocks, and a group written there starts with its own frames.
 //!
-//! The last recovered records may be readable without being durable. They are therefore synced and
-//! sealed before the log is used.
+//! The last recovered records may be readable without being durable. Before the log is used, it
+//! therefore syncs them and writes a *seal*, an empty frame whose `acked_through` covers them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -153,8 +153,8 @@ pub(crate) fn recover<D: Disk>(
         ..RecoveredState::default()
     };
     let mut tail = Tail::default();
-    // True if the log cannot have reached this segment, because the previous one was not reached
-    // either or still has plenty of free space.
+    // True if the log cannot have reached the segment at `index`, because the last segment with
+    // frames has more free space than the writes in flight could have used.
     let mut is_unreached = false;
     let mut area: Option<Area> = None;
     for index in 0..found.headers.len() {

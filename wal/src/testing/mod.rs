@@ -224,7 +224,7 @@ impl State {
         }
     }
 
-    /// Like [`State::begin`], for synchronous operations, where any fault is an error.
+    /// Like [`State::begin`], for `list` and `sync`, which turn every kind of fault into an error.
     fn begin_simple(&mut self) -> Result<(), io::Error> {
         match self.begin()? {
             Some(fault) => Err(fault.error()),

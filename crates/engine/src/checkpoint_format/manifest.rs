@@ -81,8 +81,8 @@ pub struct Manifest {
     pub compacted: Revision,
     /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
-    /// Redo records that, applied to an empty control state, rebuild the control state at the
-    /// checkpoint's position.
+    /// Redo records: the membership, and the control records that, applied to an empty control
+    /// state, rebuild the control state at the checkpoint's position.
     pub control: Bytes,
     pub contents: Contents,
 }

@@ -139,6 +139,7 @@ impl ControlState {
                 }
             }
             Control::Move { range, to } => {
+                // A move has no effect unless the whole range belongs to one lane other than `to`.
                 if self.map.source(range, *to).is_some() {
                     self.map = self.map.moved(range, *to);
                 }

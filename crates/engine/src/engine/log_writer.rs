@@ -12,9 +12,9 @@ use crate::engine::{core::Core, peer_message::PeerMessage, turn::Effects};
 use crate::lane::{CommittedEntry, ELECTION_TICKS, Output, RaftMessage};
 
 /// How long a log must be idle before the commit indexes are logged in a write of their own. With a
-/// few client writes per second, the next entries carry them before that. The delay is shorter than
-/// the idle time after which the WAL writes a seal (see `docs/storage.md`), so that one seal covers
-/// both the entries and the commit indexes.
+/// few client writes per second, the next entries are logged sooner, and carry the commit indexes.
+/// The delay is shorter than the idle time after which the WAL writes a seal (see
+/// `docs/storage.md`), so that one seal covers both the entries and the commit indexes.
 const COMMIT_DELAY_MS: u64 = 800;
 
 /// Tracks which of this core's records are durable, and what waits for those that are not.
@@ -197,10 +197,10 @@ impl LogWriter {
         }
     }
 
-    /// On the coordinator, sends the membership to `member` if it has been removed, which makes it
-    /// exit. The message waits until this member's log durably records the membership as committed.
-    /// Otherwise this member could restart with the old membership, and need the vote of a member
-    /// that has exited (R14).
+    /// On the coordinator, tells a removed `member` to exit, by sending it the membership. Does
+    /// nothing if `member` has not been removed. The message waits until this member's log durably
+    /// records the membership as committed. Otherwise this member could restart with the old
+    /// membership, and need the vote of a member that has exited (R14).
     pub fn notify_if_removed(&mut self, core: &Core, member: u64, fx: &mut Effects) {
         let is_logged = self.members_version >= core.members.configuration.version;
         if core.is_coordinator() && is_logged && core.members.voters.excludes(member) {

@@ -268,7 +268,8 @@ impl Engine {
     }
 
     /// Finishes a turn: proposes new records, advances the watermark, and releases the replies that
-    /// it covers.
+    /// it covers. Two orderings matter. `check_leadership` precedes `advance_lanes`, so that a core
+    /// that has lost a lane proposes nothing. `events_sent` follows `send_events` (R11).
     pub fn flush(&mut self, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         self.catch_up(fx);
@@ -288,8 +289,8 @@ impl Engine {
         self.core.events_sent(fx);
         self.reports.usage(&mut self.core);
         self.core.lanes.deactivate_settled();
-        // Check again for work: the watermark may already have reached the revision that watchers
-        // wait for after `Watches::advance`, and reads of keys that just moved here may be queued.
+        // The steps above can create more work. A watcher may have begun to wait for a revision
+        // that W has already reached, and reads of keys that have just moved here may be queued.
         let is_settled =
             self.update_awaited() && self.work.is_empty() && !self.core.value_reads.has_ready();
         let has_entries = self
@@ -465,6 +466,8 @@ impl Engine {
     }
 
     /// Applies, proposes and commits records, until nothing is left to do or the role must change.
+    /// In the loop, `publish` advances W, `catch_up` brings this core to W, and `release` runs what
+    /// waited for it. `rearrange_shards` must directly follow `catch_up`.
     fn advance_lanes(&mut self, fx: &mut Effects) {
         self.take_lanes(fx);
         if self.core.follows() {

@@ -82,7 +82,7 @@ impl Reports {
     }
 }
 
-/// The leader state that was last logged.
+/// What the latest log events have told operators about the leader.
 #[derive(Default)]
 pub struct LeaderEvents {
     leader: Option<u64>,
@@ -98,7 +98,8 @@ impl LeaderEvents {
         self.why_lost
     }
 
-    /// Logs what has changed in lane 0 since the last call.
+    /// Emits log events for what has happened in lane 0 since the last call: a leader was lost or
+    /// elected, or this member has begun to campaign.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         let group = &core.lanes[0].group;
         let leader = group.leader();

@@ -62,9 +62,10 @@ impl Watches {
                 *event = Event::overflow(event.revision);
             }
         }
-        // For a placeholder, or an event that lacks its previous value, the watchers must read the
-        // revision from the history. They have not fallen behind, so a compaction must not cancel
-        // them. Pin the history that they need.
+        // A placeholder stands in for the events of a large revision (R12). Its watchers must read
+        // that revision from the history, as must those of an event that lacks its previous value.
+        // These watchers have not fallen behind, so a compaction must not cancel them. Pin the
+        // revision before the event, which also keeps the previous values.
         for MatchedEvent { event, .. } in &events {
             let is_incomplete = event.is_placeholder() || event.lacks_previous;
             if is_incomplete && let Some(pin) = core.order.pins().pin(event.revision.prev()) {
@@ -155,8 +156,8 @@ impl Watches {
 
     /// Suspends the streams that are to move to another core. A pin keeps their history meanwhile.
     fn suspend(&mut self, core: &mut Core, reads: &mut ShardedReads, fx: &mut Effects) {
-        // Another core may have collected garbage up to a later watermark. If so, retry in the next
-        // turn, which loads that watermark.
+        // Pinning fails if another core has already collected garbage beyond this turn's watermark.
+        // In that case, retry in the next turn, which loads a later watermark.
         let Some(pin) = core.order.pins().pin(core.turn_watermark()) else {
             return core.want_turn();
         };
@@ -232,8 +233,8 @@ impl Watches {
         }
     }
 
-    /// Removes a watcher from the shards that it was registered with. If a range has moved since,
-    /// any shard may have it.
+    /// Removes a watcher from the shards that it was registered with. Watchers move with their
+    /// ranges, so if the range map has changed since the registration, all cores are told.
     fn unregister(&mut self, core: &mut Core, watcher: WatcherId, fx: &mut Effects) {
         let owners = match self.registered.remove(&watcher) {
             Some(Registration { map_version, owners })

@@ -2,9 +2,10 @@
 //! (R16).
 //!
 //! An entry *completes* a position if it holds that position's record, or the last part of that
-//! record. The cut at position n is the lane's last entry that belongs to n's epoch and completes
-//! positions, but none above n. If there is no such entry, the cut is the epoch's barrier. All
-//! members therefore compute the same cuts for n, and a cut never moves back as n grows.
+//! record. The cut at position n is the lane's last entry that belongs to n's epoch, completes at
+//! least one position, and completes no position above n. If there is no such entry, the cut is the
+//! epoch's barrier. All members therefore compute the same cuts for n, and a cut never moves back
+//! as n grows.
 
 use std::collections::VecDeque;
 

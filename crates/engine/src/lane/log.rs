@@ -172,8 +172,8 @@ impl RecoveredLane {
             let is_at_cut = self.last_covered.is_some_and(|last| last.index == self.cut.index);
             probe_if("a log ends before the cut of a copied checkpoint", !is_at_cut);
             probe_if("a log conflicts with the cut of a copied checkpoint", is_at_cut);
-            // Any entries after the cut follow an entry that was replaced, so they are not
-            // committed.
+            // The log's entry at the cut, if any, conflicts with the checkpoint. The entries that
+            // follow it therefore cannot be committed.
             self.entries.clear();
         }
         let commit = self.state.commit;
@@ -196,8 +196,9 @@ impl RecoveredLane {
         self.last_covered.is_some_and(|last| last != self.cut)
     }
 
-    /// Fails if the log's entry at the cut has a different term than the checkpoint says. A single
-    /// member never copies a checkpoint, so there this means corruption.
+    /// Fails if the log's entry at the cut has a different term than the checkpoint says. Called
+    /// only in a single-member cluster. Its member never copies a checkpoint, so a mismatch means
+    /// corruption.
     pub fn check_cut(&self) -> Result<(), CorruptLane> {
         match self.last_covered {
             Some(Cut { index, term }) if index == self.cut.index && term != self.cut.term => {

@@ -294,8 +294,8 @@ impl Group {
     /// Appends `entries`, which follow `previous` in another voter's log, and truncates conflicting
     /// local entries. Lane 0's leader calls this before campaigning here in `term`.
     ///
-    /// `theirs` is the last entry in that voter's log. The entries are accepted only if it is still
-    /// ahead of our last entry. Returns whether they were accepted.
+    /// `theirs` is the last entry in that voter's log. The entries are accepted only if `theirs` is
+    /// still ahead of our last entry. Returns whether they were accepted.
     pub fn append_missing(
         &mut self,
         term: u64,
@@ -325,9 +325,9 @@ impl Group {
     }
 
     /// Notes that the leader of `commit.term` has committed the entries up to `commit.index`. The
-    /// local commit index advances as far as the entries are here, and further when the rest
-    /// arrive. It advances only if our last entry is from that term, which proves that our log
-    /// matches the leader's.
+    /// local commit index advances over those entries that this member already has, and `step`
+    /// advances it further as the rest arrive. It advances only if our last entry is from the
+    /// leader's term, which proves that our log matches the leader's.
     pub fn commit_to(&mut self, commit: Cut) {
         if commit.is_ahead_of(self.reported_commit) {
             self.reported_commit = commit;
@@ -430,8 +430,8 @@ impl Group {
         self.followers().find(|(id, _)| *id == member).map_or(0, |(_, matched)| matched)
     }
 
-    /// Whether `member` has at least 90% of the entries (etcd's threshold), and the rest are still
-    /// in memory. Meaningful only on the leader.
+    /// Whether `member` has at least 90% of the entries (etcd's threshold), and the entries that it
+    /// lacks are still in this member's memory. Meaningful only on the leader.
     pub fn has_caught_up(&self, member: u64) -> bool {
         self.matched(member) >= self.evicted_index().max(self.last_index() / 10 * 9)
     }
@@ -469,8 +469,8 @@ impl Group {
     }
 
     /// Builds an append response that acknowledges the committed entries, or returns `None` if
-    /// there is no leader. After this member has copied a checkpoint, this tells the leader that it
-    /// no longer needs one.
+    /// there is no leader. It tells the leader that a member which has copied a checkpoint no
+    /// longer needs the entries that the checkpoint contains.
     pub fn acknowledgement(&self) -> Option<Message> {
         Some(Message {
             msg_type: MessageType::MsgAppendResponse,

@@ -113,8 +113,9 @@ impl Group {
             }
         }
         if previous.index > committed.index && previous.term < committed.term {
-            // Terms never decrease along a log, so the leader must have a different entry at our
-            // commit index.
+            // The leader's entry `previous` comes after our last committed entry, but has a lower
+            // term. Terms never decrease along a log, so the leader must have a different entry at
+            // our commit index.
             return self.differs_at(committed.index, previous.term);
         }
         Validation::Valid
@@ -144,7 +145,7 @@ impl Group {
     fn check_response(&self, message: &Message) -> Validation {
         let is_sound = if message.reject {
             // Ignore a rejection at or below the match index. Either it is stale, or the follower
-            // has lost acknowledged entries. In that case raft-rs would resend them and hide the
+            // has lost acknowledged entries. raft-rs would resend lost entries and so hide the
             // loss, although a quorum may have depended on them. The follower instead detects the
             // loss from the next heartbeat.
             message.index > self.matched(message.from) && message.reject_hint <= message.index

@@ -12,7 +12,8 @@ pub struct Activity {
     has_ticked: Box<[AtomicBool]>,
     /// The core that has all keys, or `usize::MAX` while high load has spread them over several.
     pub core_with_keys: Arc<AtomicUsize>,
-    /// The total weight of all cores' watchers: what they count toward `HubConfig::watchers_max`.
+    /// The number of watchers on all cores, weighted as for `HubConfig::watchers_max`: a watcher
+    /// with long keys counts as several.
     watchers: AtomicUsize,
 }
 

@@ -2,9 +2,9 @@
 //! control records, can be advanced with one `fetch_add` and read with one load.
 //!
 //! The word is `revision + 2³² · others`, modulo 2⁶³, where `others` counts the control records.
-//! Many positions thus share a word. A word is decoded as the one nearest to a *reference*
-//! position, which stays close to the watermark. That is unambiguous, because every position in use
-//! is less than 2³⁰ records from the reference.
+//! Many positions thus share a word. Decoding picks the position nearest to a *reference* position,
+//! which stays close to the watermark. That is unambiguous, because every position in use is less
+//! than 2³⁰ records from the reference.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 

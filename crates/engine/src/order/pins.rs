@@ -94,8 +94,8 @@ impl Pins {
         state.cores_behind > 0
     }
 
-    /// Records that a core, or the checkpoint, now has garbage that pins have kept, or no longer
-    /// has any. This updates a count, so call it only when `is_behind` changes.
+    /// Records whether pins keep the caller, a core or the checkpoint, from removing compacted
+    /// versions. This increments or decrements a count, so call it only when `is_behind` changes.
     pub fn set_behind(&self, is_behind: bool) {
         let mut state = self.lock();
         if is_behind {

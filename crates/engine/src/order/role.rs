@@ -1,8 +1,9 @@
 //! A member's role, and the requests to change it (R7).
 //!
-//! Cores request a role during their turns. They read the resulting role only while all of them
-//! wait for each other, when no request can arrive, so they all read the same role. Each request
-//! names a term, and a later term supersedes it, so no request has to be withdrawn or reset.
+//! Cores request a role during their turns. They read the role to switch to only while all cores
+//! wait for each other. No request can arrive then, so they all read the same role. Each request
+//! names a term, and a request with a later term supersedes it, so no request has to be withdrawn
+//! or reset.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, PoisonError};

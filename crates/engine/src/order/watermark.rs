@@ -35,8 +35,8 @@ impl<T> Deref for CachePadded<T> {
     }
 }
 
-/// The position that a core waits for, with revision `i64::MAX` if there is none. It is not packed,
-/// because it can be far ahead of W.
+/// The position that a core waits for, with revision `i64::MAX` if there is none. It is not packed
+/// into one word, because it can be far ahead of W, and only positions near W can be unpacked.
 #[derive(Debug)]
 struct AwaitedPosition {
     revision: AtomicI64,
@@ -204,8 +204,9 @@ impl Order {
     }
 
     /// Publishes the *bound* of `core`: the position before its oldest unfinished one, or `None` if
-    /// all are finished. Must be called in every turn, because the bound that `take` publishes is
-    /// only provisional. It is too low if another core took a position at the same moment.
+    /// all are finished. A leader's core must call this in every turn, because the bound that
+    /// `take` publishes is only provisional: that bound is too low if another core took a position
+    /// at the same moment.
     ///
     /// If the bound has changed, advances the leader's watermark as far as all bounds allow.
     /// Returns whether the watermark has moved.
@@ -311,9 +312,9 @@ impl Order {
 
     /// Stops all lanes' cuts from advancing, or lets them advance again.
     ///
-    /// A core loads W, then checks this flag, and only then advances its cuts to that W. If the
-    /// caller sets the flag and then loads W, no cut is therefore beyond the position that it has
-    /// loaded.
+    /// A core loads W, then checks this flag, and advances its cuts to that W only if the flag is
+    /// clear. A caller that first sets the flag and then loads W therefore knows that no cut is
+    /// beyond the W that it has loaded.
     pub fn hold_cuts(&self, holds: bool) {
         self.holds_cuts.store(holds, SeqCst);
     }
@@ -408,8 +409,8 @@ impl Order {
         now_ms < self.stalled_until_ms.load(Relaxed)
     }
 
-    /// Records that a core has applied a part of the large revision `at`. `applying` reports that
-    /// revision until W reaches it, or until `until_ms`.
+    /// Records that a core has applied a part of the large revision `at`. [`Order::applying`] then
+    /// returns `at` until W reaches it, but at most until `until_ms`.
     pub fn note_applying(&self, at: Revision, until_ms: u64) {
         self.applying_revision.store(at.0, SeqCst);
         self.applying_until_ms.fetch_max(until_ms, SeqCst);

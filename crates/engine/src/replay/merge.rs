@@ -102,8 +102,8 @@ impl Merge {
 
     /// Adds a lane's next committed entries.
     ///
-    /// If the entries contain an epoch record that contradicts this history, after which the merge
-    /// is unusable. There are two cases:
+    /// Fails if the entries contain an epoch record that contradicts this history. The merge is
+    /// then unusable. There are two cases:
     ///
     /// - The epoch would void positions that are known here, and that clients may have seen.
     /// - A different epoch with the same number is known here.
@@ -149,9 +149,9 @@ impl Merge {
         merge
     }
 
-    /// Takes the next records in order, and passes each to `visit`. Returns false if `visit`
-    /// stopped it by returning false. Returns true if it reached `upto`, or if the next record has
-    /// not been received.
+    /// Takes the next records in order, up to position `upto`, and passes each to `visit`. Stops
+    /// and returns false as soon as `visit` returns false. Returns true once it has reached `upto`,
+    /// or if the next record has not been received.
     ///
     /// One kind of record above `upto` is visited too. If the next position is a large revision
     /// whose parts have all been received, its non-final parts are visited. No epoch can void that
@@ -256,8 +256,9 @@ impl<'a> Head<'a> {
         }
     }
 
-    /// Moves to the first record of `term` whose position is above `taken`. Skips the entries of
-    /// earlier terms, whose records are applied or void, and memberships, which have no position.
+    /// Moves to the first record of `term` whose position is above `taken`. Skips memberships,
+    /// which have no position. Also skips the entries of earlier terms, whose records are applied
+    /// or void.
     fn read(&mut self, term: u64, taken: Position) {
         while let Some(entry) = self.entries.get(self.offset.entry)
             && entry.term <= term

@@ -23,8 +23,8 @@ pub fn latest_version(recovery: &Recovery) -> u64 {
     recovery.memberships.iter().map(|members| members.version).max().unwrap_or(0)
 }
 
-/// Drops the unusable epochs from all lanes, and commits `configuration` in lane 0. Its only member
-/// must be this one. The caller must atomically replace the logs with the returned lanes.
+/// Drops the unusable epochs from all lanes, and commits `configuration` in lane 0. `configuration`
+/// must list only this member. The caller must atomically replace the logs with the returned lanes.
 pub fn force_new_cluster(recovery: Recovery, configuration: &Configuration) -> Vec<RecoveredLane> {
     let Recovery { start, mut lanes, .. } = recovery;
     let term = lanes.iter().map(RecoveredLane::term).max().unwrap_or(0) + 1;

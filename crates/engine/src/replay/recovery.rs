@@ -132,7 +132,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Combines the lanes, each of which has received all its records.
+    /// Combines the checkpoint and the lanes. All log records must already have been added to
+    /// `lanes`.
     ///
     /// Fails if the records contradict each other or the checkpoint, which indicates a bug, a newer
     /// format, or mismatched files.

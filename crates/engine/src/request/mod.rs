@@ -113,8 +113,8 @@ pub struct Import {
 }
 
 impl Request {
-    /// The request's key, if it concerns exactly one. Most requests do, and this spares them
-    /// building a list of ranges.
+    /// The request's key, if it concerns exactly one. Most requests do, and can then be routed
+    /// without building a list of ranges.
     pub(crate) fn sole_key(&self) -> Option<&[u8]> {
         match self {
             Request::Put(put) => Some(&put.key),

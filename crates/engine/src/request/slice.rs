@@ -39,8 +39,8 @@ pub struct LargeRange {
 }
 
 impl LargeRange {
-    /// Creates a request for the next rows of `keys`, in encoded form. It sets no limit on their
-    /// number, and allows large rows.
+    /// Creates a request for the next rows of `keys`, in encoded form. The request sets no limit on
+    /// the number of rows, and allows large rows.
     pub fn slice(&self, keys: KeyRange) -> Slice {
         Slice {
             request: Arc::clone(&self.request),
@@ -92,9 +92,11 @@ pub struct SortBounds {
 pub struct SliceReply {
     /// The number of live keys that the slice scanned, before filtering.
     pub keys: usize,
-    /// The number of scanned rows that pass the filters. With encoded output, the scan stops at
-    /// `rows_max` rows; with the other outputs, it counts further. With sorted output, only rows
-    /// after [`SortBounds::after`] are counted, and the upper bound is ignored.
+    /// The number of scanned rows that pass the filters. It depends on the output:
+    /// - [`SliceOutput::Length`]: all such rows, even beyond `rows_max`.
+    /// - [`SliceOutput::Encoded`]: the rows in `kvs`, because the scan stops at `rows_max` rows.
+    /// - [`SliceOutput::Sorted`]: those that sort after [`SortBounds::after`], regardless of
+    ///   `rows_max` and [`SortBounds::before`].
     pub rows: usize,
     /// The encoded length of the first `rows_max` rows. With sorted output, the length of all rows
     /// counted in `rows`.
@@ -109,6 +111,8 @@ pub struct SliceReply {
     /// Set if the slice hit a large row that it was not allowed to copy. The other fields are then
     /// invalid.
     pub has_large_row: bool,
-    /// The first unread key, or `None` at the end of the range.
+    /// The key at which the next slice starts. A slice never reads past a shard boundary. At the
+    /// end of a bounded range, this is `Some(end)`. It is `None` only once a range without an end
+    /// has been read completely.
     pub next: Option<Vec<u8>>,
 }

@@ -21,9 +21,10 @@ pub enum InvalidRequest {
 
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 
-/// Maximum transaction nesting depth, including the outermost level. It keeps messages within
-/// prost's recursion limit of 100. Each level nests two messages, and a response is one message
-/// deeper than its request. Responses must fit too, because members decode each other's.
+/// Maximum transaction nesting depth, including the outermost level. It keeps protobuf messages
+/// within prost's recursion limit of 100. Each level nests two messages, and a response is one
+/// message deeper than its request, so 49 levels nest 99 messages. Responses must fit too, because
+/// a follower decodes the leader's responses.
 pub const TXN_LEVELS_MAX: usize = 49;
 
 pub fn range(request: &pb::RangeRequest) -> Result<(), InvalidRequest> {

@@ -10,9 +10,9 @@
 //! blocked by a latch that this operation already holds.
 //!
 //! This cannot deadlock. An operation that holds no latch blocks only later operations that hold
-//! none either. An operation that holds latches waits only for a key above all of its own keys, and
-//! the holder of that key can only wait for a still higher key. Keys thus ascend along every chain
-//! of waiting operations, so there are no cycles.
+//! none either. An operation that holds latches waits only for a key above all the keys that it
+//! holds, and the holder of that key can only wait for a still higher key. Keys thus ascend along
+//! every chain of waiting operations, so there are no cycles.
 //!
 //! Clients can cause any number of claims to wait, so nothing scans the queue: conflicts are found
 //! through an index, and a waiting claim is rechecked only when its blocker is released.
@@ -290,8 +290,8 @@ impl Claims {
     }
 
     /// Returns one of these claims that blocks claim `number` of operation `id`. Prefers the last
-    /// claim that waits ahead of `number`. That one will probably be released last, which saves
-    /// rechecks.
+    /// claim that waits ahead of `number`. Of all blockers, that claim will probably be released
+    /// last, so waiting for it saves rechecks.
     fn blocker(&self, id: Option<ClaimId>, kind: ClaimKind, number: u64) -> Option<u64> {
         let earlier = match kind {
             ClaimKind::First => self.waiting.range(..number).next_back(),

@@ -10,7 +10,7 @@ use cored_store::types::KeyRange;
 /// The most keys in one [`Load`].
 pub const SAMPLES_MAX: usize = 1024;
 
-/// A shard may take at least this many samples per second, however many ranges the map has.
+/// The lower bound for a shard's limit on samples per second; see [`Sampler::take`].
 const SAMPLES_MIN: usize = 128;
 
 /// About how many samples all shards together take per second. The coordinator has to sort them.
@@ -76,9 +76,11 @@ impl Sampler {
         self.load.operations
     }
 
-    /// Takes the load since the last call, if there was any. `ranges` is the number of ranges in
-    /// the range map. It divides `SAMPLES_TOTAL` to give this shard's limit on samples until the
-    /// next call.
+    /// Takes the load since the last call, if there was any.
+    ///
+    /// Also sets how many samples this shard may keep until the next call:
+    /// `SAMPLES_TOTAL / ranges`, clamped between `SAMPLES_MIN` and `SAMPLES_MAX`. `ranges` is the
+    /// number of ranges in the range map.
     pub fn take(&mut self, ranges: usize) -> Option<Load> {
         self.distance = 1;
         self.until_next = 1;

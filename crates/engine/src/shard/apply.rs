@@ -176,8 +176,9 @@ impl Shard {
     /// Builds the event for a version that is read from the history, and returns it with the size
     /// of its keys and values. The event is `None` if a value must first be read from the disk.
     ///
-    /// If `previous` is set, the event includes the key's previous version. The caller's pin keeps
-    /// the revisions from `pinned` on readable for that, even if they are compacted.
+    /// If `previous` is set, the event includes the key's previous version. `pinned` is the
+    /// revision that the caller has pinned. Previous versions are readable from that revision on,
+    /// even if it is compacted.
     pub(super) fn past_event(
         &self,
         version: VersionRef<'_>,

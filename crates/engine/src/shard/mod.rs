@@ -221,9 +221,11 @@ impl Shard {
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         // The lease index refers to long keys inside the old blocks, which keeps those blocks in
-        // memory. `share_leased_keys` must therefore visit the keys again. In a partial checkpoint,
-        // the blocks before `earlier.merged_end()` are unchanged. Skip their keys, so that the
-        // replaced blocks are freed sooner.
+        // memory. `share_leased_keys` must therefore visit the keys again.
+        //
+        // A partial checkpoint replaces only blocks from `earlier.merged_end()` on, where the
+        // previous step of the build ended. Skip the keys before that, so that the replaced blocks
+        // are freed sooner.
         match self.store.checkpoint() {
             Some(earlier) if checkpoint.is_partial() => {
                 self.attached.restart_sharing(earlier.merged_end())

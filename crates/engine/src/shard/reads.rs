@@ -29,9 +29,9 @@ const LARGE_ROW_BYTES: usize = 4 << 20;
 /// A history read skips at most this many versions of keys outside its range.
 const SKIPPED_MAX: usize = 1 << 16;
 
-/// Limit on the steps (keys read) to count the keys of a range. This many steps take 1 to 2 ms.
-/// They are needed for a count at a past revision, which must undo the changes made since then. The
-/// limit suffices to undo about 60,000 creations and deletions in the in-memory layers, or 15,000
+/// Limit on the steps (keys read) to count the keys of a range. Only a count at a past revision
+/// needs many steps, because it must undo the changes made since then. This many take 1 to 2 ms.
+/// They suffice to undo about 60,000 creations and deletions in the in-memory layers, or 15,000
 /// writes to the range in the checkpoint.
 const COUNT_STEPS_MAX: usize = 16 << 10;
 
@@ -80,7 +80,7 @@ pub struct HistoryReply {
 
 /// How the scan for a range's rows ended.
 struct ScanEnd {
-    /// Whether the rows are within the limits of one step.
+    /// Whether the scan found all wanted rows within the limits of one step.
     fits: bool,
     /// The key at which the scan would resume.
     next: Option<Vec<u8>>,
@@ -132,8 +132,9 @@ impl Shard {
         let mut steps = COUNT_STEPS_MAX;
         let Some(found) = self.store.count_within(keys, at, &mut steps) else {
             // Counting takes too long for one step, so the client's core will count the keys in
-            // slices. Remember a count of 0 for the empty range at the start. Each slice extends
-            // that range and its count, so that later pages need not count again.
+            // slices. Seed the remembered count with 0 keys for the empty range at `keys.start`.
+            // Each `Length` slice then adds its range and count, so that later pages need not count
+            // again.
             let start = KeyRange { start: keys.start.clone(), end: Some(keys.start.clone()) };
             self.store.remember_count(start, at, 0);
             return Err(RangeTooLarge { count: None });
@@ -333,8 +334,9 @@ impl Shard {
     /// Returns the events in `range` from version `from` through revision `through`, up to about
     /// `limits`. The reply ends within a revision only if that revision is large.
     ///
-    /// If `previous` is set, the events include previous values. The caller's pin keeps the
-    /// revisions from `pinned` on readable for that, even if they are compacted.
+    /// If `previous` is set, the events include previous values. `pinned` is the revision that the
+    /// caller has pinned. Previous values are readable from that revision on, even if it is
+    /// compacted.
     pub fn history(
         &self,
         range: &KeyRange,

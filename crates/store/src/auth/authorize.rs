@@ -169,7 +169,7 @@ impl Store {
     }
 
     /// Checks that `permit` is still valid, that is, auth has not been enabled and no user or role
-    /// has changed since it was issued.
+    /// has changed since it was issued. While auth is disabled, every permit is valid.
     pub fn admit(&self, permit: Permit) -> CheckResult {
         if !self.enabled || permit == Permit::MEMBER || permit == self.permit() {
             return Ok(());

@@ -50,8 +50,8 @@ impl UserPermissions {
         UserPermissions { shared, own }
     }
 
-    /// The approximate memory of `own` for a user with these roles. That is the size of all roles
-    /// but the largest, plus what extending their ranges can add: it may replace each range's
+    /// The approximate memory of `own` for a user with these roles: the size of all roles except
+    /// the largest, plus the growth from extending their ranges. Extending a range can replace its
     /// bounds with longer keys from the largest role.
     pub(super) fn own_bytes(mut roles: Vec<&Role>) -> usize {
         let Some(largest) = take_largest(&mut roles) else { return 0 };
@@ -75,7 +75,7 @@ impl PermittedKeys<'_> {
         self.0.iter().any(|keys| keys.covers(key, range_end))
     }
 
-    /// All other keys, in ascending order.
+    /// The ranges of the keys that are not permitted, in ascending order.
     pub(super) fn gaps(self) -> Vec<KeyRange> {
         set::gaps(self.0.into_iter())
     }

@@ -130,8 +130,9 @@ impl AttachedKeys {
         debug_assert!(previous.is_none(), "a key is attached to two leases");
     }
 
-    /// Called when a new checkpoint has replaced the blocks of the keys at and after `from`. Makes
-    /// [`AttachedKeys::share`] continue at `from`, unless it has not got that far yet.
+    /// Called when a new checkpoint has replaced the blocks of the keys at and after `from`.
+    /// Rewinds [`AttachedKeys::share`] to `from`, so that it visits these keys again. If `share`
+    /// has yet to reach `from`, nothing changes.
     pub fn restart_sharing(&mut self, from: &[u8]) {
         let is_before = self.unshared.as_ref().is_some_and(|next| next[..] <= *from);
         if !self.is_empty() && !is_before {

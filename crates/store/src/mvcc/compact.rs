@@ -102,7 +102,8 @@ impl Store {
         let last_older = if older > 0 { versions.get(older - 1) } else { None };
         // Whether the key was live just before `upto`, if this layer has a version that old.
         let was_live = last_older.map(Version::is_live);
-        // If the key has a version at or below `upto` here, no read reaches its lower version.
+        // If the active layer has a version of the key at or below `upto`, no read can reach the
+        // key's version in the lower layers. Count that version as garbage.
         if superseded || was_live.is_some() {
             self.active.set_hidden_garbage(slot);
         }

@@ -43,8 +43,8 @@ impl Store {
         Some(usize::try_from(live).unwrap_or(0))
     }
 
-    /// Derives the count from `start` to the end of the `known` range from the known count. Only
-    /// the keys between `start` and the known range's start have to be counted.
+    /// Counts the keys from `start` to the end of `known.range`. The count of `known.range` is
+    /// cached, so only the keys between the two starts must be counted, and added or subtracted.
     fn adjust_count(
         &self,
         known: &KnownCount,
@@ -179,8 +179,8 @@ impl Layer {
         Some(change)
     }
 
-    /// Whether `key` is live at `version`. If `version` is `None`, this layer had no version of the
-    /// key yet, so the layers below decide.
+    /// Whether `key` is live at some revision, given its `version` in this layer at that revision.
+    /// `None` means that this layer has no version that old, so the layers below decide.
     fn is_live_at(&self, version: Option<&Version>, key: &[u8]) -> bool {
         match version {
             Some(version) => version.is_live(),

@@ -64,7 +64,8 @@ impl Store {
     /// old checkpoint, and the frozen layer stays.
     ///
     /// # Panics
-    /// If no layer was frozen at the checkpoint's revision.
+    /// If there is no frozen layer, or the checkpoint has the wrong revision. A complete checkpoint
+    /// must have the frozen layer's revision, and a partial one the old checkpoint's.
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         let frozen = self.frozen.as_ref().expect("a layer was frozen");
         let layer = Arc::clone(&frozen.layer);

@@ -27,9 +27,9 @@ use crate::types::{KeyRange, Revision};
 /// - No part's layer has a version above `at`.
 /// - `parts` are sorted and disjoint.
 /// - Unless `is_shared`, the only part is all of `layer`.
-/// - If `is_shared`, every part has a key. Removing a range without keys therefore never removes a
-///   whole part. Removing a part could drop the last reference to its layer, and freeing a layer
-///   would block the core.
+/// - If `is_shared`, every part has a key, so removing a range without keys never drops a whole
+///   part. That matters because a part may hold the last reference to its layer, and freeing a
+///   layer would block the core.
 pub(super) struct FrozenView {
     /// The layer that this store froze. Its memory is attributed to this store, even if other
     /// stores read it.
@@ -175,7 +175,8 @@ pub(super) struct FrozenCursor<'a> {
 }
 
 impl<'a> FrozenCursor<'a> {
-    /// All `parts` must overlap `range`. The keys before `from` are skipped.
+    /// All `parts` must overlap `range`. The keys before `from` are skipped. With `relevant_only`,
+    /// so are the keys that are live neither in their frozen layer nor in the checkpoint.
     pub(super) fn new(
         parts: &'a [FrozenPart],
         range: &'a KeyRange,

@@ -107,9 +107,12 @@ impl HashWalk {
 }
 
 impl Store {
-    /// Reads up to `versions_max` more versions, and passes their records to `each` in order.
-    /// Records whose values are [missing](Store::load) are left out. The next call retries only the
-    /// omitted records, so they reach `each` after records with higher version IDs.
+    /// Reads up to `versions_max` more versions, and passes their records to `each` in version ID
+    /// order.
+    ///
+    /// A record whose value is [missing](Store::load) is left out. The next call then retries the
+    /// omitted records, and reads no further versions. Those records thus reach `each` out of
+    /// order.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,

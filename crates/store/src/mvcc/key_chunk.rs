@@ -56,8 +56,8 @@ const _: () = {
 };
 
 impl Store {
-    /// Removes and returns the first keys in `range` with their versions. The chunk exceeds
-    /// `max_bytes` by at most one version. O(log n) per version.
+    /// Removes and returns the first keys in `range` with their versions. It takes no further
+    /// version once the chunk exceeds `max_bytes`. O(log n) per version.
     ///
     /// Call this repeatedly until [`Store::first_key`] returns `None` for the range.
     ///

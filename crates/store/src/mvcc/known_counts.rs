@@ -56,8 +56,10 @@ pub(super) struct KnownCount {
 }
 
 impl KnownCounts {
-    /// The best count from which to derive that of `range`. Among the counts at `at` with the same
-    /// end, it is the one that starts closest at or before `range`, or else closest after it.
+    /// Returns the remembered count from which the count of `range` is cheapest to derive. The
+    /// candidates are the counts at `at` that have the same end key as `range`. The one with the
+    /// greatest start key at or before `range.start` is preferred. If all candidates start after
+    /// `range.start`, the one with the lowest start key is returned.
     pub(super) fn nearest(&self, range: &KeyRange, at: Revision) -> Option<&KnownCount> {
         if let Some((_, known)) = self.preceding(range, at) {
             return Some(known);
@@ -65,8 +67,8 @@ impl KnownCounts {
         self.with_end(range, at).map(|(_, known)| known).min_by_key(|known| &known.range.start)
     }
 
-    /// Among the counts at `at` with the same end as `range`, the one that starts closest at or
-    /// before `range`, with its index.
+    /// Finds the count for the previous page of `range`, and returns it with its index. It is at
+    /// `at`, has the same end key, and has the greatest start key at or before `range.start`.
     fn preceding(&self, range: &KeyRange, at: Revision) -> Option<(usize, &KnownCount)> {
         let before = self.with_end(range, at).filter(|(_, known)| known.range.start <= range.start);
         before.max_by_key(|(_, known)| &known.range.start)
@@ -113,9 +115,13 @@ impl Store {
         counts.push(KnownCount { range, at, count });
     }
 
-    /// Adds `range` and its `count` to the remembered range at `at` that ends where `range` starts.
-    /// Does nothing if there is none. Called for each slice of a large range, so that the count of
-    /// the whole range accumulates.
+    /// Finds the remembered range at `at` that ends where `range` starts, and extends it by `range`
+    /// and its `count`. Does nothing if there is no such range.
+    ///
+    /// A range that is too expensive to count in one step is counted in slices. The shard first
+    /// remembers an empty range at the start key, and then calls this for each slice of the
+    /// counting pass (the engine's `SliceOutput::Length`). The count of the whole range thus
+    /// accumulates.
     pub fn extend_count(&mut self, range: KeyRange, at: Revision, count: usize) {
         let is_adjacent =
             |known: &KnownCount| known.at == at && known.range.end.as_ref() == Some(&range.start);

@@ -37,7 +37,7 @@ impl<'a> LayerMerge<'a> {
         )
     }
 
-    /// Like [`LayerMerge::new`] for the keys from `start` on, which must be in `range`.
+    /// Like [`LayerMerge::new`], but begins at the key `start`. `start` must be in `range`.
     pub(super) fn starting_at(
         store: &'a Store,
         range: &'a KeyRange,
@@ -103,9 +103,10 @@ impl<'a> LayerMerge<'a> {
             },
         };
         self.compared_bytes = first.key().len();
-        // The lowest in-memory layer that has the key records whether the key is live in the
-        // checkpoint. If so, the key is still ahead of the checkpoint cursor. Knowing that, the
-        // cursor can usually compare by hints alone, without reading its own key.
+        // `is_ahead` means that the key is live in the checkpoint, so the checkpoint cursor has yet
+        // to pass it. The lowest in-memory layer that has the key records this. With that
+        // guarantee, comparing hints is usually enough, and the checkpoint's next key need not be
+        // read.
         let is_ahead =
             if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
         let order = self.checkpoint.compare(first.key(), is_ahead);

@@ -357,9 +357,9 @@ impl Store {
             + self.checkpoint.block_bytes()
     }
 
-    /// An upper bound on how much the keys created since the last checkpoint will increase the next
-    /// checkpoint's [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes), the disk space
-    /// needed to delete all keys and compact. O(1).
+    /// An upper bound on the disk space needed to delete the keys created since the last
+    /// checkpoint, and to compact. These keys increase the next checkpoint's
+    /// [`recovery_bytes`](checkpoint::Checkpoint::recovery_bytes) by at most this much. O(1).
     pub fn recovery_bytes(&self) -> u64 {
         self.active.recovery_bytes() + self.frozen().map_or(0, |layer| layer.recovery_bytes())
     }
@@ -387,8 +387,9 @@ impl Store {
     /// estimated from averages until the next checkpoint removes it.
     ///
     /// The result can be negative between a range move and the next swap of checkpoints. The moved
-    /// frozen versions still count for their old store, but the new store subtracts them once they
-    /// become garbage. Only the sum over the member's stores is meaningful then.
+    /// frozen versions still count for their old store. But when they become garbage, it is the new
+    /// store that subtracts their size. During that time, only the sum over the member's stores is
+    /// meaningful.
     pub fn bytes_in_use(&self) -> i64 {
         let net_bytes =
             |layer: &Layer| layer.logical_bytes() as i64 - layer.hidden_garbage_bytes() as i64;

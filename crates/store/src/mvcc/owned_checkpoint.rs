@@ -14,8 +14,8 @@ pub(super) struct OwnedCheckpoint {
     sizes: OwnedSizes,
 }
 
-/// Sizes of the blocks whose first key is owned, so that a block shared by several stores is
-/// counted once.
+/// This store's share of the checkpoint's sizes. A block can hold the keys of several stores. It
+/// counts only for the store that owns its first key, so that it is counted once.
 #[derive(Clone, Copy, Default)]
 struct OwnedSizes {
     block_bytes: u64,

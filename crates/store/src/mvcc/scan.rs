@@ -6,8 +6,9 @@
 //! different layers, so no single layer knows that the key can be skipped.
 //!
 //! A [count](super::count) covers all layers, and takes O(log n). A scan therefore finds the end of
-//! a run by *bisection*: a binary search in each layer for the last key such that the count of live
-//! keys from the scan's position up to that key is zero.
+//! a run by *bisection*, a binary search over each layer's keys. For each candidate key, it counts
+//! the live keys between the scan's position and the candidate. If there are none, the scan can
+//! skip to the candidate.
 
 use super::merge::LayerMerge;
 use super::step_budget::spend;

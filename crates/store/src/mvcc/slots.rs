@@ -29,7 +29,7 @@ enum Slot {
     Used(KeyEntry),
 }
 
-/// A key and its versions: at least one, except while the entry is being built.
+/// A key and its versions. It has at least one version, except while it is being built or removed.
 pub(super) struct KeyEntry {
     key: KeyBytes,
     pub(super) versions: Versions,

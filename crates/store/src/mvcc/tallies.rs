@@ -162,9 +162,12 @@ impl Store {
         }
     }
 
-    /// Called after a new checkpoint is swapped in. That normally leaves the store's live keys
-    /// unchanged. The exception is a range whose hand-over is pending: the new checkpoint makes the
-    /// old owner's frozen versions visible in the new owner. The scans then restart.
+    /// Restarts the scans if a range move is waiting for its hand-over. Called after a new
+    /// checkpoint is swapped in.
+    ///
+    /// A swap normally leaves the store's live keys unchanged. But before the hand-over, the
+    /// range's new owner cannot see the old owner's frozen versions. The new checkpoint includes
+    /// those versions, so they become visible without having been counted.
     pub(super) fn tally_new_checkpoint(&mut self) {
         if self.tallies.awaits_hand_over {
             self.restart_tallies();
@@ -180,7 +183,8 @@ impl Store {
         }
     }
 
-    /// Counts up to `keys_max` keys of `prefix` from `start` on. Also returns where to continue.
+    /// Counts up to `keys_max` keys under `prefix`, from `start` on. Also returns the key to resume
+    /// from, or `None` at the end of the prefix.
     fn count_from(
         &self,
         prefix: &[u8],

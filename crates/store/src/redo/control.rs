@@ -25,7 +25,8 @@ pub enum Control {
     /// Compacts the history below this revision.
     Compact(Revision),
     Alarm {
-        /// The member ID, as given by the caller.
+        /// The member that the alarm is about. This need not be a real member's ID: a standby's
+        /// fence, for example, uses a made-up one.
         member: u64,
         /// etcd's alarm type, or [`FULL_MEMBER`].
         alarm: i32,

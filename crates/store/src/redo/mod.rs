@@ -28,7 +28,7 @@ use crate::format_version::{RECORDS, Release};
 use crate::types::{LeaseId, Position, Revision};
 use fields::{Field, Tagged, number, string};
 
-/// A change to one key. Its index in the record is its sub-revision.
+/// A change to one key. Its index among the writes of its revision is its sub-revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Write {
     pub key: Bytes,
@@ -126,10 +126,10 @@ impl Configuration {
 
     /// Whether this membership supersedes `known`.
     ///
-    /// The higher version wins if both memberships have directory IDs, or neither has. A new
-    /// member, for example, starts with a membership that has none. If only one of the two has
-    /// directory IDs, `self` wins only if it is that one, and its version is at least that of
-    /// `known`.
+    /// Normally `self` must have the higher version. The exception is when only one of the two has
+    /// directory IDs, as happens because a new member starts with a membership that has none. A
+    /// membership without IDs never supersedes one with IDs. A membership with IDs supersedes one
+    /// without even if their versions are equal.
     pub fn replaces(&self, known: &Configuration) -> bool {
         let has_ids = self.incarnation != 0;
         let known_has_ids = known.incarnation != 0;

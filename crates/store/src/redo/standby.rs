@@ -67,8 +67,8 @@ fn to_member(source: &SourceRecord) -> pb::Member {
     let mut peer_ur_ls: Vec<String> =
         members.iter().map(|member| member.peer_ur_ls.join(" ")).collect();
     if members.iter().any(|member| member.id != 0) {
-        // The member IDs go in an extra entry of the peer URLs. Release 0.4 ignores that entry,
-        // because it pairs each entry with one of the client URLs.
+        // The member IDs go in an extra, last entry of the peer URL list. Release 0.4 ignores that
+        // entry, because it reads the two lists in pairs and the client URL list is shorter.
         let ids: Vec<String> = members.iter().map(|member| format!("{:x}", member.id)).collect();
         peer_ur_ls.push(ids.join(" "));
     }

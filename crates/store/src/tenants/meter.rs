@@ -114,7 +114,7 @@ impl Meter {
         self.due_ns.load(Relaxed).saturating_sub(now_ns + BURST_NS)
     }
 
-    /// Clears the backlog of a rate, so that use under the old limit causes no wait under a new one.
+    /// Clears the backlog of a rate, so that use under the old limit delays no later request.
     pub fn reset_rate(&self) {
         self.due_ns.store(0, Relaxed);
     }

@@ -1,4 +1,5 @@
-//! Limits per user and per key prefix, which operators set to share a cluster between tenants.
+//! Limits per user and per key prefix, which operators set to share a cluster between tenants. The
+//! user name or prefix to which a limit applies is its *subject*.
 //!
 //! The limits are replicated control state, a [`Table`]. Each member measures the usage by itself,
 //! with [`Meters`] that all its cores share. Each limit is enforced by the component that knows how

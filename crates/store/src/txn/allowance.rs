@@ -20,7 +20,7 @@ const RETRY_FACTOR: usize = 16;
 const RETRY_BYTES_MIN: usize = 128 << 10;
 
 /// The limits of one attempt to evaluate a write. With the default, [`Allowance::NONE`], only the
-/// limits that apply to all writes remain. The byte has this layout:
+/// limits that apply to all writes remain. An allowance is packed into one byte:
 ///
 /// ```text
 /// bits 0 to 4   an exponent n: the rows of the response may take 2^n bytes, and so may the values

@@ -44,8 +44,8 @@ impl Verdict {
         self.add(compare, row)
     }
 
-    /// The final result. An empty range is treated as one missing key, whose integer fields are 0
-    /// and whose value fails every comparison.
+    /// The final result. A range without rows is treated as one missing key, whose integer fields
+    /// are 0 and whose value fails every comparison.
     pub fn holds(self, compare: &pb::Compare) -> bool {
         match self {
             Verdict::NoRows => row_holds(compare, None),
@@ -72,7 +72,7 @@ impl Verdicts {
     }
 }
 
-/// Evaluates a compare on a state that has all of its keys.
+/// Evaluates a compare in one call. `state` must have all keys in the compared range.
 pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) -> bool {
     let mut verdict = Verdict::default();
     let range = LazyCell::new(|| KeyRange::from_request(&compare.key, &compare.range_end));

@@ -84,8 +84,8 @@ pub fn txn_work(txn: &pb::TxnRequest, allowance: Allowance) -> usize {
 }
 
 /// How many keys a transaction with a small allowance may visit per unit of its [work](txn_work).
-/// An unrestricted scan gets the same number of keys per unit: it counts as `SCAN_WORK` units, and
-/// may visit `Limits::turn_work_keys` keys in a turn.
+/// The value matches the ratio for a scan without a small allowance, which counts as `SCAN_WORK`
+/// (64) units and may visit `Limits::turn_work_keys` (32,768) keys in a turn.
 const KEYS_PER_WORK: usize = 512;
 
 /// A cross-shard transaction may gather this many times the bytes of rows that its allowance lets
@@ -134,7 +134,8 @@ const UNKNOWN_ROW_BYTES: usize = 256 << 10;
 /// Assumed size of a range's rows inside a transaction.
 const RANGE_BYTES: usize = 4 << 20;
 
-/// Writes up to this size reserve no memory; only the number of such requests is limited.
+/// A write request up to this size reserves no memory for its own copies. Only the number of such
+/// requests is limited.
 const SHORT_BYTES: usize = 1 << 10;
 
 /// A write above `SHORT_BYTES` reserves this multiple of its size. Its copies in memory need a
@@ -143,12 +144,12 @@ const SHORT_BYTES: usize = 1 << 10;
 /// connection can have only two or three very large writes in flight.
 const WEIGHT: usize = 8;
 
-/// Cap on a write's size multiplied by `WEIGHT`.
+/// Multiplying by `WEIGHT` raises a write's reservation to at most this much.
 const WEIGHTED_BYTES_MAX: usize = 16 << 20;
 
-/// A request larger than `WEIGHTED_BYTES_MAX` reserves only its own size, and at most this much.
-/// This is more than half of a core's budget for responses, so the largest requests run one at a
-/// time. It is less than the whole budget, so small requests can still run.
+/// A request larger than `WEIGHTED_BYTES_MAX` reserves only its own size, and at most this much. A
+/// core's budget for responses is 64 to 96 MiB, so only one or two of the largest requests run
+/// concurrently, and room remains for small requests.
 const WRITTEN_BYTES_MAX: usize = 36 << 20;
 
 /// The memory to reserve for a write request of this size until its response is sent.

@@ -79,9 +79,10 @@ pub struct TxnReads {
     /// the memory that the deletion will need: two copies of the tombstones, and one version per
     /// key.
     listed_bytes: usize,
-    /// Half of the size of the checkpoint's index, to be in the same unit as `listed_bytes`. The
-    /// transaction is rejected if the sum of the two fields exceeds [`Limits::deleted_key_bytes`].
-    /// This field is capped, so that `listed_bytes` can always reach [`guaranteed_deletion_bytes`].
+    /// Half of the size of the checkpoint's index, which shares the memory with the deletion. It is
+    /// halved because `listed_bytes` is half of the deletion's memory too. The transaction is
+    /// rejected if the sum of the two fields exceeds [`Limits::deleted_key_bytes`]. This field is
+    /// capped, so that `listed_bytes` can always reach [`guaranteed_deletion_bytes`].
     half_index_bytes: usize,
     /// The revisions and leases collected from the shards. `finish` adds the rows.
     pub state: GatheredState,
@@ -217,9 +218,9 @@ impl TxnReads {
             }
         };
         let Limits { turn_work_keys, txn_work_keys, .. } = self.state.limits;
-        // A range with a limit starts each turn by going through the rows that it has kept so far.
-        // The turn's budget is therefore at least the number of those rows. Otherwise that repeated
-        // work would take longer than reading new keys.
+        // A range operation with a limit starts each turn by selecting again from the rows that it
+        // has kept so far. The turn's budget is therefore at least the number of gathered rows.
+        // With a smaller budget, that repeated work would take longer than reading new keys.
         let turn_keys = turn_work_keys.max(self.rows).saturating_sub(self.turn_keys);
         let meter = Meter::for_turn(turn_keys, txn_work_keys.saturating_sub(self.work_keys));
         let mut is_done = false;
@@ -544,7 +545,7 @@ impl OperationRead {
 /// Which values a scan loads.
 struct NeededValues<'f> {
     needs_value: &'f dyn Fn(&VersionRef<'_>) -> bool,
-    /// How many rows the caller can use at most.
+    /// The most rows that the caller can use. No more values than this are prefetched.
     rows_max: usize,
 }
 

@@ -18,7 +18,8 @@ pub struct Selection<'r, 'a> {
     request: &'r pb::RangeRequest,
     meter: &'r Meter,
     rows: Vec<VersionRef<'a>>,
-    /// The request's limit plus one. The extra row determines the response's `more` flag.
+    /// The request's limit plus one, or fewer if that many rows cannot fit in `bytes_max`. The
+    /// extra row determines the response's `more` flag.
     rows_max: usize,
     /// Whether a later row can displace an earlier one, because the limit applies after sorting.
     replaces: bool,
@@ -27,7 +28,8 @@ pub struct Selection<'r, 'a> {
 }
 
 impl<'r, 'a> Selection<'r, 'a> {
-    /// Creates an empty selection. It may stop early once its rows exceed `bytes_max`.
+    /// Creates an empty selection. Once its rows exceed `bytes_max`, `add` may stop asking for
+    /// more.
     pub fn new(
         request: &'r pb::RangeRequest,
         bytes_max: usize,
@@ -147,8 +149,9 @@ pub fn sort_and_limit(request: &pb::RangeRequest, response: &mut pb::RangeRespon
     }
 }
 
-/// An estimate of the most bytes that sorting compares, for this many rows with `bytes` in total.
-/// Each row takes part in about log2(rows) comparisons.
+/// Estimates the worst-case cost of sorting `rows` rows, in bytes compared. `bytes` is the total
+/// size of the rows. Each row takes part in about log2(rows) comparisons, so the estimate is
+/// `bytes` times log2(rows).
 pub(super) fn sort_work(bytes: usize, rows: usize) -> usize {
     bytes.saturating_mul(rows.next_power_of_two().ilog2() as usize)
 }

@@ -89,7 +89,8 @@ fn check_operations(
 }
 
 /// Checks that a transaction can read at `revision`; 0 means latest. As in etcd, a negative
-/// revision counts as compacted here, although it means latest in a standalone range request.
+/// revision is checked against the compaction revision like any other, although it means latest in
+/// a standalone range request.
 pub fn check_revision(state: &impl State, revision: i64) -> Result<(), TxnError> {
     if revision == 0 {
         Ok(())
@@ -197,8 +198,9 @@ impl<S: State> DryRun<'_, S> {
         if delete.range_end.is_empty() {
             self.single_writes += 1;
         } else {
-            // One chunk bounds all of the transaction's range deletions together. A transaction
-            // that may delete more takes latches (R12), and its `GatheredState` does not use this
+            // On a single shard, all of a transaction's range deletions together remove at most one
+            // chunk of keys, so the bound is set rather than added to. A transaction that may
+            // delete more takes latches (R12) and runs on a `GatheredState`, which ignores this
             // bound.
             self.range_deleted_keys_max = state.limits().chunk_writes;
         }

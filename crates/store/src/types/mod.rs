@@ -6,7 +6,7 @@ pub mod set;
 use std::fmt;
 use std::ops::Bound;
 
-/// The number of a write. A new store is at revision 1, and the first write gets 2.
+/// The sequence number of a write. A new store is at revision 1, and the first write gets 2.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub i64);
 

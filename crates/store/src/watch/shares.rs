@@ -92,7 +92,8 @@ impl Shares {
     }
 
     pub(super) fn close(&mut self, account: Rc<ClientAccount>) {
-        // If only `clients` has another reference, this was the client's last stream.
+        // If the only references are `account` and the one in `clients`, this was the client's last
+        // stream.
         if Rc::strong_count(&account) == 2 {
             self.clients.remove(&account.id.client);
         }

@@ -49,9 +49,9 @@ pub(super) enum Phase {
     /// Registering with the shards. Events that become due are buffered in `held` until all shards
     /// have replied.
     Registering { held: Vec<Event>, held_bytes: usize },
-    /// Waiting for the watermark to reach `Watcher::next`. The watcher tried to register, but a
-    /// shard already had too many events for it to return in one reply. The watcher cannot read
-    /// those events from the history yet, because they are above the watermark.
+    /// Waiting for the watermark to reach `Watcher::next`. The watcher's registration failed,
+    /// because a shard already had more of its events than fit in one reply. The watcher cannot
+    /// read those events from the history yet, because they are above the watermark.
     Ahead,
     /// Registered: the shards send it every event.
     Live,

@@ -104,7 +104,8 @@ impl Directory {
         Ok(logs)
     }
 
-    /// Durably removes the files of all logs outside `logs`, none of which may be open.
+    /// Durably removes the files of every log whose ID is outside `logs`. The removed logs must not
+    /// be open.
     pub fn retain(&self, logs: Range<u16>) -> io::Result<()> {
         let mut names = self.names()?;
         names

@@ -9,6 +9,8 @@
 //! remove         rename to .new ─▶ fsync dir ─▶ release ─▶ unlink ─▶ fsync dir
 //! ```
 //!
+//! `.new` is the suffix of an incomplete file, which startup deletes.
+//!
 //! Unlinking a whole 64 MiB segment on ext4 with `discard` stalls all durable writes for 14 ms. Its
 //! blocks are therefore freed in small chunks (the *release* step), each synced before the next,
 //! and other jobs can run in between. After a crash, startup removes what is left.

@@ -84,7 +84,7 @@ pub struct DirectDisk {
     writes_started: u64,
     jobs: VecDeque<Job>,
     running: Option<RunningJob>,
-    /// Whether [`Disk::hold_back_jobs`] delayed the next step of `running`. `reap` then starts it.
+    /// Whether [`Disk::hold_back_jobs`] delayed the next step of `running`, which `reap` retries.
     is_step_due: bool,
     holds_back_jobs: bool,
     job_steps: u64,

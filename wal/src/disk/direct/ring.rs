@@ -103,8 +103,8 @@ impl Backend for Ring {
         unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
         self.in_flight += 1;
         self.submit(0)?;
-        // If the kernel rejected the submission, retry once now. The next retry happens in `next`,
-        // and the caller may sleep for a whole tick before it calls that.
+        // If the kernel rejected the submission, retry once now. Later retries happen only in
+        // `Backend::next`, which the log may not call until its next tick.
         if self.rejected_since.is_some() { self.submit(0) } else { Ok(()) }
     }
 

@@ -1,6 +1,7 @@
 //! Defragmentation: a series of checkpoints, called *steps*, that continues until the files have
-//! almost no garbage. A step *empties* a file by copying its live data to a new file. Each file has
-//! the number of the checkpoint that wrote it. For example:
+//! almost no garbage. A file is *fragmented* if it has more than about 3 % of garbage, or is in an
+//! outdated format. A step *empties* such a file by copying its live data to a new file. Each file
+//! has the number of the checkpoint that wrote it. For example:
 //!
 //! ```text
 //! step           effect
@@ -11,8 +12,9 @@
 //!                fragmented, or there is no room to empty one
 //! ```
 //!
-//! The files that one checkpoint replaces are deleted before the next checkpoint is built, so the
-//! space is free when the clients get their replies.
+//! The files that one checkpoint replaces are deleted before the next checkpoint is built. The last
+//! step replaces none of the files being defragmented, so their space is already free when the
+//! clients get their replies.
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 
@@ -23,8 +25,8 @@ use crate::request::DefragmentResult;
 pub struct Defragmentation {
     pub clients: Vec<Origin>,
     stage: Stage,
-    /// Whether the last step had work to do: the complete checkpoint from which it started had
-    /// fragmented files, among those that this defragmentation covers.
+    /// Whether the latest step had work to do: whether a file numbered up to the value in
+    /// `Stage::Through` was fragmented when that step began.
     was_fragmented: bool,
 }
 
@@ -89,8 +91,9 @@ impl Defragmentation {
         if has_removed || (is_first && built.is_fragmented(through)) {
             return None;
         }
-        // This step removed no file, so if `previous` was fragmented, there was no room. Garbage
-        // that only `built` has revealed comes from writes after the request, and does not count.
+        // This step removed no file numbered up to `through`. If such a file was fragmented, there
+        // was no room to empty it. Garbage that only `built` has revealed comes from writes after
+        // the request, and does not count.
         if self.was_fragmented {
             Some(DefragmentResult::NoRoom)
         } else {

@@ -22,11 +22,12 @@ const DEFRAGMENT_RETRY_MS: u64 = 8_000;
 /// the logs.
 const STOP_MIN_BYTES: u64 = 1 << 20;
 
-/// The shutdown checkpoint is skipped if the previous one's blocks plus the logs exceed this size.
-/// Writing it would take longer than operators want to wait, and longer than replaying the logs.
+/// The shutdown checkpoint is skipped if the latest checkpoint's blocks plus the logs exceed this
+/// size. Writing so much would take longer than operators want to wait, and longer than replaying
+/// the logs.
 const QUICK_MAX_BYTES: u64 = 1 << 30;
 
-/// Garbage alone triggers a checkpoint only if the previous one holds at least this many bytes of
+/// `Reason::HalfGarbage` applies only if the latest checkpoint holds at least this many bytes of
 /// keys and values.
 const GARBAGE_MIN_BYTES: u64 = 16 << 20;
 
@@ -38,8 +39,8 @@ const FULL_LOG_BYTES: u64 = 16 << 20;
 /// move. Sending this much to another core takes about a second.
 const MOVED_BYTES_MAX: u64 = 512 << 20;
 
-/// Clients are considered to be writing once the logs have grown by this much since the last
-/// checkpoint.
+/// For `EARLY_BYTES_PER_MS`, clients count as writing once the logs have grown by this much since
+/// the last freeze.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
 
 /// A checkpoint is due when new versions use 1/6 of the memory available to them. The 6 is 3 × 2:
@@ -116,7 +117,8 @@ pub struct Observation {
     pub needs_repair: bool,
     /// See [`Checkpoint::needs_cleaning`].
     pub needs_cleaning: bool,
-    /// Whether the copy of a peer's checkpoint needs disk space that a defragmentation would free.
+    /// Whether a defragmentation could make a checkpoint copy fit, either by freeing space for a
+    /// copy to this member, or by shrinking the checkpoint that a peer wants to copy.
     pub copy_needs_room: bool,
     /// Whether a downgrade is waiting for a checkpoint in the older formats.
     pub needs_older_formats: bool,
@@ -143,8 +145,9 @@ impl Policy {
         let has_new_compaction = self.has_new_compaction(observed.collectable);
         let may_shrink = self.may_shrink(observed.now_ms);
 
-        // The latest checkpoint holds compacted versions that no read needs any longer. Its garbage
-        // is only estimated, so those versions may count toward the quota until it is replaced.
+        // The latest checkpoint holds compacted versions that no read needs any longer. A
+        // checkpoint's garbage is only estimated, so those versions may count toward the quota
+        // until a new checkpoint omits them.
         if observed.has_released_versions && observed.is_quota_half_full {
             return Some(Reason::VersionsReleased);
         }
@@ -200,7 +203,9 @@ impl Policy {
         None
     }
 
-    /// The growth at which the next checkpoint is due.
+    /// The growth at which the next checkpoint is due. The log threshold can scale with the size of
+    /// the blocks, so that a large index is not rewritten for a small log. The memory threshold is
+    /// a share of the memory available to new versions: what is free, plus what they already use.
     pub fn thresholds(&self) -> Growth {
         let scaled_bytes = if self.scales_wal_limit { self.latest.block_bytes } else { 0 };
         let room_bytes = self.memory.room_bytes.saturating_add(self.pending_memory_bytes());

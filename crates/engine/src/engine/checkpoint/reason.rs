@@ -27,9 +27,11 @@ pub enum Reason {
 
 impl Reason {
     /// Whether the checkpoint is *early*: optional, and taken before any limit requires one. Early
-    /// checkpoints keep the logs, the memory and the startup time small while that is cheap. The
-    /// write limits still derive from the regular thresholds, and the lanes normally keep the
-    /// entries that a lagging member needs, so that it does not have to copy a checkpoint.
+    /// checkpoints keep the logs, the memory and the startup time small while that is cheap.
+    ///
+    /// An early checkpoint does not throttle writes any sooner, because the write limit derives
+    /// from the regular thresholds. It also does not normally let the lanes evict entries that a
+    /// lagging member needs, which would force that member to copy a checkpoint.
     pub fn is_early(self) -> bool {
         matches!(self, Reason::EarlyForLogs | Reason::EarlyForMemory)
     }

@@ -30,8 +30,8 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 }
 
 /// Switches this core's shards to the new checkpoint, recycles the core's log up to `cuts`, and
-/// decides which older entries the lanes may now evict. A partial checkpoint is not durable, so
-/// after one the log and the entries stay as they are.
+/// decides which older entries the lanes may now evict. If the checkpoint is partial, only the
+/// shards switch: it is not durable, so the log and the entries are still needed.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -54,10 +54,11 @@ pub fn swap(
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
         // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks
-        // them, so that index does not advance in two cases. A peer that is copying a checkpoint
-        // will need the entries after it. And early checkpoints are so frequent that even a briefly
-        // paused peer would have to copy one. In both cases, the index still advances if the
-        // entries in memory exceed `copied_bytes_max`.
+        // them. The index therefore stays unchanged in two cases. First, while a peer is copying a
+        // checkpoint, because the peer will need the entries after that checkpoint. Second, after
+        // an early checkpoint: those are so frequent that even a briefly paused peer would lose the
+        // entries that it needs. In both cases, the index still advances if the entries in memory
+        // exceed `copied_bytes_max`.
         if !(is_copied || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
@@ -78,7 +79,7 @@ pub fn share_leased_keys(core: &mut Core) {
     core.want_turn();
 }
 
-/// Evicts the entries that no member needs from memory.
+/// Evicts Raft entries from memory once they are no longer worth keeping.
 ///
 /// An entry is evicted only if it is at or below its lane's cut, so that this member can always
 /// offer a checkpoint that contains the entry (R16). In a cluster, the entry must also be on all

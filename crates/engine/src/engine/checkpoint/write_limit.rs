@@ -9,9 +9,9 @@ use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
 const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// The write rate is set so that the remaining memory and log space last this long. A higher value
-/// throttles earlier but more gently. Each write is charged at the size that the quota estimates
-/// for it. That estimate is too high for small values, so with small values the space lasts about
-/// twice as long.
+/// throttles earlier but more gently. A write counts against the rate with its estimated size, the
+/// same as for the quota. That estimate is too high for small values, so with small values the
+/// space lasts about twice as long.
 const HEADROOM_MS: u64 = 2_000;
 
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory

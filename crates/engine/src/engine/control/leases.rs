@@ -185,8 +185,8 @@ impl Leases {
         }
     }
 
-    /// Called on the leader at shutdown. Logs the remaining TTL of all leases, so that the next
-    /// leader resumes from those values.
+    /// Called on the leader at shutdown. Logs every remaining TTL that has changed since it was
+    /// last logged, so that the next leader resumes from those values.
     pub fn log_all_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
         if !remaining.is_empty() && !core.control.suspends_lease_expiry() {

@@ -416,8 +416,8 @@ fn log_revocations(
     for PendingRevocation { id, revoker, keys, has_more } in leases {
         if has_more {
             probe("a lease is revoked in several revisions");
-            // The lease keeps some keys for now. With a TTL of 0, no later leader renews it, and
-            // the next one completes the revocation as an expiry.
+            // The lease keeps some keys for now, so set its TTL to 0. If the leader changes, the
+            // new leader then does not renew the lease, and completes the revocation as an expiry.
             core.log_control(Control::Grant { lease: id, ttl_s: 0 });
             if !keys.is_empty() {
                 records.push(log_deletion(core, keys, None));

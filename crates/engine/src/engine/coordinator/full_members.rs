@@ -57,14 +57,15 @@ impl Default for SpaceReport {
     }
 }
 
-/// The state of this member's own disk and memory. The times are when the member next resends its
-/// report, and when it may next try to transfer the leadership.
+/// The state of this member's own disk and memory.
 #[derive(Default)]
 pub struct OwnSpace {
     pub space: SpaceReport,
     /// The last report, and the leader that it was sent to.
     reported: Option<(SpaceReport, u64)>,
+    /// When the report is sent again even if it has not changed.
     report_at_ms: u64,
+    /// When this member may next try to transfer the leadership because its disk is full.
     transfer_at_ms: u64,
 }
 
@@ -238,6 +239,7 @@ impl Coordinator {
                 |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
             proposed.clear(core, records, FULL_MEMBER, is_over);
         } else if free + count(Space::Unknown) < quorum {
+            // No quorum has disk space, even if all voters that have not reported yet do.
             for &voter in &voters {
                 if spaces.disk(voter, now_ms) == Space::Full {
                     proposed.raise(core, records, voter, FULL_MEMBER);

@@ -55,7 +55,9 @@ impl Imports {
 }
 
 impl Coordinator {
-    /// Logs an import's leases, limits, revisions and users, in that order.
+    /// Logs an import's leases, limits, record of the source cluster, and revisions, in that order.
+    /// The leases must precede the revisions, whose keys may be attached to them. Then replaces the
+    /// users if the import has any, or else promotes the standby if this is the last import.
     pub fn import(
         &mut self,
         core: &mut Core,
@@ -96,8 +98,8 @@ impl Coordinator {
         if let Some(users) = users {
             self.leading.proposed.replace_users(core, &mut self.leading.records, origin, &users);
         } else if is_last {
-            // From now on, this cluster expires the leases instead of the source. Each lease starts
-            // with its full TTL, as after a leader change.
+            // From now on this cluster, not the source, expires the leases. Start their clock as a
+            // new leader does.
             self.leases.begin(core);
             for (lease, _) in core.control.leases.iter().filter(|(_, lease)| lease.ttl_s == 0) {
                 self.leases.ends.clock.grant(lease, 0, 0, core.now_ms() + ENDED_LEASE_MS);

@@ -59,7 +59,8 @@ pub(super) struct Leadership {
     pub(super) version: VersionChanges,
 }
 
-/// Core 0's extra state. `leading` is reset when an epoch ends; the other fields outlive it.
+/// Core 0's extra state. When an epoch ends, `leading` is reset as a whole. The other fields
+/// outlive the epoch, and `leave` drops only the leader's pending work from them.
 ///
 /// Invariants:
 /// - No operation over all shards starts while a range moves, and the leader starts no move while
@@ -245,9 +246,9 @@ impl Coordinator {
         if self.operations.is_at_capacity(&operation) {
             return self.operations.waiting.push_back(operation);
         }
-        // A planned move starts only once no operation is running, so new operations queue behind
-        // it. The exception is while a digest (`HashKV`) is running: that can take long, and the
-        // move cannot start before it finishes anyway.
+        // A planned move starts only once no operation is running. New operations therefore queue
+        // behind the move, or it might never start. They need not queue while a digest (`HashKV`)
+        // is running, because a digest can take long, and blocks the move anyway.
         let can_move = self.moves.has_move() && !self.operations.has_digest();
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
         let is_costly = reads_above_watermark && self.await_large_revision(core);
@@ -308,8 +309,9 @@ impl Coordinator {
         true
     }
 
-    /// Continues an import with a large revision, and resumes the operations that were waiting for
-    /// a large revision to be applied.
+    /// Does two things that concern large revisions (R12). If the running import contains one,
+    /// sends its next part to the shards. And once the revision in `awaited_large` is no longer
+    /// being applied, starts the operations that `await_large_revision` postponed.
     pub(super) fn continue_large_revisions(&mut self, core: &mut Core, fx: &mut Effects) {
         let progress = self.imports.proceed(core, fx);
         self.check_ended(core, progress, fx);

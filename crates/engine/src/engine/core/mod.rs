@@ -321,8 +321,8 @@ impl Core {
         self.role.current()
     }
 
-    /// Makes this turn the last in its role if any core has requested a change, and wakes the
-    /// others so that they notice too.
+    /// If any core has requested a role change, makes this turn this core's last in its current
+    /// role, and wakes the other cores so that they notice the request too.
     pub(super) fn check_role(&mut self, fx: &mut Effects) {
         if self.role.is_outdated(self.order.roles().requests()) {
             self.role.begin_change();
@@ -500,6 +500,7 @@ impl Core {
     }
 
     /// Takes the next position for a control record, and logs it in one of this core's lanes.
+    /// Unlike `log_control`, this does not append the record to the feed, so no core applies it.
     pub(super) fn log_in(&mut self, lane: LaneId, control: &Control) -> Position {
         let at = self.order.take_control(self.id);
         let release = self.release();

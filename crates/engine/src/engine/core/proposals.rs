@@ -165,10 +165,10 @@ impl Proposals {
         if self.batch.is_empty() {
             return;
         }
-        // Leave a preallocated buffer for the next batch, because growing a buffer copies the
-        // records. A batch that fills less than half of its buffer is copied into an exact
-        // allocation: an entry stays in memory for a long time, and would waste the unused
-        // capacity. A larger batch becomes the entry without a copy.
+        // An entry stays in memory for a long time, so it should not have much unused capacity. A
+        // batch that fills less than half of its buffer is therefore copied into an exact
+        // allocation. Otherwise the buffer itself becomes the entry. In both cases the next batch
+        // gets a preallocated buffer, because growing a buffer copies the records.
         let data = if self.batch.len() < self.batch.capacity() / 2 {
             self.batch.drain(..).as_slice().to_vec()
         } else {

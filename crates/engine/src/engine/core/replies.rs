@@ -75,8 +75,9 @@ pub enum RequestStage {
     /// Waiting for a response from the given member, which was the leader when the request was
     /// forwarded.
     Sent(u64),
-    /// Waiting for this member's watermark to reach the revision confirmed or written by the
-    /// leader.
+    /// Waiting for this member's watermark to reach a position from the leader. A linearizable read
+    /// waits for a confirmed position, which may not have arrived yet. A forwarded request waits
+    /// for the position in the leader's reply.
     Reads,
     /// Executing on this member. As on the leader, execution has no timeout.
     Runs,

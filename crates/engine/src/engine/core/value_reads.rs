@@ -52,7 +52,7 @@ pub enum ValueWaiter {
     Part(CoreId, PartRead),
     /// The reads of a transaction that holds its latches.
     Claim(ClaimId, Want),
-    /// A digest query from the given core, with its operation ID.
+    /// A query for a digest (a hash of the store) from the given core, with its operation ID.
     Digest(CoreId, u64, ShardsQuery),
 }
 
@@ -116,17 +116,17 @@ impl ValueReads {
         for read in &mut missing.reads {
             read.fills_cache = !is_digest;
         }
+        // Digests and claims continue where they stopped, so they never need the values of an
+        // earlier attempt. Any other operation starts over, and needs all its values again.
         let continues = is_digest || matches!(waiter, ValueWaiter::Claim(..));
         let starts_over = missing.is_retry && !continues;
         let needed_bytes = if starts_over { missing.needed_bytes() } else { missing.read_bytes() };
         let is_large = missing.reads.len() > SMALL_READS_MAX
             || needed_bytes > SMALL_BYTES_MAX
             || (starts_over && self.was_large);
-        // An operation that starts over needs its earlier values again, so it keeps them and goes
-        // to the front of its queue. But if it has grown from small to large, it goes to the back
-        // of the large queue and drops its values, because a long queue could otherwise hold
-        // unbounded memory. Digests and claims continue where they stopped, so they never need
-        // their earlier values.
+        // An operation that starts over keeps its earlier values, and goes to the front of its
+        // queue. But if it has grown from small to large, it goes to the back of the large queue.
+        // It then drops its values, because a long queue could otherwise hold unbounded memory.
         let keeps_place = starts_over && is_large == self.was_large;
         if !keeps_place {
             missing.held = HeldValues::default();

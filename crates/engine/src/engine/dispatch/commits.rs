@@ -110,8 +110,9 @@ impl Engine {
         }
         members::publish_members(core, fx);
         if !core.members.has_vote() {
-            // This member can lead without a vote if an earlier leader logged its removal. It must
-            // step down, because raft-rs drops the proposals of a leader that is not a member.
+            // This member can be the leader and yet have no vote, if an earlier leader logged this
+            // member's removal. It must step down, because raft-rs drops the proposals of a leader
+            // that is not a member.
             if core.lanes.iter().any(|state| state.group.is_leader()) {
                 probe("a leader learns that it is no longer a voter");
                 core.set_step_down_reason("it is no longer a voter");

@@ -61,6 +61,10 @@ impl Engine {
 
     /// Ends the old role, while no core is in a turn. `messages` must be all unhandled messages
     /// from other cores. The drive loop must then wait for all cores again, without executing `fx`.
+    ///
+    /// Two steps must come before a leader's rollback. `catch_up` moves this core's position to the
+    /// final W, which is where the rollback ends. And the messages that `precedes_change` selects
+    /// are handled first, so that the rollback also covers what they deliver.
     pub fn leave_role(
         &mut self,
         messages: Vec<(CoreId, CoreMessage)>,

@@ -16,7 +16,8 @@ use crate::replay::Merge;
 pub struct EpochStart {
     /// The term in which this member leads lane 0.
     term: u64,
-    /// When the timeout for logging the epoch record started.
+    /// When this attempt began, or last timed out. It times out if the epoch record is not logged
+    /// within `Timeouts::epoch_start_ms` of this time.
     since_ms: u64,
     stage: Stage,
     /// For each lane, the index of the term's first entry (the barrier), once committed.
@@ -68,7 +69,7 @@ impl EpochStart {
         let is_late = core.now_ms() >= self.since_ms + core.timeouts.epoch_start_ms;
         if is_late && self.stage != Stage::Logged {
             // Taking the lanes has timed out. Another voter may have entries that this member
-            // cannot fetch, so transfer lane 0 to the voter with the most entries there.
+            // cannot fetch, so transfer lane 0 to the voter that has the most entries of lane 0.
             self.since_ms = core.now_ms();
             let group = &core.lanes[0].group;
             let others = group.followers().filter(|(member, _)| core.members.is_voter(*member));

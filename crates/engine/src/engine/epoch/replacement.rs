@@ -136,9 +136,10 @@ fn can_campaign(core: &Core) -> bool {
     core.lanes[0].group.leader().is_none() && core.members.has_vote() && !core.is_stopping()
 }
 
-/// The number of steps that this member waits before it campaigns. If n voters other than `without`
-/// rank before it, that is 2^n - 1, but at most 255. Voters rank by descending priority, then by
-/// member ID. A step is a Raft tick or `Timeouts::stagger_ms`, depending on the caller.
+/// The number of steps that this member waits before it campaigns: 2^n - 1 if n voters rank before
+/// it, but at most 255. Voters rank by descending priority, then by member ID. `without` is a voter
+/// that is not counted: the former leader, or a candidate whose log is behind. A step is a Raft
+/// tick or `Timeouts::stagger_ms`, depending on the caller.
 fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let voters = &core.members.voters.voters;
     let rank = |voter: u64| (Reverse(core.lanes[0].group.priority(voter)), voter);

@@ -1,9 +1,9 @@
 //! Handles client requests while this member is not the leader (R4).
 //!
-//! Reads are served locally, once this member has reached a position confirmed by the leader. A
-//! request for such a position is a *read index*. All other requests are forwarded to the leader,
-//! and executed at most once. Their replies are held until this member has applied everything up to
-//! the reply's position.
+//! Reads are served locally. A linearizable read first waits until this member has reached a
+//! position confirmed by the leader. A request for such a position is a *read index*. All other
+//! requests are forwarded to the leader, and executed at most once. Their replies are held until
+//! this member has applied everything up to the reply's position.
 //!
 //! Without a leader, a request waits for a few seconds. If the leader is lost after a request was
 //! forwarded, the outcome is unknown, and the client gets an error saying so. A leader that was
@@ -155,8 +155,8 @@ impl Forwarding {
             }
             (Responder::Leader | Responder::LeaderWriting, Some(leader)) => {
                 waiting.stage = RequestStage::Sent(leader);
-                // `ConfirmPermit` has no encoding. The leader checks the permit of a `ReadIndex`
-                // too, so send that instead.
+                // `ConfirmPermit` cannot be encoded in a peer message. The leader checks the permit
+                // of a `ReadIndex` too, so send that instead.
                 let request = match &waiting.request {
                     Request::ConfirmPermit => Request::ReadIndex,
                     request => request.clone(),
@@ -169,8 +169,8 @@ impl Forwarding {
         None
     }
 
-    /// Requests a confirmed position from the leader, if reads need one and no request is in
-    /// flight, or the latest may have been lost.
+    /// Sends a read index to the leader if reads are waiting and none is in flight. Also sends one
+    /// as a retry, if the latest read index may have been lost.
     pub fn request_read_index(&mut self, core: &Core, fx: &mut Effects) {
         let is_retry = !self.read_indexes.is_empty();
         let is_due =
@@ -179,7 +179,7 @@ impl Forwarding {
             return;
         }
         let Some(leader) = self.accepting_leader() else { return };
-        // Some reads may have timed out.
+        // Forget the reads that have timed out meanwhile.
         self.unconfirmed.retain(|id| core.replies.as_follower.contains_key(id));
         if self.unconfirmed.is_empty() && !is_retry {
             return;
@@ -248,11 +248,12 @@ impl Forwarding {
         let waiting = core.replies.as_follower.get_mut(&id)?;
         let RequestStage::Sent(to) = waiting.stage else { return None };
         match reply {
-            // A mismatched reply is a bug in the leader, which may still have executed the request.
+            // A reply of the wrong type is a bug in the leader. The request may still have been
+            // executed, so report a timeout, which tells the client that the outcome is unknown.
             Ok(reply) if !reply.body.matches(&waiting.request) => {
                 core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
             }
-            // That member did not execute the request.
+            // The receiver did not execute the request, so it is safe to start it again.
             Err(Error::NoLeader) => {
                 probe("a forwarded request is rejected by a former leader");
                 waiting.stage = RequestStage::Waits;
@@ -389,8 +390,8 @@ impl Forwarding {
     pub fn take_over(&mut self, core: &mut Core, fx: &mut Effects) -> Vec<(RequestId, Request)> {
         self.set_leader(core, None);
         self.unconfirmed.clear();
-        // These are an earlier leader's replies. They stay valid, because the new epoch includes
-        // every acknowledged write.
+        // Deliver the replies of an earlier leader that were held for the watermark. They are still
+        // valid, because the new epoch includes every acknowledged write.
         let replies = core.waiting.take_over();
         // Requests already sent to an earlier leader still get their response from it.
         let is_unsent =
@@ -409,6 +410,9 @@ impl Forwarding {
     /// Starts serving serializable reads without a leader, if none has been known for a while and
     /// this member has recovered everything that clients saw before its restart (`is_all_proven`).
     /// Returns true on that transition; the caller must then start all waiting requests.
+    ///
+    /// Also sets `has_waited_alone`, after a longer wait, or after the same wait if so many peers
+    /// have exited that no quorum is left.
     pub fn start_serving_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
         if core.is_open() || core.order.leader().id().is_some() {
             self.alone_since_ms = None;

@@ -133,7 +133,8 @@ impl MemberChanges {
             if is_roster || has_live_quorum(core, &changed, |member| lane.has_responded(member)) {
                 self.begin(core, origin, &change, changed, fx);
             } else if has_live_quorum(core, &changed, may_reply) {
-                // A new leader may not have heard from all live members yet, so retry later.
+                // The quorum depends on members that have neither responded nor timed out. A new
+                // leader may not have heard from them yet, so retry later.
                 probe("a membership change waits to hear from a member");
                 return self.waiting.push_front((origin, change));
             } else {
@@ -152,7 +153,7 @@ impl MemberChanges {
     ) {
         if !changed.members.iter().any(|member| member.id == core.members.id) {
             // A leader does not remove itself: it transfers leadership, and the next leader makes
-            // the change. A member that forwarded the request resends it there.
+            // the change. A member that forwarded the request resends it to that leader.
             probe("a leader is asked to remove itself");
             core.order.leader().hand_to(None);
             core.want_turn();
@@ -279,8 +280,8 @@ impl MemberChanges {
         self.add_directory_ids(core, &mut changed);
         // A member stays joining until the membership has its directory ID. Otherwise the others
         // could reject it after a restart, even though they need its vote (R14). The cores keep
-        // reporting it, so this check is repeated. Incarnation 0 means that directory IDs are not
-        // in use.
+        // sending `CaughtUp`, so this check is repeated. Incarnation 0 means that directory IDs are
+        // not in use.
         let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
         if let Some(index) = changed.joining.iter().position(|joining| *joining == member)
             && is_listed
@@ -294,8 +295,9 @@ impl MemberChanges {
     /// one, responds and starts the next change. The response to a promotion waits until the member
     /// can vote.
     pub fn lane_configured(&mut self, core: &mut Core, version: u64, fx: &mut Effects) {
-        // Ignore reports for other configurations. One may have been logged just before the epoch
-        // record, and a core that switches to it after becoming leader reports it too.
+        // Ignore a report for any other configuration. Such a report can arrive if a configuration
+        // was logged just before the epoch record, and a core switched to it only after this member
+        // became leader.
         if version != self.pending_version {
             return;
         }
@@ -430,8 +432,8 @@ fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> b
     };
     let before = voters(&core.members.configuration);
     let after = voters(changed);
-    // A single-member cluster may always add a second voter, although the two are no running
-    // quorum: the second member can start only after the change.
+    // A single-member cluster may always add a second voter. A quorum of two needs both members
+    // running, but the second can start only after the change.
     let adds_second_voter = before.len() == 1 && after.len() == 2;
     have_quorum(&Voters::from(changed).voters) && (adds_second_voter || have_quorum(&after))
 }
@@ -530,9 +532,10 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
         // The configuration belongs to another cluster. Incarnation 0 means not assigned yet.
         return;
     }
-    // Compare the versions too. A new member's configuration has no directory IDs yet, so it never
-    // `replaces` one that has them. An outdated configuration from before this member was added
-    // would otherwise look like its removal.
+    // `replaces` alone does not detect every outdated configuration. A new member's own
+    // configuration has no directory IDs yet, so it never replaces one that has them. Without the
+    // check of the versions, a configuration from before this member was added would look like its
+    // removal.
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     if is_new && theirs.members.iter().all(|member| member.id != core.members.id) {
         fx.rare.push(Effect::Removed);

@@ -112,8 +112,8 @@ pub fn next_step(core: &Core) -> Option<Step> {
 }
 
 /// The new roster to log together with `change`, which must be valid, or `None` if the roster stays
-/// as it is. While a roster is pending, etcd's member add, remove and update edit it too. Otherwise
-/// the leader would undo those changes to match the roster.
+/// as it is. While a roster is pending, a request to add, remove or update a member also edits the
+/// roster. Otherwise the leader would undo those changes to match the roster.
 pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
     if !core.release().has_roster() {
         return None;

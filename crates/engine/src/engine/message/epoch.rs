@@ -19,12 +19,12 @@ pub enum Message {
     Opened { lane: LaneId, term: u64, index: u64 },
     /// To a follower's coordinator: one of the sender's lanes has committed these entries.
     Committed { lane: LaneId, chunk: Vec<CommittedEntry> },
-    /// Passes on a frontier's news for one of the receiver's lanes. `commit` has the lane's commit
-    /// index and the term of the leader that reported it. `replicated` is the index up to which all
-    /// members have the lane's entries.
+    /// Passes on what a frontier says about one of the receiver's lanes. `commit` has the lane's
+    /// commit index and the term of the leader that reported it. `replicated` is the lane's element
+    /// of `Frontier::replicated`.
     Commit { lane: LaneId, commit: Cut, replicated: u64 },
-    /// The receiver applies these records (R8). It has then been sent all records for its shards up
-    /// to position `upto`.
+    /// The receiver applies these records (R8). This and the earlier messages together contain all
+    /// records for its shards up to position `upto`.
     Apply { records: Vec<Records>, upto: Position },
     /// The receiver runs a turn when W reaches the control record at `at`.
     Wake { at: Position },

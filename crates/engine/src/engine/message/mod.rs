@@ -1,8 +1,9 @@
 //! Messages between a member's cores, with one module per protocol. They are plain data, so that
 //! `Core` can queue them; `dispatch` passes them to their handlers.
 //!
-//! Messages between two cores arrive in order. Sending never blocks: the number of client requests
-//! in flight is bounded, and so is the number of messages per request.
+//! Messages between two cores arrive in order. Sending never blocks. The queues need no limit,
+//! because each of the four sources of messages is bounded: client requests, committed entries,
+//! watch events and peer messages (see the server's `src/node/mesh.rs`).
 
 pub mod checkpoint;
 pub mod confirmation;
@@ -36,8 +37,9 @@ pub struct CoreMessage {
 }
 
 impl CoreMessage {
-    /// The approximate memory size of a message that another member has caused, or 0 for any other
-    /// message. Those are the peer messages, and the commit indexes taken from a frontier.
+    /// The approximate memory of this message if it passes on data from another member: a peer
+    /// message, or a commit index from a frontier. Returns 0 for all other messages. The drive loop
+    /// pauses reading from peers while too many of these bytes are queued between the cores.
     pub fn peer_bytes(&self) -> usize {
         /// The size of a message without entries.
         const FIXED_BYTES: usize = 256;

@@ -72,7 +72,7 @@ pub enum ShardRead {
         previous: bool,
         /// Soft limit on the size of the reply.
         max_bytes: usize,
-        /// Keeps the history from the pinned revision on readable, even if it is compacted.
+        /// Allows reading the pinned revision and all later ones, even if they are compacted.
         pin: Option<Pin>,
     },
     /// Registers a watcher, so that the shard sends it all future events. The reply contains the
@@ -82,7 +82,7 @@ pub enum ShardRead {
         from: Revision,
         /// Whether events include the key's previous version (`prev_kv`).
         previous: bool,
-        /// Keeps the history from the pinned revision on readable, even if it is compacted.
+        /// Allows reading the pinned revision and all later ones, even if they are compacted.
         pin: Option<Pin>,
     },
 }
@@ -90,9 +90,9 @@ pub enum ShardRead {
 /// The reply to a [`ShardRead`].
 #[derive(Debug)]
 pub enum ShardReadReply {
-    /// For [`ShardRead::Range`]. The second field is a live view of the last revision at which the
-    /// shard created or deleted a key. As long as it is not above the revision that was read, the
-    /// count in `Rows` can be reused at later revisions.
+    /// For [`ShardRead::Range`]. The second field is the last revision at which the shard created
+    /// or deleted a key, as a shared value that the shard keeps updating. Until that value exceeds
+    /// the revision that was read, the count in `Rows` also holds at later revisions.
     Rows(Result<Rows, RangeTooLarge>, KeySetRevision),
     /// For [`ShardRead::History`] and [`ShardRead::Register`].
     History(HistoryReply),
@@ -116,8 +116,8 @@ pub enum ShardsQuery {
     /// Return the next versions to hash for the digest (`HashKV`) at revision `at`.
     Records {
         at: Revision,
-        /// A version at or below the compaction revision is included only if it is its key's live
-        /// version at this revision; see `HashWalk::new`.
+        /// Selects among the versions at or below the compaction revision. Such a version is
+        /// included only if it is its key's live version at `kept_at`; see `HashWalk::new`.
         kept_at: Revision,
         /// The compaction revision and range map version when the digest started.
         began: DigestBasis,
@@ -128,8 +128,8 @@ pub enum ShardsQuery {
     Stats,
 }
 
-/// The state that must not change while a digest runs. A compaction or a range move removes
-/// versions from shards that the digest may still need, so the digest then restarts.
+/// The state that must not change while a digest runs. A compaction or a range move can remove
+/// versions from a shard before the digest has read them, so the digest then restarts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct DigestBasis {
     pub compacted: Revision,

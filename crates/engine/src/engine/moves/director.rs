@@ -49,7 +49,7 @@ pub enum Balance {
 struct PlannedMove {
     range_move: RangeMove,
     /// The ID under which the move latches its range. `None` while the move is only planned, and
-    /// waits for the running operations over all shards to finish.
+    /// waits until no `ShardsOperation` (such as a digest or a lease revocation) is running.
     op: Option<ClaimId>,
 }
 
@@ -171,8 +171,9 @@ impl RangeMoves {
         core.send(core.core_of(from), claim, fx);
     }
 
-    /// Logs the move once the range is latched. All writes to the range have lower positions, so
-    /// they are committed by the time it takes effect.
+    /// Logs the move once the range is latched. The latch keeps new writes out, so all writes to
+    /// the range have lower positions than the move. They are therefore committed by the time the
+    /// move takes effect.
     pub fn claimed(&self, core: &mut Core) {
         let RangeMove { range, to, .. } =
             &self.current.as_ref().expect("a running move").range_move;

@@ -160,8 +160,9 @@ impl Claims {
             return false;
         }
         let Some(next) = unapplied.pop_front() else {
-            // Finish the revision one turn after its last part was applied. Otherwise the watermark
-            // would advance before that part's events are queued (R11).
+            // Finish the revision one turn after its last part was applied. The revision is already
+            // committed, so in the same turn the watermark would pass it before the shards'
+            // notifications to the watchers are sent (R11).
             core.lane(lane).proposals.applied(first, last);
             return true;
         };

@@ -46,8 +46,8 @@ struct CrossShardTransaction {
     claims: Claims,
     /// The claims, with their lanes, in ascending key order.
     parts: Vec<(LaneId, Claim)>,
-    /// The `parts` that remain to be queried in the current pass over the shards. The first pass
-    /// evaluates the compares, and a second one reads the rows.
+    /// The `parts` that remain to be queried in the current pass over the shards. One pass
+    /// evaluates the compares, if there are any. The next reads the rows for the chosen branches.
     left: std::vec::IntoIter<(LaneId, Claim)>,
     queried_lane: LaneId,
     origin: Origin,
@@ -207,7 +207,8 @@ impl CrossShardTransactions {
         if self.can_delete(core)
             && let Some((origin, request)) = self.waiting_deletions.pop_front()
         {
-            // The deletion has already had its turn in the work queue, so it needs no budget now.
+            // The deletion has already passed through the work queue, so start it without charging
+            // this turn's budget.
             core.meter.begin_timed_step();
             self.start(core, origin, request, fx);
             core.meter.end_timed_step();
@@ -265,10 +266,10 @@ impl CrossShardTransactions {
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
         let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
-        // The evaluation runs within one turn, yet may use half of a transaction's whole work
-        // limit, because sorting the largest allowed response needs most of that. This is
-        // acceptable because it only visits rows that are already gathered, which is several times
-        // as fast as a scan.
+        // The evaluation gets half of a transaction's work limit, because sorting the largest
+        // allowed response needs nearly that much. This is a lot for a single turn. But the
+        // evaluation visits only rows that are already gathered, which is several times as fast as
+        // scanning a shard.
         let meter = Meter::new(core.limits.txn_work_keys / 2);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish(&meter);
         // If the transaction fails or writes nothing, its reply waits for `seen`, the highest
@@ -314,7 +315,8 @@ impl CrossShardTransactions {
 }
 
 /// Splits a footprint into non-overlapping claims in ascending key order, each with its lane.
-/// Consecutive ranges in one lane share a claim. The first claim also covers the leases.
+/// Consecutive ranges in one lane share a claim. The first claim also latches the leases to which
+/// the transaction may attach keys.
 fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
     let mut parts: Vec<(LaneId, Claim)> = Vec::new();
     for range in &footprint.ranges {

@@ -52,7 +52,8 @@ pub enum PeerMessage {
     },
     /// From the leader: followers may apply everything up to this frontier (R8).
     Frontier(Frontier),
-    /// A client request that only the leader can serve.
+    /// A request that the receiver serves for the sender. Usually it is a client request or a read
+    /// index, sent to the leader. Digest requests and stop notices also go to followers.
     Forward {
         requester: RemoteOrigin,
         request: Request,
@@ -68,7 +69,7 @@ pub enum PeerMessage {
     Space {
         is_disk_full: bool,
         is_memory_full: bool,
-        /// The size at which the sender's index is full.
+        /// The size of a checkpoint's index above which the sender's memory counts as full.
         index_bytes_max: u64,
     },
     /// The form of [`PeerMessage::Space`] in release 0.4. Only the codec creates it.
@@ -143,8 +144,8 @@ impl PeerMessage {
     }
 }
 
-/// Says that this member must copy the latest checkpoint of `member`. It needs entries of `lane`
-/// that `member` no longer has outside that checkpoint (R16).
+/// Says that this member must copy the latest checkpoint of `member`. This member is missing
+/// entries of `lane` that `member` has only in that checkpoint (R16).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsCheckpoint {
     pub member: u64,
@@ -170,7 +171,8 @@ pub struct Frontier {
     pub at: Position,
     /// A committed index for each lane.
     pub commits: Arc<[u64]>,
-    /// For each lane, the index that every member has replicated, or `u64::MAX` if no follower
-    /// needs entries.
+    /// For each lane, the index up to which all followers have the entries. Unresponsive followers
+    /// are not counted while the entries take too much memory. `u64::MAX` if no follower is
+    /// counted.
     pub replicated: Arc<[u64]>,
 }

@@ -44,8 +44,9 @@ pub enum ShardsOperation {
 #[derive(Clone, Copy, Debug)]
 pub struct DigestRequest {
     at: Revision,
-    /// A version at or below the compaction revision is hashed only if it is its key's live version
-    /// at this revision. Equals `at`, or the compaction revision if no key is live at `at`; see
+    /// Selects among the versions at or below the compaction revision. Such a version is hashed
+    /// only if it is its key's live version at `kept_at`. Normally `kept_at` equals `at`. If no key
+    /// turns out to be live at `at`, the digest starts over with the compaction revision here; see
     /// [`HashWalk::new`](cored_store::mvcc::HashWalk::new).
     kept_at: Revision,
     /// Whether the client asked for the current revision. If `at` is compacted meanwhile, the

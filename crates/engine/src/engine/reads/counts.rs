@@ -1,5 +1,7 @@
-//! A cache of the key counts that shards have reported to this core. A page of a list needs the
-//! count of its whole range, and waking every core for that would cost more than reading the rows.
+//! A cache of the key counts that shards have reported to this core. A client *lists* a large range
+//! in *pages*, which are requests with a limit, all at one revision. Each page's response includes
+//! the count of its whole range, and waking every core for that would cost more than reading the
+//! rows.
 //!
 //! A count at a committed revision never changes, so the later pages of a list can reuse it. The
 //! count also stays valid at later revisions, as long as the same shard owns the range and neither

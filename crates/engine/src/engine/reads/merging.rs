@@ -20,7 +20,8 @@ pub enum WatcherRead {
     /// The watcher is now registered with all shards in its range. Contains the events that
     /// preceded the registration.
     Registered(Vec<Event>),
-    /// The watcher was not registered, because the existing events do not fit in one reply.
+    /// The watcher was not registered, because the existing events do not fit in one reply, or have
+    /// values that must be read from the disk.
     TooFar,
     /// The watcher's next revision is compacted. Contains the compaction revision.
     Compacted(Revision),

@@ -194,7 +194,7 @@ impl RangeReads {
             let reply = read.finish(core);
             return core.reply(id, reply, fx);
         }
-        // Consecutive messages to one core travel together.
+        // Sort by core, because consecutive messages to one core are sent as one batch.
         needs.sort_by_key(|need| core.core_of(read.parts[need.part].lane));
         let op = core.new_operation();
         read.missing = needs.len();

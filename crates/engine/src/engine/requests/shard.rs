@@ -29,9 +29,9 @@ const REGISTER_BYTES_MAX: usize = 1 << 20;
 pub enum Arrival {
     First,
     /// The request has run before, but lacked values, which have now been read from the disk. It
-    /// waits only for latches that are held, and does not queue behind other waiters again. It
-    /// would lose its values while queued, so two writes could keep sending each other back to the
-    /// disk.
+    /// waits only for latches that are held, and does not queue behind other waiters again. A
+    /// queued request loses its values. Two writes could otherwise alternate forever, each queuing
+    /// behind the other and then having to read its values again.
     WithValues,
 }
 

@@ -84,8 +84,8 @@ impl LeaderTransfer {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
-            // Ignore the request if its target is silent. A transfer is never cancelled, so it
-            // would make some other voter the leader.
+            // Ignore the request if its target is silent. A transfer cannot be cancelled once it
+            // has started, so it would end with some other voter as the leader.
             && to.is_none_or(|to| !core.lanes[0].is_silent(to))
             && successor(core, is_full, to, false).is_some()
         {

@@ -63,6 +63,7 @@ impl DiskComparison {
         }
     }
 
+    /// Records how long a quorum of the other voters took for the sampled entry, once they have it.
     /// Called every turn, after processing the peers' acknowledgements.
     pub fn observe(&mut self, core: &Core) {
         if let Some(entry) = &mut self.compared
@@ -75,7 +76,8 @@ impl DiskComparison {
         }
     }
 
-    /// Called when all records up to and including `turn` are durable locally.
+    /// Called when all records up to and including `turn` are durable locally. If the sampled entry
+    /// is among them, counts the sample as slow or normal.
     pub fn persisted(&mut self, turn: u64, now_ms: u64) {
         let Some(entry) = &self.compared else { return };
         if entry.turn > turn {

@@ -139,8 +139,9 @@ impl Priorities {
         self.choice.as_ref().map(|choice| choice.member)
     }
 
-    /// Records which member leads and since when. Also expires an operator's choice and the counts
-    /// in `attempts`, which both depend on that.
+    /// Records which member leads and since when. Clears an operator's choice if the chosen member
+    /// has stopped leading, or has not become leader in time. Resets the leader's count in
+    /// `attempts` once it has led for [`SETTLED_MS`].
     fn note_tenure(&mut self, core: &Core) {
         let leader = core.lanes[0].group.leader();
         if leader != self.leader {

@@ -1,14 +1,17 @@
-//! Detects on the coordinator that a core has stalled, because it is starved of CPU or its reads
-//! from the disk do not complete.
+//! Runs on the coordinator, and detects a stalled core. Every core reports each of its ticks
+//! (`Reports::tick`). The reports stop if the core is starved of CPU. A core also withholds them
+//! while it has value reads in flight and none of them completes.
 //!
-//! Lane 0's heartbeats continue in that case, so no other member would campaign. But no write can
-//! finish and no epoch can start or end here, so another voter must lead.
+//! Lane 0's heartbeats continue while a core is stalled, so no other member would campaign. But
+//! this member can then neither finish writes nor start or end an epoch, so another voter must
+//! lead.
 
 use super::tie_breaker;
 use crate::engine::{core::Core, turn::Effects};
 
-/// A core counts as stalled after this many of the coordinator's ticks (about 5 s) without a tick
-/// of its own. Counted in ticks rather than time, because the whole member may have been paused.
+/// A core counts as stalled once the coordinator has ticked this many times (about 5 s) without a
+/// tick report from that core. The limit is in ticks rather than time, so that a pause of the whole
+/// process does not look like a stalled core.
 const STALL_TICKS: u32 = 50;
 
 /// While a core is stalled, a transfer of lane 0 is attempted only every this many ticks. The
@@ -19,7 +22,7 @@ const STALL_TICKS: u32 = 50;
 const RETRY_TICKS: u32 = 7;
 
 pub struct StallDetector {
-    /// For each core, how often the coordinator has ticked since that core last did.
+    /// For each core, how often the coordinator has ticked since that core last reported a tick.
     missed_ticks: Vec<u32>,
 }
 

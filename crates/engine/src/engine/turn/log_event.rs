@@ -24,7 +24,8 @@ pub enum LogEvent {
     OwnMemory { full: Option<&'static str> },
     /// Another member's memory is full, or has room again.
     Memory { member: MemberLabel, is_full: bool },
-    /// This member is transferring leadership because its disk is much slower than its peers'.
+    /// This member is transferring leadership because its disk has stalled, or is much slower than
+    /// its peers' disks.
     SlowDisk { to: MemberLabel, is_stalled: bool },
     /// This member is transferring leadership to a voter with a higher priority.
     Preferred { to: MemberLabel, priority: u64 },

@@ -59,9 +59,9 @@ pub struct EngineSettings {
     pub order: Arc<Order>,
     /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
-    /// Whether `checkpoint_bytes` adapts to the size of the store. If so, it is raised to the size
-    /// of the last checkpoint's blocks, so that a large index is not rewritten for a small log. A
-    /// small store instead checkpoints early, to save disk space.
+    /// Whether the threshold `checkpoint_bytes` adapts to the size of the store. If so, it is
+    /// raised to the size of the last checkpoint's blocks, so that a large index is not rewritten
+    /// for a small log. A small store may also checkpoint before the threshold, to save disk space.
     pub scales_wal_limit: bool,
     /// The memory at startup. [`Input::Memory`] updates it.
     pub memory: Memory,
@@ -78,7 +78,7 @@ pub struct EngineSettings {
     pub limits: Limits,
 }
 
-/// Names the operation that a read of values belongs to.
+/// Identifies the operation that waits for a read of values from the disk (R17).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ValueReadId(pub(crate) u64);
 
@@ -205,8 +205,9 @@ pub enum Effect {
     Serve,
     /// Fail all of this core's pending client requests with an ID up to and including this one.
     Fail(RequestId, Error),
-    /// [`Effects::watch`] cancels a watcher of this stream because it needs a corrupt value. The
-    /// drive loop may fail the stream instead, so that its client resumes at another member.
+    /// A watcher of this stream needs a value that is corrupt, and [`Effects::watch`] has the
+    /// response that cancels the watcher. The drive loop may fail the whole stream instead, so that
+    /// its client resumes at another member.
     CorruptWatch(StreamId),
     /// This stream is suspended here, and can be resumed on another core from the given state.
     /// [`Effects::watch`] has its last responses from this core.

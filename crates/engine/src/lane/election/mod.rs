@@ -162,15 +162,15 @@ impl Group {
         self.election.priorities.get(&member).copied().unwrap_or(DEFAULT_PRIORITY)
     }
 
-    /// Whether this member has heard from no leader for a whole number of election timeouts. While
-    /// there is no leader, this is true for one tick per timeout.
+    /// Returns true for one tick per election timeout while this member hears from no leader. The
+    /// caller uses it to send the membership to all peers at that interval.
     pub fn misses_leader(&self) -> bool {
         let ticks = self.election.leaderless_ticks;
         ticks > 0 && ticks.is_multiple_of(ELECTION_TICKS)
     }
 
-    /// Whether this member leads, and `member` has not responded in the election timeout that is
-    /// about to end. While `member` is silent, this is true for one tick per timeout.
+    /// On the leader, returns true in the last tick of each election timeout in which `member` has
+    /// not responded. The caller then sends the membership to `member`.
     pub fn misses_follower(&self, member: u64) -> bool {
         let is_last_tick = self.node.raft.election_elapsed + 1 == ELECTION_TICKS;
         self.is_leader() && is_last_tick && !self.has_heard_from(member)

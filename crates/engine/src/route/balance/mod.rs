@@ -35,7 +35,8 @@ const MOVES_PER_CORE_MAX: usize = 4;
 /// How many of the latest seconds' samples decide which range moves.
 const SAMPLED_SECONDS: usize = 3;
 
-/// The keys leave a core only if the remaining cores would suffice for this multiple of the load.
+/// Ranges are gathered on fewer cores only if those cores would suffice for this multiple of the
+/// load.
 const GATHER_MARGIN: f64 = 1.25;
 
 /// For how many seconds the load must be lower before ranges are gathered. The delay doubles, up to
@@ -216,8 +217,8 @@ impl Balancer {
     }
 
     /// How many cores to use when a member's cores are busy for `busy_us` per second in total. With
-    /// the server's limits, that is 2 just above 0.5 s, 8 at 1 s (one saturated core), and 64 at 2
-    /// s.
+    /// the server's limits, a busy time just above 0.5 s gives 2 cores, 1 s (one saturated core)
+    /// gives 8, and 2 s gives 64.
     ///
     /// The number grows much faster than the load, because a saturated core hides how much more
     /// work is waiting. Too many cores cost some CPU time, whereas too few cost throughput.

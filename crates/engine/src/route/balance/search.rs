@@ -23,9 +23,9 @@ const GAIN_MIN: f64 = 0.1;
 /// merging: a range with less than this fraction of the even load counts as unused.
 const WHOLE_GAIN_MIN: f64 = 0.03;
 
-/// Favors moves that add no range to the map. Candidates are ranked by how far their load is from
-/// the ideal load to move. For these moves, that distance is reduced by this fraction of the even
-/// load.
+/// Favors moves that add no range to the map. Candidates are ranked by the distance between their
+/// load and the ideal load to move. If a candidate adds no range, `WHOLE_BONUS` times the even load
+/// is subtracted from its distance.
 const WHOLE_BONUS: f64 = 0.05;
 
 /// With more ranges per lane than this, unused ranges are merged.
@@ -135,9 +135,9 @@ impl<'a> MoveSearch<'a> {
         Some(Move { range: self.map.slot(index), to: self.neighbor(index)?.lane })
     }
 
-    /// The best range to move from `from` to `to`. The candidates are each range of `from`, and its
-    /// parts before and after each sampled key. Of those with enough gain, the one whose load is
-    /// closest to the ideal load to move is chosen.
+    /// The best range to move from `from` to `to`. The candidates are each range of `from`, and
+    /// that range's parts before and after each sampled key. Of the candidates with enough gain,
+    /// returns the one whose load is closest to the ideal load to move.
     fn best_range(&self, from: &LaneLoad, to: &LaneLoad) -> Option<KeyRange> {
         let excess = self.median(from.load) - self.even;
         let room = self.even - self.median(to.load);

@@ -125,7 +125,8 @@ impl Clock {
     }
 
     /// Extends each lease to at least its logged remaining TTL, as a new leader would. Called when
-    /// a fence that blocked renewals is lifted, so that clients have time to renew.
+    /// the *fence*, the alarm that a standby raises to take over, has been cleared. The fence
+    /// blocked renewals, so clients need time to renew.
     pub fn restart(&mut self, now_ms: u64) {
         for (id, mut lease) in std::mem::take(self).leases {
             let left_ms = millis(lease.last_logged_s());

@@ -135,14 +135,16 @@ impl Checkpoint {
         self.segment_bytes().saturating_sub(self.live_segment_bytes())
     }
 
-    /// Whether a checkpoint is worthwhile just to clean the segments.
+    /// Whether a checkpoint is worthwhile just to clean the segments. Always false while a value is
+    /// known to be unreadable.
     pub fn needs_cleaning(&self) -> bool {
         let bytes_max = self.live_segment_bytes() * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES;
         self.fault().is_none() && self.segment_bytes() > bytes_max
     }
 
-    /// Whether a build that [defragments through](Cleaning::defragments_through) this number has
-    /// anything to do. A file with lost values cannot be emptied, so it does not count.
+    /// Whether a [defragmentation](Cleaning::defragments_through) of the files written by the
+    /// checkpoints up to number `through` has anything to do. Faulty files do not count, because a
+    /// file with lost values cannot be emptied.
     pub fn is_fragmented(&self, through: u64) -> bool {
         let cleaning = Cleaning { defragments_through: Some(through), ..Cleaning::ORDINARY };
         let faulty = self.faulty_files();

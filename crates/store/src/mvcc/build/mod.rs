@@ -123,8 +123,8 @@ impl<'s, S: Sink> Builder<'s, S> {
             let before = self.open.versions.last().expect("a key has a version");
             let before = (Revision(before.modified), before.sub);
             assert!(before < version.id(), "a key's versions must be ascending");
-            // Each part repeats the key. So a part may be twice as large as the key, even beyond
-            // the target size, or a very long key would leave no room for versions.
+            // Each part stores the key again, so a very long key could fill the target size and
+            // leave no room for versions. A part may therefore grow to twice the key's length.
             let part_bytes = self.block_bytes.max(2 * key.len());
             if self.open.last_key().size + bytes_at_most(version) > part_bytes {
                 self.end_part(version.modified)?;

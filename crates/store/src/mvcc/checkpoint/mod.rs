@@ -202,11 +202,12 @@ impl Checkpoint {
         self.index_bytes
     }
 
-    /// The estimated size of the keys that were deleted at the checkpoint's own revision. A
-    /// compaction keeps the tombstones at its revision, so none can remove these before another
-    /// write.
+    /// The estimated size, in the blocks, of the keys that were deleted at the checkpoint's own
+    /// revision. A compaction keeps the tombstones at its revision, so these keys cannot be removed
+    /// until another write has advanced the revision.
     ///
-    /// Only blocks from which a compaction at that revision would remove nothing are counted.
+    /// The estimate skips blocks that would have garbage after a compaction at the checkpoint's
+    /// revision, because their tombstones may be older.
     pub fn last_deleted_bytes(&self) -> u64 {
         self.last_deleted_bytes
     }
@@ -214,9 +215,9 @@ impl Checkpoint {
     /// The free disk space needed to recover from a full disk by deleting keys and compacting. Both
     /// write data before they free any.
     ///
-    /// It is the larger of two costs: rewriting every block, and deleting every key. A deletion
-    /// takes space because its keys are logged, and because its tombstones survive a compaction at
-    /// the deletion's own revision.
+    /// The result is the larger of two costs: rewriting every block (less `last_deleted_bytes`),
+    /// and deleting every key. A deletion takes space because its keys are logged, and because its
+    /// tombstones survive a compaction at the deletion's own revision.
     pub fn recovery_bytes(&self) -> u64 {
         let rewritten_bytes = self.block_bytes.saturating_sub(self.last_deleted_bytes);
         rewritten_bytes.max(deletion_bytes(self.live(), self.live_key_bytes))
@@ -307,8 +308,9 @@ impl Checkpoint {
             let view = self.view(number);
             let newer_versions = view.versions() - view.versions_before((at.next(), 0));
             spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
-            // Only the first block can have keys before `range`. If its key spans several blocks,
-            // the loop skips to the key's last part, so a last part needs the same check.
+            // Only the first of `blocks` can have keys before `range`. But if that block's key
+            // spans several blocks, it was skipped above, and the key is examined in its last part.
+            // So the range's start is also looked up in every last part.
             let is_first = number == blocks.start || self.continues(number);
             let first = if is_first { view.keys.lower_bound(&range.start) } else { 0 };
             let end = match &range.end {

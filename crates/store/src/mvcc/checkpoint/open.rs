@@ -260,8 +260,8 @@ impl<'a> CheckpointLoader<'a> {
         for corruption in lost {
             faults.add_lost(corruption);
         }
-        // The blocks from which a compaction at `at` would remove nothing. It would remove any
-        // older tombstone, so all tombstones in these blocks are at `at`.
+        // The blocks from which a compaction at `at` would remove nothing. Such a compaction
+        // removes all tombstones below `at`, so every tombstone in these blocks is at `at`.
         let compacted = rows.iter().filter(|row| row.garbage_from > at);
         let latest_file = rows.iter().map(|row| row.file).max();
         let written = rows.iter().filter(|row| Some(row.file) == latest_file);

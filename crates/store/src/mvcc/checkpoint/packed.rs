@@ -20,8 +20,8 @@ pub(super) struct PackedHistory {
     firsts: Table<1>,
     /// For each version: revision, sub-revision.
     ids: Table<2>,
-    /// Lists the versions in revision order. If version v comes i-th in that order, row i holds v -
-    /// i. That difference is always zero, and takes no space, if the versions are already in
+    /// Lists the versions in revision order. If version v comes i-th in that order, row i holds
+    /// `v - i`. That difference is always zero, and takes no space, if the versions are already in
     /// revision order, as in a block with a single key.
     order: Table<1>,
     /// For each old version: its index in `runs`, whether its value is stored, and where the value

@@ -173,10 +173,13 @@ impl BlockStats {
         self.leased = u32::from(version.lease.is_some());
     }
 
-    /// Updates `garbage_from` in the statistics of a single key, whose next version is at revision
-    /// `next`. A compaction at `next` removes the replaced version. If that version is also at
-    /// `next`, it takes a compaction one revision later, because all versions at the compaction
-    /// revision are kept.
+    /// Records that a new version at revision `next` supersedes the key's latest version so far.
+    /// `self` must be the statistics of a single key.
+    ///
+    /// This sets `garbage_from`, unless an earlier version has already set it. A compaction at
+    /// `next` removes the superseded version. The exception is a superseded version that is itself
+    /// at `next`: a compaction keeps all versions at its own revision, so only a later compaction
+    /// removes that version.
     pub(in crate::mvcc) fn supersede(&mut self, next: Revision) {
         if self.garbage_from == Revision::MAX {
             self.garbage_from = next.max(self.latest.next());

@@ -51,8 +51,8 @@ impl Checkpoint {
         self.partial.is_some()
     }
 
-    /// The keys before this one have been merged with their frozen versions. Empty unless the
-    /// checkpoint is partial.
+    /// The key up to which (exclusive) this checkpoint already includes the frozen versions. Empty
+    /// unless the checkpoint is partial.
     #[inline]
     pub fn merged_end(&self) -> &[u8] {
         self.partial.as_ref().map_or(&[], |partial| &partial.end)

@@ -320,8 +320,9 @@ impl Checkpoint {
         self.loaded[block].stored.iter().map(|(number, _)| *number)
     }
 
-    /// Reads the latest stored value of every key into the cache, or none unless all of them fit.
-    /// Calls `pause` after each read, with the value's size in bytes.
+    /// Reads each key's latest value into the cache, if that value is in a segment. Does nothing
+    /// unless all of these values fit. Calls `pause` after each read, with the value's size in
+    /// bytes.
     pub fn warm_cache(&self, pause: &mut dyn FnMut(usize)) -> Result<(), ReadError> {
         let mut values = Vec::new();
         let capacity_bytes = self.cache().capacity_bytes();
@@ -393,7 +394,7 @@ impl Checkpoint {
     }
 
     /// Keeps a peer's copy of a lost value in memory, until a checkpoint has stored it. Returns
-    /// false if `bytes` are not that value.
+    /// false if `bytes` do not have the length and the CRC that the index records for the value.
     pub fn supply(&self, value: &StoredValue, bytes: Bytes) -> bool {
         if !value.place.matches(&bytes) {
             return false;

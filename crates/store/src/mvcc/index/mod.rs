@@ -54,8 +54,9 @@ pub(super) struct Sum {
 pub(super) struct Bits {
     /// The latest version is not a tombstone.
     pub(super) live: bool,
-    /// The key is live in the layers below. This must never be set wrongly, because a scan can then
-    /// assume that the checkpoint has the key, and identify it there by its hint alone.
+    /// The key is live in the layers below. A scan relies on this flag: it assumes that the
+    /// checkpoint has a flagged key, and identifies the key there by its hint alone. A flag that is
+    /// set wrongly could thus make the scan match a different key.
     pub(super) below: bool,
 }
 
@@ -245,9 +246,11 @@ impl Index {
         }
     }
 
-    /// Binary search for the last key for which `is_early` is true. All such keys must precede the
-    /// others. Nothing is returned: `is_early` is called for O(log n) keys, including the one that
-    /// is sought, and must record the result itself.
+    /// Binary search for the last key for which `is_early` is true. All keys for which it is true
+    /// must precede those for which it is false.
+    ///
+    /// The search returns nothing, so `is_early` must record the result itself. It is called for
+    /// O(log n) keys, and the greatest of those that it accepts is the result.
     pub(super) fn bisect<'a>(&self, slots: &'a Slots, is_early: &mut dyn FnMut(&'a [u8]) -> bool) {
         let mut count_early = |keys: &NodeKeys| {
             partition_point(0..keys.len(), |at| is_early(slots.key(keys.slot(at))))
@@ -331,8 +334,8 @@ impl Node {
         }
     }
 
-    /// Inserts a key at the end of the path `steps`. A full node is split, and its upper part
-    /// returned.
+    /// Inserts a key where `steps`, the rest of an [`InsertPath`], leads. A full node is split, and
+    /// its upper part returned.
     fn insert(
         &mut self,
         steps: &[u8],

@@ -79,8 +79,9 @@ impl Hub {
         response.bytes <= GUARANTEED_BYTES || copy_bytes < self.spare_memory_bytes
     }
 
-    /// Completes and sends a large revision. `events` starts with its remaining events. The error is
-    /// the reason for canceling the watcher.
+    /// Completes and sends a large revision. `events` starts with the revision's remaining events;
+    /// events of later revisions are left to the caller. On failure, returns the reason with which
+    /// the watcher must be canceled.
     pub(super) fn complete(
         &mut self,
         index: usize,

@@ -74,7 +74,8 @@ impl Hub {
     }
 
     /// Makes the watchers in `overflowed` catch up from the history, because their events were too
-    /// many to queue. Live watchers have been sent all events up to `through`.
+    /// many to queue. `through` is the watermark of the previous `advance`, up to which live
+    /// watchers have been sent all events.
     pub(super) fn restart_overflowed(&mut self, through: Revision, out: &mut Vec<Action>) {
         for number in std::mem::take(&mut self.overflowed) {
             let Some(index) = self.watchers.find(number) else { continue };
@@ -250,9 +251,10 @@ impl Hub {
     }
 
     /// Handles a failed [`Action::Register`] or [`Action::History`]: a shard reports that the
-    /// requested revision is compacted. `compacted` is the last compaction known to this core,
-    /// which may lag behind the shard's. In that case the watcher waits until this core learns of
-    /// the compaction, because the response must contain its revision.
+    /// requested revision is compacted. `compacted` is the compaction revision in the shard's
+    /// reply. The watcher is canceled if a known compaction is above its next revision. Otherwise
+    /// it waits until the hub learns of a later compaction, because the response that cancels it
+    /// must contain the compaction revision.
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
         self.end_read(watcher);
         self.note_compaction(compacted, out);
@@ -269,8 +271,9 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Handles a failed [`Action::Register`] or [`Action::History`]: part of the history is
-    /// corrupt. Cancels the watcher with `reason`.
+    /// Cancels the watcher with `reason`, because its [`Action::Register`] or [`Action::History`]
+    /// cannot be completed. Either part of the history is corrupt, or a revision is too large for a
+    /// message or for the member's memory.
     pub fn unreadable(&mut self, watcher: WatcherId, reason: &str, out: &mut Vec<Action>) {
         self.end_read(watcher);
         self.undo_registration(watcher, out);
@@ -308,7 +311,7 @@ impl Hub {
     }
 
     /// Registers a watcher with the shards. `is_large` means that the reply may contain many
-    /// events.
+    /// events, so the registration counts toward `READS_MAX`.
     pub(super) fn register(&mut self, index: usize, is_large: bool, out: &mut Vec<Action>) {
         let number = self.watchers.renumber(index);
         if is_large {

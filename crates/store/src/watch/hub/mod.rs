@@ -150,13 +150,14 @@ pub struct Counts {
 
 /// The watch streams of one core.
 ///
-/// A watcher has an *index* in `watchers`, which is stable, and a *number*, which changes with each
-/// read or registration. The queues below hold numbers. When a watcher is removed or renumbered,
-/// its old entries stay in the queues, and are skipped because no watcher has that number.
+/// A watcher has a *watch ID*, which its client sees, an *index* in `watchers`, which is stable,
+/// and a *number*, which changes with each history read or registration. The queues below hold
+/// numbers. When a watcher is removed or renumbered, its old entries stay in the queues, and are
+/// skipped because no watcher has that number.
 ///
 /// Invariants:
 /// - `watermark` and `compacted` never decrease, and no event above the watermark is sent.
-/// - Every watcher's stream is open, and maps the watcher's ID to its index.
+/// - Every watcher's stream is open, and maps the watch ID to the watcher's index.
 /// - Every open stream has exactly one entry in `progress_due`.
 /// - `pending_deliveries` is the total number of recipients in `pending`.
 /// - At most one large revision is being assembled, and its watcher has a read in flight.
@@ -186,8 +187,9 @@ pub struct Hub {
     /// The numbers of the watchers with a request in flight that may return many events: a history
     /// read, or the registration that follows a catch-up.
     reads: BTreeSet<u64>,
-    /// A stream whose reads are large runs only one at a time. This maps the watcher number of that
-    /// read to the stream's `Queued` watchers that wait for it to complete.
+    /// A stream with `has_large_reads` runs only one history read at a time. The key is the number
+    /// of the watcher that is reading. The value lists the stream's `Queued` watchers that wait for
+    /// that read to complete.
     awaiting_read: BTreeMap<u64, Vec<u64>>,
     /// The large revision currently being read for a watcher.
     assembly: Option<Assembly>,
@@ -198,7 +200,7 @@ pub struct Hub {
     pins: HistoryPins,
     /// Watchers in phase `Compacted`.
     awaiting_compaction: Vec<u64>,
-    /// Watchers in phase `Ahead`, each with the watermark that it awaits.
+    /// The watchers in phase `Ahead`, as pairs of the awaited watermark and the watcher number.
     awaiting_watermark: Vec<(Revision, u64)>,
     /// The streams that wait for the response to a progress request.
     progress_requests: BTreeSet<StreamId>,
@@ -497,8 +499,8 @@ impl Hub {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
         self.pins.release(index);
-        // Unregister only a live watcher. One that is still registering may not have reached every
-        // shard yet, so `registered` unregisters it later.
+        // Unregister only a live watcher. A registration in progress may not have reached every
+        // shard yet, so it is undone later, when the shards' reply arrives.
         if matches!(watcher.phase, Phase::Live) {
             out.push(Action::Unregister { watcher: self.watcher_id(number) });
         }

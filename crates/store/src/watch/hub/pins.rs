@@ -1,6 +1,7 @@
 //! Pins the history for live watchers that must read a revision from it, because the shards' events
-//! are incomplete. There are two cases. For a large revision, shards send no events, only a
-//! *placeholder* (R12). An event also lacks its `prev_kv` if that value is on the disk.
+//! are *incomplete*. There are two cases:
+//! - The revision is large, so the shards send only a *placeholder* instead of its events (R12).
+//! - An event lacks the `prev_kv` that a watcher wants, for example because it is on the disk.
 //!
 //! Such a watcher has not fallen behind, so a compaction, which often follows a large deletion,
 //! must not cancel it. The history therefore stays pinned until the watcher is live again.

@@ -1,5 +1,10 @@
 //! Sends live watchers their events once the watermark reaches them, and sends progress
 //! notifications.
+//!
+//! A watcher is identified in three ways. Its `id` is the watch ID that the client sees. Its
+//! `index` is its slot in `Hub::watchers`, and never changes. Its `number` is what the shards know
+//! it by. The number changes with each history read or registration, so that outdated messages find
+//! no watcher.
 
 use std::collections::btree_map::Entry;
 
@@ -77,6 +82,15 @@ impl Hub {
 
     /// Sends all events up to `now.watermark`, and any progress notifications that are due. The
     /// caller must already have passed all of those events to [`Hub::matched`].
+    ///
+    /// The order of these steps matters:
+    /// - The read budget is renewed before any step that can start a history read.
+    /// - Overflowed watchers are restarted before `release`. They have missed events, and `release`
+    ///   would otherwise send them later ones.
+    /// - The pins of incomplete events are dropped after `release`, in which the watchers that must
+    ///   read those events from the history acquire them.
+    /// - Progress is reported last, because it tells a client that it has been sent all events up
+    ///   to the watermark.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
         let sent_through = self.watermark;
         self.watermark = self.watermark.max(now.watermark);
@@ -125,7 +139,8 @@ impl Hub {
         self.pending.first_key_value().map(|(_, matched)| matched.event.revision)
     }
 
-    /// Drops events above `watermark`, which are void because their epoch has ended (R7).
+    /// Called when a leader steps down. Drops the events above `watermark`, because the shards roll
+    /// their writes back (R7).
     pub fn drop_above(&mut self, watermark: Revision) {
         let void = self.pending.split_off(&(watermark.next(), 0));
         probe_if("queued events are rolled back", !void.is_empty());
@@ -133,9 +148,9 @@ impl Hub {
             self.pending_deliveries -= matched.watchers.len();
         }
         self.pins.retain(|revision| revision <= watermark);
-        // The shards have dropped their void events too, so the watchers in phase `Ahead` need not
-        // wait any longer. Lowering the revision that they await resumes them in the next
-        // `advance`.
+        // A watcher in phase `Ahead` could not register, because a shard had too many events above
+        // the watermark. It waits for the watermark to reach them. Those events have now been
+        // rolled back, so lower the awaited revision. The next `advance` then resumes the watcher.
         for (awaited, _) in &mut self.awaiting_watermark {
             *awaited = watermark;
         }
@@ -178,8 +193,9 @@ impl Hub {
             "deliveries are counted without a pending event"
         );
         self.send_batches(&events, &touched, out);
-        // Unregister the watchers that the hub no longer knows. Either they were removed after the
-        // shard sent the event, or a shard missed their removal because their range was moving.
+        // Unregister the watcher numbers that the hub no longer knows. Either the watcher was
+        // removed or renumbered after the shard sent the event, or a shard missed the `Unregister`
+        // because the watcher's range was moving.
         unknown.sort_unstable();
         unknown.dedup();
         for number in unknown {
@@ -187,9 +203,11 @@ impl Hub {
         }
     }
 
-    /// Sends each of the `touched` watchers its batch of `events`. If the client has too many
-    /// unread bytes, or an event is incomplete, the watcher instead stops being live and reads the
-    /// events from the history later.
+    /// Sends each watcher in `touched`, a list of indexes, its batch of `events`. In three cases,
+    /// the watcher instead stops being live, and reads the batch from the history later:
+    /// - Its stream has too many unread bytes.
+    /// - The batch does not fit in its client's share of the response memory.
+    /// - The batch has a placeholder, or an event without the `prev_kv` that the watcher wants.
     fn send_batches(&mut self, events: &[Event], touched: &[usize], out: &mut Vec<Action>) {
         let header = self.header(self.watermark);
         let fragment_bytes = sizes::message_bytes(self.config.max_request_bytes);
@@ -281,8 +299,8 @@ impl Hub {
         }
     }
 
-    /// Responds to the progress requests of streams whose watchers are all synced. The other
-    /// requests stay pending, unless they can get no response at all.
+    /// Responds to the progress requests of streams whose watchers are all synced. A request is
+    /// dropped if etcd would not respond to it. Any other request stays pending.
     fn serve_progress_requests(&mut self, now_ms: u64, out: &mut Vec<Action>) {
         let mut checked = 0;
         self.progress_at = None;

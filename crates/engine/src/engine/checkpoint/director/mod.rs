@@ -122,8 +122,8 @@ impl CheckpointDirector {
         &self.policy
     }
 
-    /// Whether shutdown may complete: all cores have sent their final report, and no checkpoint is
-    /// being waited for.
+    /// Whether shutdown may complete: all cores have sent their final growth report, and shutdown
+    /// is not waiting for a checkpoint.
     pub fn is_quiet(&self, cores: u16) -> bool {
         let is_idle = self.shutdown.deadline_ms.is_none() || self.stage.is_idle();
         is_idle && self.shutdown.final_reports == cores
@@ -131,8 +131,7 @@ impl CheckpointDirector {
 
     /// The progress, in percent, up to which the build runs without pausing between its writes. It
     /// is 100 if clients are waiting for this checkpoint or the next, during a defragmentation, and
-    /// while client writes are throttled. 100 if clients are waiting for this checkpoint or the
-    /// next, or if their writes are throttled.
+    /// while client writes are throttled.
     fn build_percent(&self) -> u8 {
         let is_awaited = !self.waiting.is_empty() || !self.waiting_for_next.is_empty();
         if is_awaited || self.defragmentation.is_some() || self.throttle.limits_writes() {
@@ -248,15 +247,16 @@ impl CheckpointDirector {
         if *missing > 0 {
             return;
         }
-        // The checkpoint's membership must be at least as new as lane 0's cut. It is read only now,
-        // because a membership has no position (R14): when the freeze began, lane 0 may have
-        // committed a membership below its cut that this core had not switched to yet.
+        // The checkpoint's membership must be at least as new as lane 0's cut. A membership has no
+        // position (R14), so the state at the checkpoint's position does not guarantee that. When
+        // the freeze began, lane 0 may have committed a membership below its cut that this core had
+        // not switched to yet. The membership is therefore read only now.
         let mut members = Vec::new();
         let configuration = (*core.members.configuration).clone();
         redo::encode(&mut members, &Record::Members(configuration), *release);
         build.control = [&members, &build.control[..]].concat().into();
         core.order.hold_cuts(false);
-        // A hand-over may be waiting.
+        // A range move may be waiting for this stage to end; see `excludes_hand_overs`.
         core.want_turn();
         let build = build.clone();
         self.start_build(build, fx);
@@ -283,7 +283,8 @@ impl CheckpointDirector {
     }
 
     /// Handles the build result: a durable checkpoint, a partial one, or `None` on failure. After a
-    /// failure, the layers stay frozen for the retry.
+    /// failure, the waiting clients are told that the checkpoint failed, and the layers stay frozen
+    /// for the retry.
     pub fn built(
         &mut self,
         core: &mut Core,
@@ -361,7 +362,7 @@ impl CheckpointDirector {
         }
         fx.start(BackgroundWork::Drop(std::mem::take(dropped)));
         if let Some(build) = rest.take() {
-            // A hand-over may be waiting.
+            // A range move may be waiting for this stage to end; see `excludes_hand_overs`.
             core.want_turn();
             return self.start_build(build, fx);
         }

@@ -91,8 +91,8 @@ impl CheckpointDirector {
     }
 
     /// Called repeatedly while the disk is full. Starts a defragmentation, whose checkpoints free
-    /// the logs and the garbage. It always does so if the disk has just become full (`is_new`), and
-    /// later only if there is something to free.
+    /// the logs and the garbage. If the disk has just become full (`is_new`), it always does so.
+    /// Later calls do so only if there is something to free and no checkpoint is in progress.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
         let collectable = core.order.pins().limit_collection(core.control.compacted);
         let may_retry = self.policy.may_retry_defragmentation(core.now_ms());
@@ -172,9 +172,9 @@ impl CheckpointDirector {
         }
     }
 
-    /// Called on the leader at shutdown. If the store is small enough for a quick checkpoint, makes
-    /// the shutdown wait for the one in progress, or starts a final one if the logs are large
-    /// enough to be worth it.
+    /// Called on the leader at shutdown. Does nothing if the store is too large for a quick
+    /// checkpoint. Otherwise the shutdown waits up to [`STOP_MS`] for the checkpoint in progress.
+    /// If there is none and the logs are large enough, this starts a final checkpoint to wait for.
     fn stop(&mut self, core: &mut Core, fx: &mut Effects) {
         if !self.policy.is_quick() {
             return;
