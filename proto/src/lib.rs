@@ -1,7 +1,8 @@
 //! The etcd v3 API as Rust types, one module per protobuf package.
 //!
-//! **Invariant.** The types are generated at build time from the `.proto` files in `proto/`, so
-//! they have etcd's wire format. **It must not know** any other crate of cored, or do I/O.
+//! **Invariant.** The types are generated from the `.proto` files in `proto/`, so they have etcd's
+//! wire format. After changing those, run `cargo run -p cored-proto-generate`. **It must not know**
+//! any other crate of cored, or do I/O.
 
 #![forbid(unsafe_code)]
 
@@ -14,7 +15,7 @@ pub mod sizes;
 
 #[allow(missing_docs, clippy::all)]
 mod packages {
-    include!(concat!(env!("OUT_DIR"), "/packages.rs"));
+    include!("generated/packages.rs");
 }
 
 // prost does not derive `Eq` for messages that contain lists of messages.
@@ -24,7 +25,7 @@ pub use packages::{authpb, coredpb, etcdserverpb, grpc, mvccpb, v3electionpb, v3
 
 /// The encoded `google.protobuf.FileDescriptorSet` of all packages, for a reflection service. Each
 /// file comes after the files that it imports.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// The streaming mode of a gRPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +49,7 @@ struct Descriptor {
     output: &'static str,
 }
 
-include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+include!("generated/methods.rs");
 
 impl Method {
     /// The method with this [path](Method::path).

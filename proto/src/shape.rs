@@ -79,7 +79,7 @@ impl std::fmt::Debug for Shape {
 mod tables {
     use super::{Field, Kind, Names, Shape};
 
-    include!(concat!(env!("OUT_DIR"), "/shapes.rs"));
+    include!("generated/shapes.rs");
 }
 
 #[cfg(test)]

@@ -110,6 +110,9 @@ const CLOCK_USERS: &[&str] = &[
     "loadgen/src/fake.rs",
 ];
 
+/// Nobody writes their files by hand.
+const SKIPPED_DIRECTORIES: &[&str] = &[".git", "generated", "target"];
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -127,7 +130,7 @@ fn files(extension: &str) -> Vec<(String, String)> {
         for path in entries {
             let name = path.file_name().expect("a name").to_string_lossy().into_owned();
             if path.is_dir() {
-                if name != "target" && name != ".git" && !name.ends_with(".etcd") {
+                if !SKIPPED_DIRECTORIES.contains(&name.as_str()) && !name.ends_with(".etcd") {
                     directories.push(path);
                 }
             } else if path.extension().is_some_and(|e| e == extension) {

@@ -87,12 +87,13 @@ pub const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
 pub const SUITES: &[Suite] = &[
     Suite {
         name: "lints",
-        about: "formatting, clippy, rustdoc, and the licenses and advisories of dependencies",
+        about: "formatting, generated code, clippy, rustdoc, and the dependencies' licenses and advisories",
         mode: Mode::Foreground,
         needs: &[CARGO_DENY],
         steps: &[
             "cargo fmt --all --check",
             "perf/table.py --check",
+            "cargo run --locked --profile xtask -p cored-proto-generate -- --check",
             r#"PATH=$PATH:$CACHED/deny/bin
             cargo deny --locked check --hide-inclusion-graph licenses bans sources
             if timeout 60 cargo deny fetch db > target/xtask/logs/advisories.log 2>&1

@@ -32,7 +32,7 @@ pub fn tables(descriptors: &FileDescriptorSet) -> String {
     let enums = types.enums.iter().map(|(name, entry)| enum_table(name, entry));
     let messages = types.messages.iter().map(|(name, message)| message_table(name, message));
     let code: String = enums.chain(messages).collect();
-    let shapes: String = types.messages.keys().map(|name| format!("&{},", ident(name))).collect();
+    let shapes: String = types.messages.keys().map(|name| format!("&{},\n", ident(name))).collect();
     format!("{code}pub(super) static SHAPES: &[&Shape] = &[{shapes}];\n")
 }
 
@@ -61,7 +61,7 @@ fn message_table(name: &str, message: &DescriptorProto) -> String {
         message.oneof_decl.iter().map(|it| format!("{name}.{}", it.name())).collect();
     let fields: String = message.field.iter().map(field_row).collect();
     format!(
-        "static {ident}: Shape = Shape {{ name: {name:?}, oneofs: &{oneofs:?}, fields: &[{fields}] }};\n"
+        "static {ident}: Shape = Shape {{ name: {name:?}, oneofs: &{oneofs:?}, fields: &[\n{fields}] }};\n"
     )
 }
 
