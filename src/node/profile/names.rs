@@ -1,9 +1,9 @@
 //! Resolves addresses to function names.
 //!
-//! With `debug = "line-tables-only"`, the debug info has only the last segment of a function's
-//! name, such as `eq` or `{async_fn#0}`. Full names therefore come from the symbol table. Inlined
-//! functions are not in it, so their names are qualified with their source file's module path
-//! instead.
+//! A release build has no debug info, and that of the profile `dist` has only the last segment of a
+//! function's name, such as `eq` or `{async_fn#0}`. Full names therefore come from the symbol table.
+//! Inlined functions are only in the debug info, so their names are qualified with their source
+//! file's module path instead.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::c_void;
