@@ -12,7 +12,7 @@ use std::io;
 use cored_config::Config;
 use cored_disk::data_dir::{self, DataDirectory, IDENTITY};
 use cored_disk::retired::{self, DataFiles};
-use cored_disk::{EXIT_CORRUPT, Error, initial_cluster};
+use cored_disk::{EXIT_CORRUPT, Error, initial_cluster, pending_restore};
 use cored_engine::lane::Contradiction;
 use cored_store::cluster::Members;
 
@@ -70,6 +70,11 @@ pub(super) fn create_directory(
         None if !files.is_empty() || retired::exists(config) => {
             Some("its data directory or --wal-dir has files of an earlier member".to_owned())
         }
+        None if pending_restore::is_marked(config) => Some(
+            "its restore has found an existing cluster. If all members are empty now, run the \
+             restore again; in Kubernetes, delete this pod"
+                .to_owned(),
+        ),
         None => None,
     };
     let mut last_reason = String::new();

@@ -216,3 +216,41 @@ fn an_applicant_leaves_the_logs_of_a_running_member_alone() {
     assert!(!wal.join("retired").exists());
     assert_eq!(cluster.member_ids(0), members);
 }
+
+#[test]
+fn members_that_are_wiped_one_after_another_wait_for_their_restore() {
+    let mut cluster = start(3);
+    Http::connect(cluster.ports()[0]).put("key", "kept").expect("a response").expect("written");
+    let backup = cluster.members[0].place.directory.path().join("backup");
+    let backup = backup.to_str().expect("a UTF-8 path");
+    insist(&cluster, 0, &["snapshot", "save", backup]);
+    let restore = |cluster: &Cluster| {
+        let place = &cluster.members[0].place;
+        let mut command = ctl::without_timeouts();
+        command.args(["snapshot", "restore", backup, "--bootstrap", "--name=m0"]);
+        command.arg("--data-dir").arg(place.data());
+        command.arg(format!("--initial-cluster={}", roster(cluster, &[0, 1, 2])));
+        command.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{}", place.peer));
+        ctl::output(&mut command).expect("it succeeds")
+    };
+
+    cluster.members[2].process.kill();
+    (0..2).for_each(|at| wipe(&mut cluster, at));
+    (1..3).for_each(|at| cluster.restart(at));
+    assert!(restore(&cluster).contains("m2 belongs to an existing cluster"));
+    cluster.restart(0);
+    wipe(&mut cluster, 2);
+    cluster.restart(2);
+    wait_for_condition(&cluster, 0, "run the restore again");
+    wait_for_condition(&cluster, 2, "because m0 belongs to an existing cluster");
+
+    cluster.members[0].process.kill();
+    assert!(restore(&cluster).contains("Restored"));
+    cluster.restart(0);
+    cluster.wait_ready(2);
+    wait_for_voters(&cluster, 0, 3);
+    assert_eq!(
+        Http::connect(cluster.ports()[2]).get("key").expect("a response"),
+        Some("kept".into())
+    );
+}

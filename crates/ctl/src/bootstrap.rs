@@ -4,6 +4,9 @@
 //! Only the first member restores, so the members cannot disagree on the end of a growing archive.
 //! It starts alone, with the others in its roster. Like an empty member, it must first hear from all
 //! of them that there is no cluster (R18). They cannot bootstrap meanwhile, because it is silent.
+//!
+//! If there is a cluster, the first member starts empty and waits to be admitted. A
+//! [marker](pending_restore) keeps it, and thus the others, from bootstrapping if that cluster is lost.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +15,7 @@ use std::{fs, io};
 use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::restore::RestoredIds;
-use cored_disk::retired;
-use cored_disk::{Error, initial_cluster};
+use cored_disk::{Error, initial_cluster, pending_restore, retired};
 use cored_peer::Obstacle;
 use cored_proto::etcdserverpb::Member;
 
@@ -47,6 +49,7 @@ pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<Strin
         let mut texts = Vec::new();
         for (obstacle, text) in obstacles {
             if obstacle == Obstacle::HasCluster {
+                pending_restore::mark(config)?;
                 return Ok(Some(text));
             }
             texts.push(text);
