@@ -17,7 +17,7 @@ use cored_follow::Error as FollowError;
 use cored_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use futures_lite::future::or;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::changes::Writer;
 use super::directory::{Directory, remove_all};
@@ -213,6 +213,10 @@ impl Archiver {
                 Ok(None)
             };
             let outcome: Result<Option<Infallible>, StopReason> = or(stop, follow).await;
+            // The last tick has not seen the latest leases. The next run looks up any that remain.
+            if let Ok(recorded) = timeout(TICK, self.record_lease_ttls(&mut chain)).await {
+                recorded?;
+            }
             // Persist what was received, whatever the reason for stopping.
             self.persist(&mut chain)?;
             match outcome {
@@ -278,7 +282,7 @@ impl Archiver {
     }
 
     /// Resumes from an earlier run's files, if any.
-    fn resume(&self) -> Result<Option<(Chain, KnownRevision)>, Failure> {
+    fn resume(&mut self) -> Result<Option<(Chain, KnownRevision)>, Failure> {
         let files = self.directory.files()?;
         let mut found: Vec<_> = files.changes_from(i64::MAX).collect::<Result<_, _>>()?;
         let last = found.iter().rev().find_map(|file| file.last_changes());
@@ -305,6 +309,10 @@ impl Archiver {
             chain.snapshot = Some((saved.len(), due));
             chain.changes_bytes = moment.changes_bytes();
             chain.change_files = moment.change_files();
+            // If the changes are corrupt, the comparison with the source reports that.
+            if let Ok(later) = moment.later() {
+                self.new_leases.extend(later.leases_without_ttl.iter().take(LEASE_LOOKUPS_MAX));
+            }
         }
         Ok(Some((chain, last)))
     }

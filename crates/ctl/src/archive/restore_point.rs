@@ -1,6 +1,6 @@
 //! Finds the archive files needed to restore a point in time, and sorts their changes by key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cored_disk::backup::{Backup, key_value};
@@ -124,8 +124,11 @@ impl RestorePoint {
         for versions in later.rows.chunk_by(|a, b| a.key() == b.key()) {
             let lease = versions.last().expect("a chunk has a row").version().lease;
             if lease.is_some() {
-                let ttl_s = leases.get(&lease.0).copied().unwrap_or(FALLBACK_TTL_S);
-                later.leases.grant(lease, ttl_s);
+                let recorded_s = leases.get(&lease.0).copied();
+                if recorded_s.is_none() {
+                    later.leases_without_ttl.insert(lease.0);
+                }
+                later.leases.grant(lease, recorded_s.unwrap_or(FALLBACK_TTL_S));
             }
         }
         Ok(later)
@@ -140,6 +143,8 @@ pub struct LaterChanges<'a> {
     pub revision: Revision,
     /// The leases of the changed keys.
     pub leases: Table,
+    /// The IDs of those that have the fallback TTL, because the changes do not record theirs.
+    pub leases_without_ttl: BTreeSet<i64>,
     rows: Vec<Row<'a>>,
     next: usize,
 }
