@@ -22,7 +22,8 @@ use super::archiver::{Archiver, REPORT_INTERVAL, Schedule, Storage};
 use super::directory::{Directory, Files, remove_all};
 use super::download;
 use super::target::RestoreTarget;
-use super::upload::{Stop, UploadStatus, Uploader, retry};
+use super::upload::{LIST_TIMEOUT, Stop, UploadStatus, Uploader, retry};
+use super::users::{Users, UsersChange};
 use crate::bucket::{Bucket, Cache};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -34,8 +35,9 @@ use crate::save::report_backup;
 /// How long a stopping archiver keeps uploading. Kubernetes kills it after 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running archiver uploads a new revision within this time.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(8);
+/// A running archiver uploads a new revision within this time, even if it must first replace a
+/// connection that died in an outage.
+const TAKEOVER_DELAY: Duration = LIST_TIMEOUT.saturating_mul(2);
 
 /// Uploads that have waited this long raise a condition.
 const DELAY_MAX: Duration = Duration::from_secs(10);
@@ -49,6 +51,15 @@ pub struct Sessions {
     pub client: Rc<Client>,
     pub out: Printer,
     pub status: UploadStatus,
+}
+
+/// What an archiver that stands by has seen in the bucket.
+#[derive(Default)]
+struct ArchiveEnd {
+    /// The name of the next change file, or 0.
+    next: i64,
+    /// The latest users, once the archive is known to have a snapshot.
+    users: Option<Users>,
 }
 
 impl Sessions {
@@ -87,8 +98,8 @@ impl Sessions {
         let prepared = async {
             let since = &self.status.waiting_since;
             if stands_by {
-                let mut next = 0;
-                while retry(since, async || Ok(self.is_served(&mut next).await?)).await? {}
+                let mut end = ArchiveEnd::default();
+                while retry(since, async || Ok(self.is_served(&mut end).await?)).await? {}
             } else {
                 since.set(Some(Instant::now()));
                 retry(since, async || Ok(self.check_bucket().await?)).await?;
@@ -120,8 +131,8 @@ impl Sessions {
         }
     }
 
-    /// Fails if the store ignores conditions, or if the archive has another key. Wrong credentials
-    /// or a wrong bucket are not retried here, although they are once the cache holds changes.
+    /// Fails if the store ignores conditions. Wrong credentials or a wrong bucket are not retried
+    /// here, although they are once the cache holds changes.
     async fn check_bucket(&self) -> Outcome {
         let cache = Cache::create()?;
         let probe = cache.path().join("probe");
@@ -131,7 +142,9 @@ impl Sessions {
                 let why = "ignores If-None-Match, so two archivers could corrupt the archive";
                 return Err(Failure::Rejected(format!("the store of {} {why}", self.bucket.url)));
             }
-            self.bucket.download(&probe).await
+            // Tests the permission to read. The content may be encrypted with a wrong key of an
+            // earlier start.
+            self.bucket.has(&probe).await.map(drop)
         };
         checked.await.map_err(|failure| match &failure {
             Failure::Bucket { source, .. } if !matches!(**source, Error::Generic { .. }) => {
@@ -171,22 +184,48 @@ impl Sessions {
         Ok((cache, uploader))
     }
 
-    /// Watches for [`TAKEOVER_DELAY`]. Returns false if the source had revisions to archive, and
-    /// nobody has uploaded any. `next` is the name of the archive's next change file, or 0.
-    async fn is_served(&self, next: &mut i64) -> Result<bool, Failure> {
-        if *next == 0 {
-            *next = self.next_name(0).await?;
-        }
+    /// Watches for [`TAKEOVER_DELAY`]. Returns false if there was something to archive, and nobody
+    /// has uploaded anything although the bucket was reachable.
+    async fn is_served(&self, end: &mut ArchiveEnd) -> Result<bool, Failure> {
+        let before = self.next_name(end.next).await?;
         let source = latest_revision(&self.client).await;
         sleep(TAKEOVER_DELAY).await;
-        let before = *next;
-        *next = self.next_name(before).await?;
-        Ok(match source {
+        let asked = Instant::now();
+        end.next = self.next_name(before).await?;
+        let header = match source {
+            Ok(header) => header,
+            Err(error) => return Ok(!error.is_rejection()),
+        };
+        if before > header.revision + 1 {
             // The archive has another history, which the next session reports.
-            Ok(header) if before > header.revision + 1 => false,
-            Ok(header) => *next > before || *next == header.revision + 1,
-            Err(error) => !error.is_rejection(),
-        })
+            return Ok(false);
+        }
+        // A late response suggests an outage. The other archiver may then hold changes that the
+        // source has compacted, which a takeover would lose.
+        if end.next > before || asked.elapsed() > LIST_TIMEOUT {
+            return Ok(true);
+        }
+        Ok(end.next == header.revision + 1 && self.has_snapshot_and_users(end).await?)
+    }
+
+    /// Whether the archive has a snapshot, and the source's current users. Neither needs a new
+    /// revision, so an idle source does not show that they are missing.
+    async fn has_snapshot_and_users(&self, end: &mut ArchiveEnd) -> Result<bool, Failure> {
+        let are_current =
+            async |users: &Users| users.are_current(&self.client).await != Some(false);
+        if let Some(users) = &end.users
+            && are_current(users).await
+        {
+            return Ok(true);
+        }
+        let cache = Cache::create()?;
+        let objects = download::index(&self.bucket, cache.path()).await?;
+        let Some(last) = objects.users.last() else { return Ok(false) };
+        if objects.snapshots.is_empty() {
+            return Ok(false);
+        }
+        let users = end.users.insert(UsersChange::read(&objects.users_file(*last))?.users);
+        Ok(are_current(users).await)
     }
 
     /// The name of the next change file, which is at least `known`.

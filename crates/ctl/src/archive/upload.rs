@@ -30,8 +30,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the uploader checks that the last snapshot still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// For a change file, plus a second for each MiB, so that a dead connection is soon replaced. It
-/// doubles while it is too short.
+/// For the small request before each upload. It never grows, so after an outage of any length, a
+/// dead connection is replaced within this time.
+pub const LIST_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// For creating an object, plus a second for each MiB. It doubles while the bucket responds to the
+/// small request, but the upload takes longer.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(4);
 const TIMEOUT_MAX: Duration = Duration::from_secs(128);
 
@@ -142,8 +146,7 @@ impl<'a> Uploader<'a> {
     pub async fn flushed(&self) -> Outcome {
         let files = Files::list(&self.cache)?;
         while files.complete(self.next.get()).exists()
-            || files.users_file(self.users.get() + 1).exists()
-            || files.unsaved_users().exists() != self.has_unsaved_users.get()
+            || self.has_users_to_upload(&files)
             || self.due_snapshot(&files).is_some()
         {
             sleep(POLL_INTERVAL / 10).await;
@@ -154,23 +157,23 @@ impl<'a> Uploader<'a> {
     async fn upload_changes(&self) -> Result<(), Stop> {
         let names = Files::of(&self.cache, Vec::new());
         loop {
+            let path = names.complete(self.next.get());
+            let has_changes = path.exists();
+            let has_users = self.next.get() > 0 && self.has_users_to_upload(&names);
+            if !has_changes && !has_users {
+                return Ok(());
+            }
+            self.check_is_last().await?;
             // The first link decides whose archive this is. After that, users go first, so that no
             // restore has later keys with earlier permissions.
             if self.next.get() > 0 {
                 self.upload_users(&names).await?;
             }
-            let path = names.complete(self.next.get());
-            if !path.exists() {
+            if !has_changes {
                 return Ok(());
             }
             let file = ChangeFile::open(&path, true)?;
-            let limit = self.timeout.get() + Duration::from_secs(file.valid_bytes >> 20);
-            let Ok(outcome) = timeout(limit, self.append(&path)).await else {
-                self.timeout.update(|it| TIMEOUT_MAX.min(2 * it));
-                return Err(self.bucket.timed_out(&path).into());
-            };
-            outcome?;
-            self.timeout.update(|it| FIRST_TIMEOUT.max(it * 7 / 8));
+            self.create(&path).await?;
             self.previous.set(Some(self.next.get()));
             if file.first != self.next.get() {
                 self.chain_start.set(file.extent.last);
@@ -179,19 +182,27 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// Creates the next change file, if the previous one is still the last. A free name does not
-    /// prove that, because another archiver's file with it may have expired.
-    async fn append(&self, path: &Path) -> Result<(), Stop> {
+    /// Checks that the previous change file is still the last. That the next name is free does not
+    /// prove it, because another archiver's file with that name may have expired.
+    async fn check_is_last(&self) -> Result<(), Stop> {
         let previous = self.previous.get();
-        let listed = self.bucket.list(&format!("{:019}", previous.unwrap_or(0))).await?;
-        let found = Files::of(&self.cache, listed).changes;
+        let after = format!("{:019}", previous.unwrap_or(0));
+        let Ok(listed) = timeout(LIST_TIMEOUT, self.bucket.list(&after)).await else {
+            return Err(self.bucket.timed_out(Path::new("")).into());
+        };
+        let found = Files::of(&self.cache, listed?).changes;
         if found.iter().any(|name| *name > self.next.get()) {
             return Err(Stop::Overtaken);
         }
         if found.is_empty() && previous.is_some() {
             return Err(Stop::Incomplete);
         }
-        self.create(path).await
+        Ok(())
+    }
+
+    fn has_users_to_upload(&self, names: &Files) -> bool {
+        names.users_file(self.users.get() + 1).exists()
+            || names.unsaved_users().exists() != self.has_unsaved_users.get()
     }
 
     async fn upload_users(&self, names: &Files) -> Result<(), Stop> {
@@ -210,8 +221,20 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    /// Creates an object, or finds that an earlier attempt has, whose response was lost.
+    /// Like [`Uploader::create_or_compare`], with a timeout that adapts to the link.
     async fn create(&self, path: &Path) -> Result<(), Stop> {
+        let bytes = fs::metadata(path).map_err(Failure::file(path))?.len();
+        let limit = self.timeout.get() + Duration::from_secs(bytes >> 20);
+        let Ok(outcome) = timeout(limit, self.create_or_compare(path)).await else {
+            self.timeout.update(|it| TIMEOUT_MAX.min(2 * it));
+            return Err(self.bucket.timed_out(path).into());
+        };
+        self.timeout.update(|it| FIRST_TIMEOUT.max(it * 7 / 8));
+        outcome
+    }
+
+    /// Creates an object, or finds that an earlier attempt has, whose response was lost.
+    async fn create_or_compare(&self, path: &Path) -> Result<(), Stop> {
         if self.bucket.create(path).await? {
             return Ok(());
         }
