@@ -14,6 +14,7 @@ use std::{fs, io};
 
 use cored_config::Config;
 use cored_config::tls::Tls;
+use cored_disk::data_dir::LOCK;
 use cored_disk::restore::RestoredIds;
 use cored_disk::{Error, initial_cluster, pending_restore, retired};
 use cored_peer::Obstacle;
@@ -65,14 +66,15 @@ pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<Strin
     }
 }
 
-/// Whether there is anything but directories and empty files, such as locks.
+/// Whether there is anything but directories, empty files and the lock, which a member creates while
+/// it waits for admission.
 fn has_content(path: &Path) -> io::Result<bool> {
     let metadata = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         found => found?,
     };
     if !metadata.is_dir() {
-        return Ok(metadata.len() > 0);
+        return Ok(metadata.len() > 0 && !path.ends_with(LOCK));
     }
     for entry in fs::read_dir(path)? {
         if has_content(&entry?.path())? {
@@ -96,7 +98,8 @@ pub fn restore(
     alone.initial_cluster.retain(|(name, _)| *name == config.name);
     alone.data_dir = config.data_dir.join("restoring");
     alone.wal_dir = alone.member_dir().join("wal");
-    // A member that has waited for admission leaves directories without data.
+    // A member that has waited for admission leaves directories without data. It must have exited.
+    let _locks = retired::lock(config)?;
     for path in [&alone.data_dir, &config.member_dir()] {
         if path.exists() {
             fs::remove_dir_all(path).map_err(Failure::file(path))?;

@@ -35,7 +35,8 @@ pub use identity::{IDENTITY, Identity, read_identity, write};
 /// the core count. It lets 32 cores write, and lanes without keys cost next to nothing.
 const LANES_DEFAULT: u16 = 32;
 
-const LOCK: &str = "lock";
+/// The lock file in `member`. It holds the ID of the last process that has locked it.
+pub const LOCK: &str = "lock";
 
 /// etcd's database directory and database file.
 pub(super) const SNAP: &str = "snap";
