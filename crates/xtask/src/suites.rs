@@ -43,7 +43,7 @@ const PREVIOUS_RELEASE: Need = Need {
     steps: &["release_from_git 0.4.0 31e9fc2b99657cfd132c049cae6dec587a1fb919"],
 };
 const STORAGE_TESTS: Need =
-    Need { name: "storage-tests-build", steps: &["nice -n 19 tests/kubernetes/storage/run"] };
+    Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run"] };
 /// etcd, its tools, and the tests with its Go client. Go has its own cache outside the clone.
 const ETCD: Need = Need { name: "etcd", steps: &[r#"tests/clients/build "$PWD/target/clients""#] };
 const CLIENT_LIBRARIES: Need =
