@@ -34,9 +34,12 @@ pub const DEBUG: Need = Need {
 /// Long builds have the lowest priority, so that they use the time in which tests wait.
 const RELEASE: Need =
     Need { name: "release-build", steps: &["nice -n 19 cargo build --locked --release"] };
+/// Selecting the packages of [`RELEASE`] too gives the dependencies the same features, so that they
+/// are not compiled again.
 const LOADGEN: Need = Need {
     name: "loadgen-build",
-    steps: &["nice -n 19 cargo build --locked --release -p cored-loadgen"],
+    steps: &["nice -n 19 cargo build --locked --release -p cored -p cored-ctl -p cored-loadgen \
+        --bin cored-loadgen"],
 };
 const PREVIOUS_RELEASE: Need = Need {
     name: "previous-release",
