@@ -71,8 +71,8 @@ pub(super) fn create_directory(
             Some("its data directory or --wal-dir has files of an earlier member".to_owned())
         }
         None if pending_restore::is_marked(config) => Some(
-            "its restore has found an existing cluster. If all members are empty now, run the \
-             restore again; in Kubernetes, delete this pod"
+            "its restore has found an existing cluster. If all members are empty now, restart \
+             them to run the restore again; in Kubernetes, delete their pods"
                 .to_owned(),
         ),
         None => None,

@@ -31,8 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Returns `None` if this member must restore. Waits, without a timeout, until that is known.
 pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<String>, Failure> {
     let members = initial_cluster::members(config).map_err(Error::from)?;
-    let path = config.member_dir();
-    if has_content(&path).map_err(Failure::file(&path))? || retired::exists(config) {
+    if has_data(config)? {
         return Ok(Some("this member has data".to_owned()));
     }
     let first = config.initial_cluster.iter().map(|(name, _)| name).min();
@@ -64,6 +63,11 @@ pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<Strin
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn has_data(config: &Config) -> Result<bool, Failure> {
+    let path = config.member_dir();
+    Ok(has_content(&path).map_err(Failure::file(&path))? || retired::exists(config))
 }
 
 /// Whether there is anything but directories, empty files and the lock, which a member creates while
@@ -98,15 +102,20 @@ pub fn restore(
     alone.initial_cluster.retain(|(name, _)| *name == config.name);
     alone.data_dir = config.data_dir.join("restoring");
     alone.wal_dir = alone.member_dir().join("wal");
-    // A member that has waited for admission leaves directories without data. It must have exited.
-    let _locks = retired::lock(config)?;
-    for path in [&alone.data_dir, &config.member_dir()] {
-        if path.exists() {
-            fs::remove_dir_all(path).map_err(Failure::file(path))?;
-        }
+    let locks = retired::lock(config)?;
+    if alone.data_dir.exists() {
+        fs::remove_dir_all(&alone.data_dir).map_err(Failure::file(&alone.data_dir))?;
     }
     let restored = restore::restore(file, point, &alone, &Options { roster, ..options.clone() })?;
     let target = config.member_dir();
+    // The wait and the download can be long, and a volume may have been mounted meanwhile.
+    if has_data(config)? {
+        let text = format!("{} has data now, so nothing is restored", target.display());
+        return Err(Failure::Rejected(text));
+    }
+    // Only now, so that the marker outlives a restore that fails.
+    drop(locks);
+    fs::remove_dir_all(&target).map_err(Failure::file(&target))?;
     fs::rename(alone.member_dir(), &target).map_err(Failure::file(&target))?;
     sync_parent(&target)?;
     fs::remove_dir_all(&alone.data_dir).map_err(Failure::file(&alone.data_dir))?;

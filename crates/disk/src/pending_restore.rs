@@ -10,11 +10,13 @@ use cored_config::Config;
 
 use crate::Error;
 use crate::files::{make_directory, sync_directory};
+use crate::owner::OwnerGuard;
 
 const MARKER: &str = "restore-pending";
 
 /// Creates the marker durably, and the directory `member` if it is missing.
 pub fn mark(config: &Config) -> Result<(), Error> {
+    let _owner = OwnerGuard::new(&config.data_dir, &config.wal_dir);
     let member = config.member_dir();
     make_directory(&member).map_err(Error::directory(&member))?;
     File::create(member.join(MARKER)).map_err(Error::directory(&member))?;
