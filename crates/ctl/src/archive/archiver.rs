@@ -214,7 +214,12 @@ impl Archiver {
             };
             let outcome: Result<Option<Infallible>, StopReason> = or(stop, follow).await;
             // The last tick has not seen the latest leases. The next run looks up any that remain.
-            if let Ok(recorded) = timeout(TICK, self.record_lease_ttls(&mut chain)).await {
+            // A record also says that the archive was current at its time, so it needs a source
+            // that continues the archive.
+            if outcome.is_ok()
+                && self.is_connected
+                && let Ok(recorded) = timeout(TICK, self.record_lease_ttls(&mut chain)).await
+            {
                 recorded?;
             }
             // Persist what was received, whatever the reason for stopping.
@@ -449,7 +454,7 @@ impl Archiver {
         // A distant or silent source must not hold up the changes that have arrived.
         let deadline = Instant::now() + TICK;
         while Instant::now() < deadline
-            && let Some(id) = self.new_leases.pop_front()
+            && let Some(&id) = self.new_leases.front()
         {
             let request = LeaseTimeToLiveRequest { id, keys: false };
             // An expired or revoked lease has no TTL.
@@ -458,6 +463,8 @@ impl Archiver {
             {
                 chain.writer.lease(id, response.granted_ttl, now_ms())?;
             }
+            // Only now, because a stop cancels the call.
+            self.new_leases.pop_front();
         }
         if self.leases.len() > LEASES_KNOWN_MAX {
             self.leases.clear();
