@@ -60,6 +60,8 @@ struct ArchiveEnd {
     next: i64,
     /// The latest users, once the archive is known to have a snapshot.
     users: Option<Users>,
+    /// Whether it lacked a snapshot or the current users when the source was last found idle.
+    is_incomplete: bool,
 }
 
 impl Sessions {
@@ -185,12 +187,13 @@ impl Sessions {
     }
 
     /// Watches for [`TAKEOVER_DELAY`]. Returns false if there was something to archive, and nobody
-    /// has uploaded anything although the bucket was reachable.
+    /// has uploaded anything. Fails unless the bucket responds promptly before and after: in an
+    /// outage, the other archiver holds changes that the source may have compacted, and that a
+    /// takeover would lose.
     async fn is_served(&self, end: &mut ArchiveEnd) -> Result<bool, Failure> {
         let before = self.next_name(end.next).await?;
         let source = latest_revision(&self.client).await;
         sleep(TAKEOVER_DELAY).await;
-        let asked = Instant::now();
         end.next = self.next_name(before).await?;
         let header = match source {
             Ok(header) => header,
@@ -200,12 +203,16 @@ impl Sessions {
             // The archive has another history, which the next session reports.
             return Ok(false);
         }
-        // A late response suggests an outage. The other archiver may then hold changes that the
-        // source has compacted, which a takeover would lose.
-        if end.next > before || asked.elapsed() > LIST_TIMEOUT {
+        if end.next > before {
             return Ok(true);
         }
-        Ok(end.next == header.revision + 1 && self.has_snapshot_and_users(end).await?)
+        if end.next != header.revision + 1 {
+            return Ok(false);
+        }
+        // The other archiver may have just begun to save what is missing, so it gets another round.
+        let was_incomplete = end.is_incomplete;
+        end.is_incomplete = !self.has_snapshot_and_users(end).await?;
+        Ok(!(was_incomplete && end.is_incomplete))
     }
 
     /// Whether the archive has a snapshot, and the source's current users. Neither needs a new
@@ -231,7 +238,8 @@ impl Sessions {
     /// The name of the next change file, which is at least `known`.
     async fn next_name(&self, known: i64) -> Result<i64, Failure> {
         let cache = Cache::create()?;
-        let later = Files::of(cache.path(), self.bucket.list(&format!("{known:019}")).await?);
+        let listed = self.bucket.list_within(&format!("{known:019}"), LIST_TIMEOUT).await?;
+        let later = Files::of(cache.path(), listed);
         let Some(last) = later.changes.last() else { return Ok(known) };
         Ok(download::extent(&self.bucket, later.complete(*last)).await?.last + 1)
     }

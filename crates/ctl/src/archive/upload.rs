@@ -30,12 +30,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the uploader checks that the last snapshot still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// For the small request before each upload. It never grows, so after an outage of any length, a
-/// dead connection is replaced within this time.
+/// For each page of the listing before an upload. It never grows, so after an outage of any length,
+/// a dead connection is replaced within this time.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// For creating an object, plus a second for each MiB. It doubles while the bucket responds to the
-/// small request, but the upload takes longer.
+/// listing, but the upload takes longer.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(4);
 const TIMEOUT_MAX: Duration = Duration::from_secs(128);
 
@@ -187,10 +187,8 @@ impl<'a> Uploader<'a> {
     async fn check_is_last(&self) -> Result<(), Stop> {
         let previous = self.previous.get();
         let after = format!("{:019}", previous.unwrap_or(0));
-        let Ok(listed) = timeout(LIST_TIMEOUT, self.bucket.list(&after)).await else {
-            return Err(self.bucket.timed_out(Path::new("")).into());
-        };
-        let found = Files::of(&self.cache, listed?).changes;
+        let listed = self.bucket.list_within(&after, LIST_TIMEOUT).await?;
+        let found = Files::of(&self.cache, listed).changes;
         if found.iter().any(|name| *name > self.next.get()) {
             return Err(Stop::Overtaken);
         }

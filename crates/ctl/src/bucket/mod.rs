@@ -22,6 +22,7 @@ use object_store::{
     ClientConfigKey, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt as _, PutMode,
     RetryConfig,
 };
+use tokio::time::timeout;
 
 use crate::failure::Failure;
 use crate::print::Outcome;
@@ -140,16 +141,29 @@ pub struct Bucket {
 impl Bucket {
     /// The names that sort after `after`, each with the time of its upload.
     pub async fn list(&self, after: &str) -> Result<Vec<(String, SystemTime)>, Failure> {
+        self.list_within(after, Duration::MAX).await
+    }
+
+    /// Like [`Bucket::list`], but fails if one page of names takes longer than `page_timeout`.
+    pub async fn list_within(
+        &self,
+        after: &str,
+        page_timeout: Duration,
+    ) -> Result<Vec<(String, SystemTime)>, Failure> {
         let after = Path::new(after);
+        let prefix = Path::new("");
         let mut objects = self.store.list_with_offset(Some(&self.prefix), &self.location(after));
         let mut listed = Vec::new();
-        while let Some(object) = objects.try_next().await.map_err(self.failure(Path::new("")))? {
+        loop {
+            let Ok(next) = timeout(page_timeout, objects.try_next()).await else {
+                return Err(self.timed_out(prefix));
+            };
+            let Some(object) = next.map_err(self.failure(prefix))? else { return Ok(listed) };
             let name = object.location.filename().unwrap_or_default();
             if object.location == self.location(Path::new(name)) {
                 listed.push((name.to_owned(), object.last_modified.into()));
             }
         }
-        Ok(listed)
     }
 
     pub async fn has(&self, path: &Path) -> Result<bool, Failure> {
