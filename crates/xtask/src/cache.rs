@@ -4,7 +4,7 @@
 //! ```text
 //! debug-RUSTC.tar, release-RUSTC.tar   compiled dependencies, copied into a fresh clone's target/
 //! tools/                               third-party binaries
-//! passed                               the commits that have passed the gate, latest last
+//! passed                               which suites have passed at which commits, latest last
 //! ```
 //!
 //! The workspace's own crates are never reused. Cargo judges them by modification time, and the
@@ -69,14 +69,16 @@ impl Cache {
         format!("{}/{profile}-{}.tar", self.directory, self.rustc_version)
     }
 
-    /// One commit per line.
+    /// Each line is `COMMIT SUITE`.
     pub fn passed(&self) -> String {
         fs::read_to_string(format!("{}/passed", self.directory)).unwrap_or_default()
     }
 
-    pub fn add_passed(&self, commit: &str) -> io::Result<()> {
+    pub fn add_passed(&self, commit: &str, suite: &str) -> io::Result<()> {
         let path = format!("{}/passed", self.directory);
-        writeln!(fs::File::options().create(true).append(true).open(path)?, "{commit}")
+        let mut file = fs::File::options().create(true).append(true).open(path)?;
+        // One write, because suites can finish concurrently.
+        file.write_all(format!("{commit} {suite}\n").as_bytes())
     }
 }
 

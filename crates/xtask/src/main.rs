@@ -43,8 +43,8 @@ fn execute(mut arguments: Vec<&str>) -> io::Result<bool> {
     env::set_current_dir(format!("{manifest}/../.."))?;
     let cache = Cache::open()?;
     let suites: Vec<&Suite> = match arguments[..] {
-        [] => select::gate(select::base(&cache.passed()).as_deref())?,
-        ["--since", base] => select::gate(Some(base))?,
+        [] => select::gate(select::fork_point().as_deref(), &cache.passed())?,
+        ["--since", base] => select::gate(Some(base), "")?,
         ["--all"] => SUITES.iter().collect(),
         _ if arguments.iter().all(|name| every_suite().any(|suite| suite.name == *name)) => {
             every_suite().filter(|suite| arguments.contains(&suite.name)).collect()
@@ -56,17 +56,19 @@ fn execute(mut arguments: Vec<&str>) -> io::Result<bool> {
         return Ok(true);
     }
 
-    // Only a run that has covered all changes makes its commit a base for later runs.
-    let commit = select::clean_commit().filter(|_| matches!(arguments[..], [] | ["--all"]));
+    // A pass counts only if the suite saw exactly one commit.
+    let commit = select::clean_commit();
+    let note_pass = |suite: &Suite| {
+        if let Some(commit) = &commit
+            && select::clean_commit().as_ref() == Some(commit)
+            && let Err(error) = cache.add_passed(commit, suite.name)
+        {
+            eprintln!("The pass of {} was not recorded: {error}", suite.name);
+        }
+    };
     let fresh_profiles = cache.restore()?;
-    let report = run::run(&suites, &cache.tools())?;
+    let report = run::run(&suites, &cache.tools(), &note_pass)?;
     cache.save(&fresh_profiles);
-    if let Some(commit) = commit
-        && report.has_only_passed()
-        && select::clean_commit().as_ref() == Some(&commit)
-    {
-        cache.add_passed(&commit)?;
-    }
     print!("{report}");
     Ok(!report.has_failed())
 }

@@ -39,18 +39,24 @@ pub struct Report {
 
 struct Runner<'a> {
     tools: &'a str,
+    note_pass: &'a (dyn Fn(&Suite) + Sync),
     /// The result of each need, by name. It is installed once.
     needs: BTreeMap<&'a str, OnceLock<Row>>,
     suites: Mutex<Vec<Row>>,
 }
 
-pub fn run(suites: &[&Suite], tools: &str) -> io::Result<Report> {
+/// Calls `note_pass` as soon as a suite has passed.
+pub fn run(
+    suites: &[&Suite],
+    tools: &str,
+    note_pass: &(dyn Fn(&Suite) + Sync),
+) -> io::Result<Report> {
     let started = Instant::now();
     fs::create_dir_all(LOGS)?;
     output("cargo", &["fetch", "--locked"])?;
     let needs = || suites.iter().flat_map(|suite| suite.needs);
     let results = needs().map(|need| (need.name, OnceLock::new())).collect();
-    let runner = Runner { tools, needs: results, suites: Mutex::default() };
+    let runner = Runner { tools, note_pass, needs: results, suites: Mutex::default() };
     let (alone, shared): (Vec<&Suite>, _) = suites.iter().partition(|it| it.mode == Mode::Alone);
     thread::scope(|scope| {
         let runner = &runner;
@@ -99,6 +105,9 @@ impl Runner<'_> {
             }
             None => self.steps(suite.name, suite.steps, 0, None),
         };
+        if row.outcome == Outcome::Passed {
+            (self.note_pass)(suite);
+        }
         self.suites.lock().expect("no thread panicked").push(row);
     }
 
@@ -179,10 +188,6 @@ fn write_log_end(out: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
 impl Report {
     pub fn has_failed(&self) -> bool {
         self.suites.iter().any(|row| matches!(row.outcome, Outcome::Failed(_)))
-    }
-
-    pub fn has_only_passed(&self) -> bool {
-        self.suites.iter().all(|row| row.outcome == Outcome::Passed)
     }
 }
 

@@ -85,45 +85,63 @@ const RULES: &[(&str, &str)] = &[
     (".github/ clippy.toml deny.toml rustfmt.toml LICENSE", ""),
 ];
 
-/// The commit that the change is compared with: where it left the upstream branch, or else the
-/// latest commit in `passed` that this clone has. That one need not be an ancestor, because only
-/// the trees are compared.
-pub fn base(passed: &str) -> Option<String> {
+/// The commit at which the clone left its upstream branch, if it has changes of its own.
+pub fn fork_point() -> Option<String> {
     let head = git(&["rev-parse", "HEAD"]).ok()?;
     // In CI the commits are the change, even if the clone has stray files.
     let has_edits = !is_ci() && clean_commit().is_none();
-    let fork = git(&["merge-base", "HEAD", "@{upstream}"]).ok();
-    let last_passed = || passed.lines().rev().find(|commit| is_commit(commit)).map(str::to_owned);
-    fork.filter(|fork| *fork != head || has_edits).or_else(last_passed)
+    let fork = git(&["merge-base", "HEAD", "@{upstream}"]).ok()?;
+    if fork == head && !has_edits {
+        return None;
+    }
+    Some(fork)
 }
 
-/// The suites for the changes since `base`, including uncommitted ones. All, if it is unknown.
-pub fn gate(base: Option<&str>) -> io::Result<Vec<&'static Suite>> {
-    let Some(base) = base.filter(|base| is_commit(base)) else {
-        eprintln!("The base of the change is unknown, so all suites run. `--since` names one.");
-        return Ok(SUITES.iter().collect());
-    };
-    let changed = git(&["diff", "--name-only", "--no-renames", base, "--"])?;
+/// The suites for the changes since `since`, including uncommitted ones. Without it, each suite has
+/// its own base: the latest commit at which it has `passed`. That commit need not be an ancestor,
+/// because only the trees are compared. A suite without a base runs.
+pub fn gate(since: Option<&str>, passed: &str) -> io::Result<Vec<&'static Suite>> {
     let added = git(&["ls-files", "--others", "--exclude-standard"])?;
-    let paths: Vec<&str> = changed.lines().chain(added.lines()).collect();
+    let mut names = Vec::new();
+    for suite in SUITES {
+        let base = match since {
+            Some(base) => Some(base).filter(|base| is_commit(base)),
+            None => commits_passed(passed, suite.name).find(|base| is_commit(base)),
+        };
+        let Some(base) = base else {
+            eprintln!("{} runs, because its base is unknown. `--since` names one.", suite.name);
+            names.push(suite.name);
+            continue;
+        };
+        let changed = git(&["diff", "--name-only", "--no-renames", base, "--"])?;
+        if changed.lines().chain(added.lines()).any(|path| selects(path, suite.name)) {
+            names.push(suite.name);
+        }
+    }
     let hash = usize::from_str_radix(&git(&["rev-parse", "HEAD"])?[..8], 16);
-    let suites = select(&paths, hash.map_err(io::Error::other)?);
+    let suites = complete(names, hash.map_err(io::Error::other)?);
     let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
-    eprintln!("{} paths changed since {base}. Suites: {}", paths.len(), names.join(" "));
+    eprintln!("Suites: {}", names.join(" "));
     Ok(suites)
 }
 
-/// The suites that these paths select, and one of the others, chosen by `hash`.
-fn select(paths: &[&str], hash: usize) -> Vec<&'static Suite> {
-    let mut names: Vec<&str> = ALWAYS.split(' ').collect();
-    for path in paths {
-        let matches = |prefixes: &str| prefixes.split(' ').any(|prefix| path.starts_with(prefix));
-        let Some((_, suites)) = RULES.iter().find(|(prefixes, _)| matches(prefixes)) else {
-            eprintln!("{path} can affect every suite.");
-            return SUITES.iter().collect();
-        };
-        names.extend(suites.split_whitespace());
+/// The commits at which a suite has passed, latest first. `passed` has lines of `COMMIT SUITE`.
+fn commits_passed<'a>(passed: &'a str, suite: &'a str) -> impl Iterator<Item = &'a str> {
+    passed.lines().rev().filter_map(move |line| line.strip_suffix(suite)?.strip_suffix(' '))
+}
+
+/// Whether a change to `path` makes the gate run `suite`.
+fn selects(path: &str, suite: &str) -> bool {
+    let matches = |prefixes: &str| prefixes.split(' ').any(|prefix| path.starts_with(prefix));
+    match RULES.iter().find(|(prefixes, _)| matches(prefixes)) {
+        Some((_, suites)) => suites.split(' ').any(|name| name == suite),
+        None => true,
     }
+}
+
+/// The named suites, those of [`ALWAYS`], and one of the others, chosen by `hash`.
+fn complete(mut names: Vec<&str>, hash: usize) -> Vec<&'static Suite> {
+    names.extend(ALWAYS.split(' '));
     let others: Vec<_> = SUITES.iter().filter(|suite| !names.contains(&suite.name)).collect();
     names.extend(hash.checked_rem(others.len()).map(|index| others[index].name));
     SUITES.iter().filter(|suite| names.contains(&suite.name)).collect()
@@ -150,7 +168,16 @@ mod tests {
     use super::*;
 
     fn names(paths: &[&str], hash: usize) -> Vec<&'static str> {
-        select(paths, hash).iter().map(|suite| suite.name).collect()
+        let mut names: Vec<&str> = SUITES.iter().map(|suite| suite.name).collect();
+        names.retain(|name| paths.iter().any(|path| selects(path, name)));
+        complete(names, hash).iter().map(|suite| suite.name).collect()
+    }
+
+    #[test]
+    fn a_pass_counts_only_for_its_own_suite() {
+        let passed = "a kubernetes\nb kubernetes-storage\nc kubernetes\nd\ne same-as-etcd\n";
+        assert!(commits_passed(passed, "kubernetes").eq(["c", "a"]));
+        assert_eq!(commits_passed(passed, "etcd").count(), 0);
     }
 
     #[test]
