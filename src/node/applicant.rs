@@ -5,20 +5,24 @@
 //! there is no data ───────────────────────────────────────────────┴▶ waits ─▶ retires any old data
 //! ```
 //!
-//! Nothing on the disk changes while it waits, so without a quorum an operator still has every choice.
+//! Its data stays as it is while it waits, so without a quorum an operator still has every choice.
 
 use std::io;
 
 use cored_config::Config;
 use cored_disk::data_dir::{self, DataDirectory, IDENTITY};
 use cored_disk::retired::{self, DataFiles};
-use cored_disk::{EXIT_CORRUPT, Error, initial_cluster, pending_restore};
+use cored_disk::{EXIT_CORRUPT, Error, initial_cluster};
 use cored_engine::lane::Contradiction;
+use cored_peer::Intent;
 use cored_store::cluster::Members;
 
 use super::conditions::set_startup_step;
 use super::failure::Failure;
 use super::{listen, signals};
+
+const ONLY_JOINS: &str = "it has --initial-cluster-state existing. If all members are empty, restore \
+    a backup; with the Helm chart's restore.url, delete their pods";
 
 /// Returns what is wrong with the data, if a new ID and a new copy would end `failure`.
 pub(super) fn reason_to_apply(config: &Config, failure: &Failure) -> Option<String> {
@@ -64,22 +68,25 @@ pub(super) fn create_directory(
     let locks = retired::lock(config)?;
     let files = DataFiles::list(config)?;
     let has_same_files = || DataFiles::list(config).is_ok_and(|now| now == files);
-    let own_obstacle = match unusable_data {
+    let earlier_data = match unusable_data {
         Some(why) => Some(format!("it cannot use its data: {why}")),
-        None if config.joins => Some("it has --initial-cluster-state existing".to_owned()),
         None if !files.is_empty() || retired::exists(config) => {
             Some("its data directory or --wal-dir has files of an earlier member".to_owned())
         }
-        None if pending_restore::is_marked(config) => Some(
-            "its restore has found an existing cluster. If all members are empty now, restart \
-             them to run the restore again; in Kubernetes, delete their pods"
-                .to_owned(),
-        ),
         None => None,
+    };
+    let intent = match earlier_data {
+        Some(_) => Intent::Rejoin,
+        None if config.joins => Intent::Join,
+        None => Intent::Bootstrap,
     };
     let mut last_reason = String::new();
     let report = |obstacles: &[String]| {
-        let reason = own_obstacle.clone().unwrap_or_else(|| obstacles.join(", and "));
+        let reason = match &earlier_data {
+            Some(why) => why.clone(),
+            None if config.joins => ONLY_JOINS.to_owned(),
+            None => obstacles.join(", and "),
+        };
         if reason != last_reason {
             tracing::info!(reason, "waiting to be admitted");
             set_startup_step(&format!(
@@ -92,9 +99,7 @@ pub(super) fn create_directory(
     let tls = listen::peer_tls(config)?;
     let listeners = listen::listen_for_members(config, &tls, config.initial_cluster.len())?;
     let timeouts = crate::timeouts(config);
-    let may_bootstrap = own_obstacle.is_none();
-    let found =
-        cored_peer::await_admission(first, may_bootstrap, listeners, &tls, timeouts, report);
+    let found = cored_peer::await_admission(first, intent, listeners, &tls, timeouts, report);
     if !has_same_files() {
         tracing::warn!("the data files have changed; restarting to read them");
         return Err(super::restart_process(None));

@@ -234,15 +234,23 @@ fn members_that_are_wiped_one_after_another_wait_for_their_restore() {
         ctl::output(&mut command).expect("it succeeds")
     };
 
+    for member in &mut cluster.members {
+        member.flags.push("--initial-cluster-state=existing".into());
+    }
     cluster.members[2].process.kill();
     (0..2).for_each(|at| wipe(&mut cluster, at));
     (1..3).for_each(|at| cluster.restart(at));
     assert!(restore(&cluster).contains("m2 belongs to an existing cluster"));
     cluster.restart(0);
-    wipe(&mut cluster, 2);
-    cluster.restart(2);
-    wait_for_condition(&cluster, 0, "run the restore again");
-    wait_for_condition(&cluster, 2, "because m0 belongs to an existing cluster");
+    wait_for_condition(&cluster, 0, "restore a backup");
+    // As when a container restarts without its init container.
+    for at in [2, 0] {
+        wipe(&mut cluster, at);
+        cluster.restart(at);
+    }
+    for at in 0..3 {
+        wait_for_condition(&cluster, at, "restore a backup");
+    }
 
     cluster.members[0].process.kill();
     assert!(restore(&cluster).contains("Restored"));

@@ -3,10 +3,10 @@
 //!
 //! Only the first member restores, so the members cannot disagree on the end of a growing archive.
 //! It starts alone, with the others in its roster. Like an empty member, it must first hear from all
-//! of them that there is no cluster (R18). They cannot bootstrap meanwhile, because it is silent.
+//! of them that there is no cluster (R18). If there is one, it starts empty and waits to be admitted.
 //!
-//! If there is a cluster, the first member starts empty and waits to be admitted. A
-//! [marker](pending_restore) keeps it, and thus the others, from bootstrapping if that cluster is lost.
+//! The members must have `--initial-cluster-state existing`. Otherwise they would bootstrap an empty
+//! cluster if they all lost their data between two runs of this command.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::data_dir::LOCK;
 use cored_disk::restore::RestoredIds;
-use cored_disk::{Error, initial_cluster, pending_restore, retired};
+use cored_disk::{Error, initial_cluster, retired};
 use cored_peer::Obstacle;
 use cored_proto::etcdserverpb::Member;
 
@@ -49,7 +49,6 @@ pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<Strin
         let mut texts = Vec::new();
         for (obstacle, text) in obstacles {
             if obstacle == Obstacle::HasCluster {
-                pending_restore::mark(config)?;
                 return Ok(Some(text));
             }
             texts.push(text);
@@ -71,7 +70,7 @@ fn has_data(config: &Config) -> Result<bool, Failure> {
 }
 
 /// Whether there is anything but directories, empty files and the lock, which a member creates while
-/// it waits for admission.
+/// it waits for admission. Unknown files count too, such as etcd's, because a restore deletes `path`.
 fn has_content(path: &Path) -> io::Result<bool> {
     let metadata = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -113,7 +112,6 @@ pub fn restore(
         let text = format!("{} has data now, so nothing is restored", target.display());
         return Err(Failure::Rejected(text));
     }
-    // Only now, so that the marker outlives a restore that fails.
     drop(locks);
     fs::remove_dir_all(&target).map_err(Failure::file(&target))?;
     fs::rename(alone.member_dir(), &target).map_err(Failure::file(&target))?;

@@ -135,7 +135,8 @@ pub struct Restore {
     #[arg(long, requires = "archive", conflicts_with = "bump_revision")]
     keep_revision: bool,
     /// Restore only if the cluster does not exist, and otherwise succeed. Run it before each start
-    /// of each member with `--membership auto`, with their peer certificate as --cert.
+    /// of each member, with its peer certificate as --cert. The members need `--membership auto`
+    /// and `--initial-cluster-state existing`.
     #[arg(long, conflicts_with = "wal_dir")]
     bootstrap: bool,
     /// The directory to create [default: NAME.etcd].

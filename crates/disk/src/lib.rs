@@ -19,7 +19,6 @@
 //! pacing           divides a disk that limits its operations
 //! replacement      a standby's new data, beside the old
 //! retired          the data of a member that returns with a new ID
-//! pending_restore  marks an empty member that must restore instead of bootstrapping
 //! owner            gives the files of a tool to the directory's owner
 //! ```
 
@@ -36,7 +35,6 @@ pub mod initial_cluster;
 pub mod logs;
 mod owner;
 pub mod pacing;
-pub mod pending_restore;
 pub mod replacement;
 pub mod restore;
 pub mod retired;

@@ -19,19 +19,30 @@ use cored_store::redo::Reader;
 use cored_store::redo::fields::Field;
 
 use super::ClusterInfo;
-use super::hello::{FOUNDER, Hello, Rejection};
+use super::hello::{FOUNDER, Hello, JOINER, Rejection};
 
 #[derive(Clone, Debug)]
 pub struct Applicant {
     /// The cluster that its flags describe, and the ID that its data directory will have.
     first: Members,
-    /// False once it has evidence of a cluster that the members in `first` may not know of.
-    may_bootstrap: bool,
+    intent: Intent,
     /// The membership that has admitted it, and that cluster's lane count.
     admission: Option<(Members, u16)>,
 }
 
-/// Why another member of `--initial-cluster` keeps an applicant from bootstrapping.
+/// How an applicant expects to become a member. It accepts an invitation in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intent {
+    /// It is empty, and bootstraps an empty cluster if all others have this intent too.
+    Bootstrap,
+    /// It is empty, and has `--initial-cluster-state existing`. If all others have this intent, the
+    /// first member may restore a backup.
+    Join,
+    /// It has evidence of a cluster that the members in its flags may not know of.
+    Rejoin,
+}
+
+/// Why another member of `--initial-cluster` prevents a new cluster, whether empty or restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     #[error("does not respond")]
@@ -40,12 +51,16 @@ pub enum Obstacle {
     HasCluster,
     #[error("has another --initial-cluster or --initial-cluster-token")]
     OtherFlags,
+    #[error("has --initial-cluster-state existing")]
+    WouldJoin,
+    #[error("needs --initial-cluster-state existing, or it could bootstrap an empty cluster")]
+    WouldBootstrap,
 }
 
 impl Applicant {
-    pub fn new(first: Members, may_bootstrap: bool) -> Applicant {
+    pub fn new(first: Members, intent: Intent) -> Applicant {
         assert!(first.directory_id != 0 && first.own().is_some());
-        Applicant { first, may_bootstrap, admission: None }
+        Applicant { first, intent, admission: None }
     }
 
     /// Returns the reply to any hello, or `None` if the sender's release would misread it.
@@ -53,12 +68,16 @@ impl Applicant {
         // A member that was added later is not asked before bootstrapping, but it dials this address.
         let is_asked = self.first.others().any(|it| it.id == theirs.from);
         if theirs.data_identity.incarnation != 0 && !is_asked {
-            self.may_bootstrap = false;
+            self.intent = Intent::Rejoin;
         }
         if !Release::from_number(theirs.latest).has_roster() {
             return None;
         }
-        let core = if self.may_bootstrap { FOUNDER } else { 0 };
+        let core = match self.intent {
+            Intent::Bootstrap => FOUNDER,
+            Intent::Join => JOINER,
+            Intent::Rejoin => 0,
+        };
         let own = Hello { core, ..Hello::of(&self.first, 0, 0) };
         Some(own.with_verdict(own.check_version(theirs).and(Err(Rejection::Applicant))))
     }
@@ -85,20 +104,27 @@ impl Applicant {
 
     /// Whether it bootstraps once no other member of its flags is an [`Obstacle`].
     pub fn may_bootstrap(&self) -> bool {
-        self.may_bootstrap
+        self.intent == Intent::Bootstrap
     }
 }
 
 impl Obstacle {
     /// Judges the `reply` to a [`JOIN`](super::JOIN) hello at the address of `member` of `first`.
-    pub fn of(first: &Members, member: u64, reply: Option<&Hello>) -> Option<Obstacle> {
+    /// That member must be empty, and have the `required` intent.
+    pub fn of(
+        first: &Members,
+        member: u64,
+        required: Intent,
+        reply: Option<&Hello>,
+    ) -> Option<Obstacle> {
         let Some(reply) = reply else { return Some(Obstacle::Silent) };
-        if reply.core != FOUNDER {
-            Some(Obstacle::HasCluster)
-        } else if reply.cluster != first.cluster_id || reply.from != member {
-            Some(Obstacle::OtherFlags)
-        } else {
-            None
+        let has_other_flags = reply.cluster != first.cluster_id || reply.from != member;
+        match (reply.core, required) {
+            (FOUNDER | JOINER, _) if has_other_flags => Some(Obstacle::OtherFlags),
+            (FOUNDER, Intent::Bootstrap) | (JOINER, Intent::Join) => None,
+            (FOUNDER, _) => Some(Obstacle::WouldBootstrap),
+            (JOINER, _) => Some(Obstacle::WouldJoin),
+            _ => Some(Obstacle::HasCluster),
         }
     }
 }
@@ -130,18 +156,35 @@ mod tests {
     }
 
     fn obstacle(reply: Option<Hello>) -> Option<Obstacle> {
-        Obstacle::of(&first("a", ""), first("b", "").own_id, reply.as_ref())
+        Obstacle::of(&first("a", ""), first("b", "").own_id, Intent::Bootstrap, reply.as_ref())
+    }
+
+    fn reply(first: Members, intent: Intent) -> Option<Hello> {
+        Applicant::new(first, intent).accept(&Hello::without_id(JOIN))
+    }
+
+    #[test]
+    fn only_an_empty_peer_that_never_bootstraps_allows_a_restore() {
+        let obstacle = |intent| {
+            let reply = reply(first("b", ""), intent);
+            Obstacle::of(&first("a", ""), first("b", "").own_id, Intent::Join, reply.as_ref())
+        };
+        assert_eq!(obstacle(Intent::Join), None);
+        assert_eq!(obstacle(Intent::Bootstrap), Some(Obstacle::WouldBootstrap));
+        assert_eq!(obstacle(Intent::Rejoin), Some(Obstacle::HasCluster));
     }
 
     #[test]
     fn only_an_empty_peer_with_the_same_flags_allows_bootstrapping() {
-        let reply =
-            |first, is_empty| Applicant::new(first, is_empty).accept(&Hello::without_id(JOIN));
-        assert_eq!(obstacle(reply(first("b", ""), true)), None);
+        assert_eq!(obstacle(reply(first("b", ""), Intent::Bootstrap)), None);
         assert_eq!(obstacle(None), Some(Obstacle::Silent));
-        assert_eq!(obstacle(reply(first("b", ""), false)), Some(Obstacle::HasCluster));
-        assert_eq!(obstacle(reply(first("b", "other"), true)), Some(Obstacle::OtherFlags));
-        assert_eq!(obstacle(reply(first("a", ""), true)), Some(Obstacle::OtherFlags));
+        assert_eq!(obstacle(reply(first("b", ""), Intent::Rejoin)), Some(Obstacle::HasCluster));
+        assert_eq!(obstacle(reply(first("b", ""), Intent::Join)), Some(Obstacle::WouldJoin));
+        assert_eq!(
+            obstacle(reply(first("b", "other"), Intent::Bootstrap)),
+            Some(Obstacle::OtherFlags)
+        );
+        assert_eq!(obstacle(reply(first("a", ""), Intent::Bootstrap)), Some(Obstacle::OtherFlags));
     }
 
     #[test]
@@ -157,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_call_from_a_member_outside_the_flags_prevents_bootstrapping() {
-        let mut applicant = Applicant::new(first("a", ""), true);
+        let mut applicant = Applicant::new(first("a", ""), Intent::Bootstrap);
         let data_identity = DataIdentity { own: 1, incarnation: 1 };
         applicant.accept(&Hello { from: 99, data_identity, ..Hello::without_id(0) });
         assert!(!applicant.may_bootstrap());
@@ -166,7 +209,9 @@ mod tests {
     #[test]
     fn an_application_must_have_the_invited_name_and_urls() {
         let info = Greeter::new(&first("b", ""), 1, 0).cluster_info();
-        let bytes = Applicant::new(first("a", ""), true).receive_invitation(&info).expect("valid");
+        let bytes = Applicant::new(first("a", ""), Intent::Bootstrap)
+            .receive_invitation(&info)
+            .expect("valid");
         let check = |name: &str, url: &str| {
             let invitation =
                 Invitation { name: name.into(), peer_urls: vec![url.into()], version: 0 };

@@ -9,7 +9,7 @@
 //!     12     2  lanes      number of lanes
 //!     14     2  core       the dialing core, which is the only sender on this connection;
 //!                          or `JOIN` or `CHECKPOINT`, if no core uses it;
-//!                          in a reply, 0 or `FOUNDER`
+//!                          in a reply, 0, `FOUNDER` or `JOINER`
 //!     16     8  cluster    cluster ID
 //!     24     8  from       sender's member ID
 //!     32     8  to         member ID that the sender expects to reach
@@ -45,6 +45,10 @@ pub const CHECKPOINT: u16 = u16::MAX;
 /// The value of [`Hello::core`] in a reply to [`JOIN`], if the sender would bootstrap
 /// [`Hello::cluster`], or has done so and has seen no election yet.
 pub(super) const FOUNDER: u16 = 1;
+
+/// The value of [`Hello::core`] in a reply to [`JOIN`], if the sender is empty and knows of no
+/// cluster, but never bootstraps one.
+pub(super) const JOINER: u16 = 2;
 
 const LIST_MAX: u64 = (1 << 24) - 1;
 

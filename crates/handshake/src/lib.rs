@@ -30,7 +30,7 @@ use cored_store::format_version::Release;
 use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
 
-pub use applicant::{Applicant, Obstacle, check_application};
+pub use applicant::{Applicant, Intent, Obstacle, check_application};
 pub use cluster_info::{CLUSTER_INFO_BYTES_MAX, ClusterInfo};
 pub use hello::{CHECKPOINT, CORES_MAX, HELLO_BYTES, Hello, JOIN, Rejection};
 

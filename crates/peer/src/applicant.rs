@@ -7,7 +7,7 @@ use std::{io, thread};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{Applicant, Greeter, Hello, JOIN, Obstacle};
+use cored_handshake::{Applicant, Greeter, Hello, Intent, JOIN, Obstacle};
 use cored_proto::etcdserverpb::Member;
 use cored_store::cluster::Members;
 
@@ -22,17 +22,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// no timeout. Fails if a thread cannot be spawned.
 ///
 /// `first` is the cluster that the flags describe. After each round, `report` gets what keeps this
-/// process from bootstrapping it, which is nothing unless it `may_bootstrap`. An error of `report` ends
-/// the wait.
+/// process from bootstrapping it, which is nothing unless that is its `intent`. An error of `report`
+/// ends the wait.
 pub fn await_admission(
     first: Members,
-    may_bootstrap: bool,
+    intent: Intent,
     listeners: Vec<Listener>,
     tls: &Tls,
     timeouts: Timeouts,
     mut report: impl FnMut(&[String]) -> io::Result<()>,
 ) -> io::Result<(Members, Option<u16>)> {
-    let shared = Arc::new(Mutex::new(Applicant::new(first.clone(), may_bootstrap)));
+    let may_bootstrap = intent == Intent::Bootstrap;
+    let shared = Arc::new(Mutex::new(Applicant::new(first.clone(), intent)));
     let applicant = || shared.lock().unwrap_or_else(PoisonError::into_inner);
     let list = MemberList::new(Greeter::new(&first, 0, 0), timeouts);
     let acceptor = Acceptor::start(&list, listeners, Service::Applicant(Arc::clone(&shared)))?;
@@ -45,7 +46,9 @@ pub fn await_admission(
                 break;
             }
             let resolved = |found: &[_]| list.add_addresses(member.id, found);
-            obstacles.extend(ask(&first, member, tls, timeouts, &resolved).map(|(_, text)| text));
+            if let Some((_, text)) = ask(&first, member, intent, tls, timeouts, &resolved) {
+                obstacles.push(text);
+            }
         }
         let current = applicant().clone();
         if let Some((members, lanes)) = current.admission() {
@@ -65,21 +68,24 @@ pub fn await_admission(
     Ok(found)
 }
 
-/// Asks the other members of `first` once. Returns what would keep an applicant from bootstrapping
-/// it, each with a sentence that names the member.
+/// Asks the other members of `first` once. Returns what keeps this one from restoring that cluster
+/// from a backup, each with a sentence that names the member.
 pub fn find_obstacles(first: &Members, tls: &Tls) -> Vec<(Obstacle, String)> {
-    first.others().filter_map(|it| ask(first, it, tls, Timeouts::default(), &|_| ())).collect()
+    let timeouts = Timeouts::default();
+    first.others().filter_map(|it| ask(first, it, Intent::Join, tls, timeouts, &|_| ())).collect()
 }
 
 fn ask(
     first: &Members,
     member: &Member,
+    required: Intent,
     tls: &Tls,
     timeouts: Timeouts,
     resolved: &dyn Fn(&[SocketAddr]),
 ) -> Option<(Obstacle, String)> {
     let reply = connect(&member.peer_ur_ls, &Hello::without_id(JOIN), tls, timeouts, resolved);
-    let obstacle = Obstacle::of(first, member.id, reply.as_ref().ok().map(|(_, hello)| hello))?;
+    let hello = reply.as_ref().ok().map(|(_, hello)| hello);
+    let obstacle = Obstacle::of(first, member.id, required, hello)?;
     let why = reply.err().map(|error| format!(" ({error})")).unwrap_or_default();
     Some((obstacle, format!("{} {obstacle}{why}", member.name)))
 }

@@ -69,7 +69,7 @@ use member_list::MemberList;
 
 pub use applicant::{await_admission, find_obstacles};
 pub use checkpoint::{CheckpointClient, CheckpointServer};
-pub use cored_handshake::{ClusterInfo, Obstacle};
+pub use cored_handshake::{ClusterInfo, Intent, Obstacle};
 pub use join::fetch_cluster_info;
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;

@@ -108,6 +108,10 @@ spec:
           args:
             {{- include "cored.memberFlags" . | nindent 12 }}
             - --membership=auto
+            {{- if .Values.restore.url }}
+            # Only the restore may start a cluster.
+            - --initial-cluster-state=existing
+            {{- end }}
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
             - --advertise-client-urls={{ $scheme }}://$(POD).{{ $domain }}:2379
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379

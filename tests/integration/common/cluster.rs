@@ -17,7 +17,7 @@ pub const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=5000";
 pub struct Member {
     pub place: ServerSetup,
     /// Flags in addition to those common to all members.
-    flags: Vec<String>,
+    pub flags: Vec<String>,
     pub process: Process,
     /// The output of this member's previous processes.
     before: String,

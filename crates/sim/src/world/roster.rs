@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cored_engine::lane::Voters;
 use cored_engine::request::{MemberChange, Request};
 use cored_engine::{Application, Input, Invitation};
-use cored_handshake::{Applicant, Hello, JOIN, Obstacle, check_application};
+use cored_handshake::{Applicant, Hello, Intent, JOIN, Obstacle, check_application};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
@@ -173,7 +173,8 @@ impl World {
         Some(applicants.entry(host).or_insert_with(|| {
             let directory_id = self.random.number() | 1;
             directory_ids.insert(host, directory_id);
-            Applicant::new(Members { directory_id, ..initial_cluster(*count, host) }, true)
+            let first = Members { directory_id, ..initial_cluster(*count, host) };
+            Applicant::new(first, Intent::Bootstrap)
         }))
     }
 
@@ -188,7 +189,7 @@ impl World {
                 Some(at) => Some(self.members[at].transport.greeter.reply_to_join(&hello)),
                 None => self.applicant(other).and_then(|it| it.accept(&hello)),
             };
-            Obstacle::of(&first, other, reply.as_ref()).is_some()
+            Obstacle::of(&first, other, Intent::Bootstrap, reply.as_ref()).is_some()
         });
         assert!(
             has_obstacle || !applicant.may_bootstrap(),
