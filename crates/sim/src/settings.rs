@@ -95,7 +95,8 @@ impl Settings {
         // With many lanes and cores, an election takes more steps, so faults must be rarer.
         let scale = u64::from(lanes + sizes.cores_max).div_ceil(10);
         let is_plain_cluster = plan.changes && !plan.malformed && !plan.follows && !plan.releases;
-        let has_roster = is_plain_cluster && plan.members >= 3 && draws.flag("roster", 20);
+        // Every seed draws it, so that `--set` accepts the name whichever seed comes first.
+        let has_roster = draws.flag("roster", 20) && is_plain_cluster && plan.members >= 3;
         let percent_without_changes = if has_roster { 0 } else { 70 };
         let settings = Settings {
             lanes,
