@@ -91,6 +91,24 @@ async fn changes_for(
     Ok(present)
 }
 
+/// Whether no change after `revision` is missing because the source had compacted it.
+pub async fn is_gapless_after(
+    bucket: &Bucket,
+    objects: &Files,
+    revision: i64,
+) -> Result<bool, Failure> {
+    let names = &objects.changes[objects.changes_before(revision + 1)..];
+    fetch(bucket, names.iter().map(|name| objects.complete(*name))).await?;
+    for name in names {
+        let file = ChangeFile::open(&objects.complete(*name), true)?;
+        let spans_gap = file.first != *name;
+        if spans_gap && file.extent.last > revision {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// A binary search. It downloads the last change file that begins by `time_ms`, and the next one.
 async fn fetch_around(bucket: &Bucket, objects: &Files, time_ms: i64) -> Outcome {
     let mut candidates = &objects.changes[..];

@@ -58,7 +58,9 @@ pub struct Sessions {
 struct ArchiveEnd {
     /// The name of the next change file, or 0.
     next: i64,
-    /// The latest users, once the archive is known to have a snapshot.
+    /// The last revision that is known to be restorable, or 0.
+    restorable: i64,
+    /// The latest users, once they have been read.
     users: Option<Users>,
     /// Whether it lacked a snapshot or the current users when the source was last found idle.
     is_incomplete: bool,
@@ -72,18 +74,18 @@ impl Sessions {
 
     async fn run_sessions(&self) -> Outcome {
         let mut stopped = pin!(process::stopped());
-        let mut is_overtaken = false;
+        let mut overtaken_at = None;
         let url = &self.bucket.url;
         loop {
-            match self.run_session(is_overtaken, stopped.as_mut()).await {
+            match self.run_session(overtaken_at.take(), stopped.as_mut()).await {
                 Ok(()) => return Ok(()),
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Err(Stop::Overtaken) => {
-                    is_overtaken = true;
+                    let restorable = self.status.restorable.get().unwrap_or(0);
+                    overtaken_at = Some(ArchiveEnd { restorable, ..ArchiveEnd::default() });
                     eprintln!("Warning: another archiver is writing to {url}; standing by");
                 }
                 Err(Stop::Incomplete) => {
-                    is_overtaken = false;
                     eprintln!("Warning: objects of {url} were deleted; reading it again");
                 }
             }
@@ -94,13 +96,12 @@ impl Sessions {
 
     async fn run_session(
         &self,
-        stands_by: bool,
+        overtaken_at: Option<ArchiveEnd>,
         mut stopped: Pin<&mut impl Future<Output = Outcome>>,
     ) -> Result<(), Stop> {
         let prepared = async {
             let since = &self.status.waiting_since;
-            if stands_by {
-                let mut end = ArchiveEnd::default();
+            if let Some(mut end) = overtaken_at {
                 while retry(since, async || Ok(self.is_served(&mut end).await?)).await? {}
             } else {
                 since.set(Some(Instant::now()));
@@ -215,12 +216,13 @@ impl Sessions {
         Ok(!(was_incomplete && end.is_incomplete))
     }
 
-    /// Whether the archive has a snapshot, and the source's current users. Neither needs a new
-    /// revision, so an idle source does not show that they are missing.
+    /// Whether the archive has a snapshot after its last gap, and the source's current users.
+    /// Neither needs a new revision, so an idle source does not show that they are missing.
     async fn has_snapshot_and_users(&self, end: &mut ArchiveEnd) -> Result<bool, Failure> {
         let are_current =
             async |users: &Users| users.are_current(&self.client).await != Some(false);
         if let Some(users) = &end.users
+            && end.restorable + 1 >= end.next
             && are_current(users).await
         {
             return Ok(true);
@@ -228,9 +230,12 @@ impl Sessions {
         let cache = Cache::create()?;
         let objects = download::index(&self.bucket, cache.path()).await?;
         let Some(last) = objects.users.last() else { return Ok(false) };
-        if objects.snapshots.is_empty() {
+        let Some(&snapshot) = objects.snapshots.last() else { return Ok(false) };
+        if !download::is_gapless_after(&self.bucket, &objects, snapshot.max(end.restorable)).await?
+        {
             return Ok(false);
         }
+        end.restorable = objects.next_name()? - 1;
         let users = end.users.insert(UsersChange::read(&objects.users_file(*last))?.users);
         Ok(are_current(users).await)
     }
