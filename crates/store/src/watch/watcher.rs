@@ -55,9 +55,6 @@ pub(super) enum Phase {
     Ahead,
     /// Registered: the shards send it every event.
     Live,
-    /// A shard reported its history as compacted, but this core does not know the compaction
-    /// revision yet.
-    Compacted,
     /// The client was told that the watcher's next revision is compacted. As in etcd, the watcher
     /// stays in the stream and keeps its ID until the client cancels it.
     Canceled,

@@ -252,21 +252,14 @@ impl Hub {
 
     /// Handles a failed [`Action::Register`] or [`Action::History`]: a shard reports that the
     /// requested revision is compacted. `compacted` is the compaction revision in the shard's
-    /// reply. The watcher is canceled if a known compaction is above its next revision. Otherwise
-    /// it waits until the hub learns of a later compaction, because the response that cancels it
-    /// must contain the compaction revision.
+    /// reply, and thus above the watcher's next revision. Cancels the watcher.
     pub fn compacted(&mut self, watcher: WatcherId, compacted: Revision, out: &mut Vec<Action>) {
         self.end_read(watcher);
-        self.note_compaction(compacted, out);
+        self.note_compaction(compacted);
         self.undo_registration(watcher, out);
         if let Some(index) = self.watchers.find(watcher.number) {
-            if self.watchers.get(index).next < self.compacted {
-                self.cancel_compacted(index, out);
-            } else {
-                let number = self.watchers.renumber(index);
-                self.watchers.get_mut(index).phase = Phase::Compacted;
-                self.awaiting_compaction.push(number);
-            }
+            debug_assert!(self.watchers.get(index).next < compacted, "its history is readable");
+            self.cancel_compacted(index, out);
         }
         self.start_reads(out);
     }
@@ -296,18 +289,9 @@ impl Hub {
         self.watchers.by_number(watcher.number).map(|entry| entry.stream)
     }
 
-    /// Records the last compaction known to this core. A new one resumes the watchers in phase
-    /// `Compacted`.
-    pub(super) fn note_compaction(&mut self, compacted: Revision, out: &mut Vec<Action>) {
-        if compacted <= self.compacted {
-            return;
-        }
-        self.compacted = compacted;
-        for number in std::mem::take(&mut self.awaiting_compaction) {
-            if let Some(index) = self.watchers.find(number) {
-                self.queue(index, out);
-            }
-        }
+    /// Records a compaction. A shard may have reported a later one than this core has applied.
+    pub(super) fn note_compaction(&mut self, compacted: Revision) {
+        self.compacted = self.compacted.max(compacted);
     }
 
     /// Registers a watcher with the shards. `is_large` means that the reply may contain many

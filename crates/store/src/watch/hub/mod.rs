@@ -198,8 +198,6 @@ pub struct Hub {
     /// `Queued` watchers that reached a large revision while another was being read.
     awaiting_assembly: RoundRobin,
     pins: HistoryPins,
-    /// Watchers in phase `Compacted`.
-    awaiting_compaction: Vec<u64>,
     /// The watchers in phase `Ahead`, as pairs of the awaited watermark and the watcher number.
     awaiting_watermark: Vec<(Revision, u64)>,
     /// The streams that wait for the response to a progress request.
@@ -425,7 +423,7 @@ impl Hub {
         debug_assert!(replaced.is_none(), "a stream has two watchers with one ID");
         let created = pb::WatchResponse { watch_id, created: true, ..pb::WatchResponse::default() };
         self.send_control(stream_id, now.watermark, &created, out);
-        self.note_compaction(now.compacted, out);
+        self.note_compaction(now.compacted);
         if next > now.watermark {
             self.register(index, false, out);
         } else {

@@ -97,7 +97,7 @@ impl Hub {
         self.read_budget.renew();
         self.restart_overflowed(sent_through, out);
         self.pins.expire(now.now_ms);
-        self.note_compaction(now.compacted, out);
+        self.note_compaction(now.compacted);
         self.resume_ahead(out);
         if self.first_pending_revision().is_some_and(|first| first <= self.watermark) {
             self.release(out);

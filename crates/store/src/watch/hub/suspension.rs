@@ -113,7 +113,7 @@ impl Hub {
         now: Now,
         out: &mut Vec<Action>,
     ) {
-        self.note_compaction(now.compacted, out);
+        self.note_compaction(now.compacted);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         assert!(stream.watchers.is_empty(), "a stream is resumed before its first request");
         stream.add(unread_bytes);

@@ -267,16 +267,12 @@ fn a_compacted_start_is_created_and_then_canceled_without_revision_or_reason() {
 }
 
 #[test]
-fn the_hub_waits_for_a_compaction_that_a_shard_saw_first() {
+fn a_compaction_that_a_shard_saw_first_cancels_the_watcher() {
     let mut harness = Harness::at(9);
     harness.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") });
     harness.response();
     let (watcher, _) = harness.expect_history();
-    harness.call(|hub, _, out| hub.compacted(watcher, Revision(0), out));
-    harness.advance(9);
-    harness.assert_idle();
-    harness.now.compacted = Revision(8);
-    harness.advance(9);
+    harness.call(|hub, _, out| hub.compacted(watcher, Revision(8), out));
     assert_eq!(harness.response().compact_revision, 8);
     harness.assert_idle();
 }

@@ -77,7 +77,7 @@ enum ToHub {
 enum Part {
     Events(Vec<Event>, i64),
     TooFar,
-    Compacted,
+    Compacted(i64),
 }
 
 #[derive(Default)]
@@ -248,7 +248,7 @@ impl World {
             ReadKind::History { through, max_bytes } => (through, max_bytes),
         };
         if from < self.shards[shard].compacted {
-            return Part::Compacted;
+            return Part::Compacted(self.shards[shard].compacted);
         }
         let (mut events, mut bytes, mut until) = (Vec::<Event>::new(), 0, through);
         for &at in &self.shards[shard].applied {
@@ -360,7 +360,7 @@ impl World {
                 gather.events.extend(events);
                 gather.through = gather.through.min(through);
             }
-            Part::TooFar if matches!(gather.failed, Some(Part::Compacted)) => {}
+            Part::TooFar if matches!(gather.failed, Some(Part::Compacted(_))) => {}
             failed => gather.failed = Some(failed),
         }
         if gather.missing > 0 {
@@ -368,10 +368,9 @@ impl World {
         }
         let mut gather = self.gathers.remove(&op).expect("just looked up");
         gather.events.sort_by_key(Event::id);
-        let compacted = Revision(self.hub_compacted);
         match gather.failed {
-            Some(Part::TooFar) => self.hub.too_far(gather.watcher, out),
-            Some(_) => self.hub.compacted(gather.watcher, compacted, out),
+            Some(Part::Compacted(at)) => self.hub.compacted(gather.watcher, Revision(at), out),
+            Some(_) => self.hub.too_far(gather.watcher, out),
             None if gather.register => self.hub.registered(gather.watcher, gather.events, out),
             None => {
                 let next = (Revision(gather.through + 1), 0);
