@@ -86,9 +86,8 @@ const REPLACE_ADVICE: &str = " If other members are running, replace this one: `
 
 fn contradiction_advice(contradiction: &Contradiction) -> String {
     match contradiction {
-        // The faulty epoch record is replicated, so a replacement member would fail in the same
-        // way.
-        Contradiction::Epoch { .. } => {
+        // The faulty record is replicated, so a replacement member would fail in the same way.
+        Contradiction::Epoch { .. } | Contradiction::Parts { .. } => {
             "Keep a copy of all data directories, and restore the cluster from a backup".to_owned()
         }
         _ => format!("Was its data directory replaced by an older copy?{REPLACE_ADVICE}"),

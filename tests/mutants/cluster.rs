@@ -308,7 +308,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a joining member never becomes a voter",
         rule: "R14",
         file: "crates/engine/src/engine/members/mod.rs",
-        replace: "if has_started && core.lanes.iter().all(|state| state.group.has_caught_up(member)) {",
+        replace: "if core.lanes.iter().all(|state| state.group.has_caught_up(member)) {",
         with: "if core.lanes.is_empty() {",
     },
     Mutant {

@@ -70,8 +70,8 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "an admitted member gets a vote before it has started",
         rule: "R18",
-        file: "crates/engine/src/engine/members/mod.rs",
-        replace: "if has_started && ",
-        with: "if ",
+        file: "crates/engine/src/lane/mod.rs",
+        replace: "matched > 0 && ",
+        with: "",
     },
 ];

@@ -431,14 +431,24 @@ impl Group {
     }
 
     /// Whether `member` has at least 90% of the entries (etcd's threshold), and the entries that it
-    /// lacks are still in this member's memory. Meaningful only on the leader.
+    /// lacks are still in this member's memory. However short the log is, it must have acknowledged
+    /// an entry, because otherwise it may never have started. Meaningful only on the leader.
     pub fn has_caught_up(&self, member: u64) -> bool {
-        self.matched(member) >= self.evicted_index().max(self.last_index() / 10 * 9)
+        let matched = self.matched(member);
+        matched > 0 && matched >= self.evicted_index().max(self.last_index() / 10 * 9)
     }
 
     /// Whether `member` has responded recently. Meaningful only on the leader.
     pub fn has_heard_from(&self, member: u64) -> bool {
         self.node.raft.prs().get(member).is_some_and(|progress| progress.recent_active)
+    }
+
+    /// Whether the group has exactly these voters and learners.
+    pub fn is_configured_as(&self, voters: &Voters) -> bool {
+        let tracker = self.node.raft.prs();
+        voters.voters.iter().all(|id| tracker.conf().voters().contains(*id))
+            && voters.learners.iter().all(|id| tracker.conf().learners().contains(id))
+            && tracker.iter().all(|(id, _)| !voters.excludes(*id))
     }
 
     /// Switches to the latest membership committed in lane 0.

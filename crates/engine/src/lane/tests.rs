@@ -53,6 +53,22 @@ fn a_lone_voter_leads_commits_and_continues_after_a_restart() {
 }
 
 #[test]
+fn a_group_switches_to_exactly_the_given_membership() {
+    let mut before = Voters::single(1);
+    let mut group = new_group(LaneId(0), 1, &before, RecoveredLane::default());
+    for after in [
+        Voters { voters: vec![1], learners: vec![2] },
+        Voters { voters: vec![1, 2], learners: Vec::new() },
+        // A member that was down skips versions, and may have been removed.
+        Voters { voters: vec![3], learners: vec![4] },
+    ] {
+        group.configure(&after);
+        assert!(group.is_configured_as(&after) && !group.is_configured_as(&before));
+        before = after;
+    }
+}
+
+#[test]
 fn recovery_knows_which_entries_were_committed() {
     let mut disk = Vec::new();
     let mut group = new_group(LaneId(0), 1, &Voters::single(1), RecoveredLane::default());

@@ -50,6 +50,9 @@ pub enum Contradiction {
         "the leader has committed a record after position {after}, and no log of this member has it"
     )]
     Missing { after: Position },
+    /// A part of a large revision (R12) does not start where the previous one ends.
+    #[error("the parts of the committed revision at position {at} overlap or have a gap")]
+    Parts { at: Position },
     /// The leader's epoch would void positions that this member knows to be in the history. Or the
     /// leader and this member have different epochs with the same number.
     #[error(

@@ -183,6 +183,8 @@ impl Core {
         for state in self.lanes.iter() {
             state.proposals.check(watermark);
             state.shard.store().check_tallies();
+            let is_configured = state.group.is_configured_as(&self.members.voters);
+            assert!(is_configured, "a lane and its core have different memberships (R14)");
             let is_quiet = state.proposals.bound().is_none();
             assert!(self.is_leading() || is_quiet, "only a leader takes positions");
         }

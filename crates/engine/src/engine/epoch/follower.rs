@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cored_store::probe::{probe, probe_if};
-use cored_store::redo::{CHUNK_BYTES, Control, Record, RecordRef, part_in};
+use cored_store::redo::{CHUNK_BYTES, Control, Record, RecordRef, Writes, part_in};
 use cored_store::types::{CoreId, LaneId, Position};
 
 use crate::engine::core::Core;
@@ -46,6 +46,9 @@ pub struct Follower {
     /// The position of the latest range move. Later records need the new range map, so they wait
     /// until W has reached it (R10).
     moved: Position,
+    /// The sub-revision at which the next write record must start. It is 0 except between the parts
+    /// of a large revision (R12).
+    next_sub: usize,
     /// Whether entries have arrived since the last call of [`Follower::dispatch`].
     pub has_new_entries: bool,
     /// For each core, the records that this turn sends to it.
@@ -64,8 +67,8 @@ pub struct Follower {
     /// The latest epoch and position that clients may have seen on this member before its restart.
     /// Cleared by the first frontier that covers them, which lets the cores serve clients (R15).
     exposed: Option<(u64, Position)>,
-    /// Whether the leader's entries belong to another history. The member is then about to exit,
-    /// and merges nothing in its remaining turns.
+    /// Whether the leader's entries belong to another history, or contradict each other. The member
+    /// is then about to exit, and merges nothing in its remaining turns.
     has_diverged: bool,
 }
 
@@ -76,6 +79,7 @@ impl Follower {
             merge,
             upto: recovered.proven,
             moved: at,
+            next_sub: 0,
             has_new_entries: false,
             batches: (0..core_count).map(|_| Vec::new()).collect(),
             latest: None,
@@ -179,7 +183,7 @@ impl Follower {
         if self.has_diverged {
             return;
         }
-        let Follower { merge, moved, batches, .. } = self;
+        let Follower { merge, moved, next_sub, batches, .. } = self;
         if let Some((frontier, _)) = &self.awaited
             && merge.has_received(&frontier.commits)
         {
@@ -197,21 +201,18 @@ impl Follower {
             core.decoded += 1;
             match record {
                 RecordRef::Write { at, ends, writes } => {
+                    let first_sub = writes.part.map_or(0, |part| part.first_sub as usize);
+                    if first_sub != *next_sub {
+                        fx.rare.push(Effect::Contradiction(Contradiction::Parts { at }));
+                        self.has_diverged = true;
+                        return false;
+                    }
+                    *next_sub = if writes.is_last_part() { 0 } else { first_sub + writes.count() };
                     // Charge a non-final part of a large revision as a full chunk, so that the
                     // revision is spread over many turns.
                     let bytes_min = if writes.is_last_part() { 0 } else { CHUNK_BYTES };
                     bytes += writes.len_bytes().max(bytes_min);
-                    if writes.part.is_some_and(|part| part.is_last) {
-                        // All cores get the last part, which finishes the large revision: any of
-                        // them may have applied an earlier part.
-                        for batch in batches.iter_mut() {
-                            add(batch, &location);
-                        }
-                    }
-                    for (key, _) in writes {
-                        let to = core.core_of(core.control.map.lane_of(key));
-                        add(&mut batches[usize::from(to.0)], &location);
-                    }
+                    add_to_owners(core, batches, writes, &location);
                     if let Some(lease) = ends {
                         core.append_control(at, Control::Revoke(vec![lease]));
                     }
@@ -234,6 +235,10 @@ impl Follower {
             // Continue until the budget is spent, or this call has reached a range move.
             bytes < core.limits.apply_bytes && *moved <= before
         });
+        if self.has_diverged {
+            // The merge has passed the invalid record. Send nothing, so that W stays below it.
+            return batches.iter_mut().for_each(Vec::clear);
+        }
         if is_done && merge.at() < self.expected {
             fx.rare.push(Effect::Contradiction(Contradiction::Missing { after: merge.at() }));
         }
@@ -283,8 +288,29 @@ impl Follower {
     /// the merge can receive records again that are already applied, and skips them.
     pub fn begin(&mut self, core: &Core, cuts: &[Cut]) {
         self.merge = Merge::new(core.position(), core.control.epoch.clone(), cuts);
+        self.next_sub = 0;
         self.awaited = None;
         self.latest = None;
+    }
+}
+
+/// Adds a write record to the batches of the cores that own its keys.
+fn add_to_owners(
+    core: &Core,
+    batches: &mut [Vec<Records>],
+    writes: Writes<'_>,
+    location: &RecordLocation<'_>,
+) {
+    if writes.part.is_some_and(|part| part.is_last) {
+        // All cores get the last part, which finishes the large revision: any of them may have
+        // applied an earlier part.
+        for batch in batches.iter_mut() {
+            add(batch, location);
+        }
+    }
+    for (key, _) in writes {
+        let to = core.core_of(core.control.map.lane_of(key));
+        add(&mut batches[usize::from(to.0)], location);
     }
 }
 

@@ -444,10 +444,7 @@ pub fn report_caught_up(core: &mut Core, fx: &mut Effects) {
         return;
     }
     for member in core.members.configuration.joining.clone() {
-        // With a short log, `has_caught_up` holds even for a member without any entry, which may
-        // never start. So also require that the member has acknowledged an entry in every lane.
-        let has_started = core.lanes.iter().all(|state| state.group.matched(member) > 0);
-        if has_started && core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
+        if core.lanes.iter().all(|state| state.group.has_caught_up(member)) {
             core.send(CoreId(0), Message::CaughtUp { core: core.id, member }, fx);
         }
     }

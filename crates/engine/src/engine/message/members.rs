@@ -12,7 +12,8 @@ pub enum Message {
     /// To the coordinator: the watermark has passed the no-op that one of the sender's lanes logged
     /// after it switched to configuration `version`.
     Configured { version: u64 },
-    /// To the coordinator: a joining member has nearly all entries of the lanes of `core`.
+    /// To the coordinator: a joining member has nearly all entries of the lanes of `core`. This
+    /// needs no version, because a member joins only once and its ID is never reused.
     CaughtUp { core: CoreId, member: u64 },
 }
 

@@ -5,9 +5,9 @@ use cored_store::redo;
 use raft::eraftpb::{Entry, MessageType};
 
 use super::*;
-use crate::engine::message::{Message, Origin, checkpoint, transfer};
+use crate::engine::message::{Message, checkpoint};
 use crate::lane::{ELECTION_TICKS, RaftMessage};
-use crate::request::{HashReply, MemberChange, MemberError};
+use crate::request::{HashReply, MemberChange};
 
 pub(super) const LEADER: u64 = 2;
 
@@ -102,6 +102,44 @@ fn a_member_that_has_diverged_applies_nothing_until_it_exits() {
     }
     assert_eq!(node.engines[0].core.lanes[0].group.commit_index(), 5);
     assert_eq!(node.order.position(), before);
+}
+
+#[test]
+fn a_large_revision_is_applied_only_if_its_parts_are_consecutive() {
+    for (second_sub, expected) in [(0, Revision(1)), (1, Revision(2)), (2, Revision(1))] {
+        let mut node = following(None);
+        let resume = node.order.position();
+        let at = resume.next_control().next_write();
+        let control = redo::Control::Epoch(redo::Epoch { number: 5, resume, barriers: vec![1] });
+        let mut epoch = Vec::new();
+        redo::encode_control(&mut epoch, resume.next_control(), &control, Release::OWN);
+        let part = |key: &[u8], first_sub, is_last| {
+            let mut chunk = redo::Chunk::default();
+            chunk.delete(key);
+            let mut data = Vec::new();
+            chunk.begin_record(&mut data, at, Some(redo::Part { first_sub, is_last }));
+            data.extend_from_slice(chunk.bytes());
+            data
+        };
+        let log = [Vec::new(), epoch, part(b"a", 0, false), part(b"b", second_sub, true)];
+        let entries: Vec<Entry> = (1..)
+            .zip(log)
+            .map(|(index, data)| Entry { index, term: 5, data: data.into(), ..Entry::default() })
+            .collect();
+        let append = RaftMessage {
+            msg_type: MessageType::MsgAppend,
+            from: LEADER,
+            to: 1,
+            term: 5,
+            commit: 4,
+            entries: entries.into(),
+            ..RaftMessage::default()
+        };
+        node.hear(LEADER, PeerMessage::Raft(LaneId(0), append));
+        let frontier = Frontier { epoch: 5, at, commits: [4].into(), replicated: [0].into() };
+        node.hear(LEADER, PeerMessage::Frontier(frontier));
+        assert_eq!(node.order.watermark(), expected, "the second part starts at {second_sub}");
+    }
 }
 
 #[test]
@@ -652,45 +690,4 @@ fn requests_on_all_cores_fail_early_when_one_log_stalls() {
     assert!(!node.replies.contains_key(&id));
     node.tick(1);
     assert_eq!(node.replies.remove(&id).expect("a reply").err(), Some(Error::Timeout));
-}
-
-#[test]
-fn a_learner_that_lags_in_another_lane_is_not_promoted() {
-    let mut list = three();
-    list.members[2].is_learner = true;
-    let mut node = Node::start_among(list, 2, 2, vec![Vec::new(); 2], None);
-    let mut promote = |behind: &[u64]| {
-        let members = behind.iter().copied().collect();
-        let message = transfer::Message::Behind { core: CoreId(1), members }.into();
-        node.mesh[0].push_back((CoreId(1), CoreMessage { message }));
-        node.turn(0, Vec::new());
-        rejection(&mut node, MemberChange::Promote(3)).1
-    };
-    assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
-    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "the others do not respond");
-}
-
-/// A leader that is being removed forwards the removal to its successor immediately, possibly
-/// before the successor has heard from all peers.
-#[test]
-fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
-    let (ticks, error) = rejection(&mut starting(None), MemberChange::Remove(LEADER));
-    assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
-}
-
-/// Requests a change as if this member had just become leader and no peer responds. Returns after
-/// how many ticks it is rejected, and why.
-fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
-    let Engine { core, coordinator, .. } = &mut node.engines[0];
-    let (id, mut fx) = (RequestId::of_member(7), Effects::default());
-    let members = &mut coordinator.as_mut().expect("on the core of lane 0").members;
-    members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
-    for ticks in 0..100 {
-        if let Some((_, Err(Error::Member(error)))) = fx.replies.pop() {
-            return (ticks, error);
-        }
-        core.lanes[0].update_replicated(false);
-        members.proceed(core, &mut fx);
-    }
-    panic!("the change was not rejected");
 }

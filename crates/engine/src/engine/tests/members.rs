@@ -1,8 +1,13 @@
-//! Tests when a newly added member becomes a voter.
+//! Tests when a membership change is accepted, and when a new member becomes a voter.
 
+use raft::eraftpb::MessageType;
+
+use super::follower::{LEADER, starting, three};
 use super::*;
 use crate::engine::message::members::Message;
-use crate::request::MemberChange;
+use crate::engine::message::{Origin, transfer};
+use crate::lane::{ELECTION_TICKS, RaftMessage};
+use crate::request::{MemberChange, MemberError};
 
 /// If a voter's directory ID were missing from the membership, two restarted members could reject
 /// each other, although neither can lead without the other.
@@ -46,4 +51,64 @@ fn a_report_about_an_earlier_membership_does_not_complete_a_change() {
     engine.run_local(fx);
     assert!(fx.replies.is_empty());
     assert!(engine.coordinator.as_ref().expect("core 0").members.has_waiting());
+}
+
+#[test]
+fn a_learner_without_entries_is_not_promoted_however_short_the_log_is() {
+    let mut list = three();
+    list.members[2].is_learner = true;
+    let mut node = Node::start_among(list, 1, 1, vec![Vec::new()], None);
+    assert_eq!(rejection(&mut node, MemberChange::Promote(3)), (0, MemberError::LearnerNotReady));
+}
+
+#[test]
+fn a_learner_that_lags_in_another_lane_is_not_promoted() {
+    let mut list = three();
+    list.members[2].is_learner = true;
+    let mut node = Node::start_among(list, 2, 2, vec![Vec::new(); 2], None);
+    // This member wins lane 0, and the learner acknowledges the barrier.
+    let group = &mut node.engines[0].core.lanes[0].group;
+    assert!(group.campaign_in(5));
+    for (from, msg_type) in
+        [(2, MessageType::MsgRequestVoteResponse), (3, MessageType::MsgAppendResponse)]
+    {
+        let index = group.last_index();
+        let response = RaftMessage { msg_type, from, to: 1, term: 5, index, ..Default::default() };
+        group.step(response).expect("valid");
+    }
+    let mut promote = |behind: &[u64]| {
+        let members = behind.iter().copied().collect();
+        let message = transfer::Message::Behind { core: CoreId(1), members };
+        let fx = &mut Effects::default();
+        node.engines[0].core.send(CoreId(0), message, fx);
+        node.engines[0].run_local(fx);
+        rejection(&mut node, MemberChange::Promote(3)).1
+    };
+    assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
+    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "member 2 does not respond");
+}
+
+/// A leader that is being removed forwards the removal to its successor immediately, possibly
+/// before the successor has heard from all peers.
+#[test]
+fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
+    let (ticks, error) = rejection(&mut starting(None), MemberChange::Remove(LEADER));
+    assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
+}
+
+/// Requests a change as if this member had just become leader and no peer responds. Returns after
+/// how many ticks it is rejected, and why.
+fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
+    let Engine { core, coordinator, .. } = &mut node.engines[0];
+    let (id, mut fx) = (RequestId::of_member(7), Effects::default());
+    let members = &mut coordinator.as_mut().expect("on the core of lane 0").members;
+    members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
+    for ticks in 0..100 {
+        if let Some((_, Err(Error::Member(error)))) = fx.replies.pop() {
+            return (ticks, error);
+        }
+        core.lanes[0].update_replicated(false);
+        members.proceed(core, &mut fx);
+    }
+    panic!("the change was not rejected");
 }
