@@ -37,10 +37,10 @@ use crate::node::logging;
 /// The time over which one scrub of the latest checkpoint is spread: 3.4 MB/s for 2 GiB.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A large checkpoint takes longer: 40 minutes for 20 GB.
+/// Limits the scrub's reads. A large checkpoint thus takes longer: 40 minutes for 20 GB.
 const SCRUB_BYTES_PER_S_MAX: f64 = 8e6;
 
-/// After a job, the scrub catches up with about this much before it looks for the next.
+/// An overdue scrub verifies about this much before the thread checks for the next job.
 const SCRUB_BURST_BYTES: u64 = 16 << 20;
 
 /// A copy that has made progress is resumed with the same peer, until this many attempts made none.
@@ -53,7 +53,7 @@ enum Job {
     Build(Box<CheckpointBuild>),
     Drop(Vec<mvcc::ReplacedLayers>),
     /// Copy the latest checkpoint of the given peer, at these URLs, and restart from it. A repair
-    /// needs only some values.
+    /// of lost values copies only those, and needs no restart.
     Copy(Purpose, u64, Vec<String>),
 }
 
@@ -105,7 +105,8 @@ impl Background {
                 let job = match received.recv_timeout(wait) {
                     Ok(job) => job,
                     Err(RecvTimeoutError::Timeout) => {
-                        // A backup may have ended, and a full disk may see no further checkpoint.
+                        // Remove obsolete files that a backup has closed since. This cannot wait for
+                        // the next checkpoint, which a full disk may prevent.
                         if checkpoints.has_retired_files() {
                             checkpoints.tidy_up();
                         }
@@ -189,7 +190,7 @@ impl Background {
 /// Frees what a checkpoint has replaced, once all cores use it.
 fn free(layers: Vec<mvcc::ReplacedLayers>, checkpoints: &mut Checkpoints, reserve: &DiskReserve) {
     drop(layers);
-    // New versions would take seconds to fill these pages again.
+    // Return the freed pages to the kernel, because new versions would take seconds to reuse them.
     allocator::release_free_memory();
     // This removes the files that only the old checkpoint needs.
     checkpoints.tidy_up();
@@ -211,7 +212,7 @@ impl Scrub {
     /// next checkpoint replaces a corrupt file, if possible before anything needs it.
     fn catch_up(&mut self, checkpoints: &Checkpoints) {
         let mut checked_bytes = 0;
-        // A checkpoint that is small now may soon be large.
+        // A small checkpoint has long pauses, which must not delay the scrub of a larger successor.
         let pause_max = SCRUB_INTERVAL / 10;
         while checked_bytes < SCRUB_BURST_BYTES && self.due <= Instant::now() {
             let Some(checkpoint) = checkpoints.checkpoint().filter(|it| it.keys() > 0) else {
@@ -261,7 +262,8 @@ pub(crate) fn copy(
             io::Error::new(kind, error)
         })
     };
-    // Another peer has other segments, so a copy from it would start over.
+    // After any progress, retry with the same peer. Another one has other segments, so a copy from
+    // it would start over.
     let mut attempts_left = 0;
     loop {
         let before = checkpoints.copied_segments();
@@ -300,7 +302,8 @@ fn try_copy(
             tracing::info!(revision = revision.0, "copied the checkpoint");
             return true;
         }
-        // The peer is still building the checkpoint, or has sent values.
+        // The peer has no suitable checkpoint yet, it has sent only lost values, or the copy is no
+        // longer needed.
         Ok(None) => {}
         Err(error) => {
             let from = format!("{member:016x}");

@@ -110,11 +110,11 @@ impl Checker {
     /// Discards a request whose client has disconnected. In a cluster, it may still be on its way
     /// to the leader.
     pub(super) fn disconnected(&mut self, id: u64, now_ms: u64) {
-        self.has_unknown_outcome(id);
+        self.record_unknown_outcome(id);
         if self.is_alone { self.lost(id, now_ms) } else { drop(self.requests.remove(&id)) }
     }
 
-    fn has_unknown_outcome(&mut self, id: u64) {
+    fn record_unknown_outcome(&mut self, id: u64) {
         let RecordedRequest { request, floor, .. } = &self.requests[&id];
         self.unknown.extend(as_txn(request).map(|txn| UnknownOutcome { txn, floor: *floor }));
     }
@@ -186,7 +186,7 @@ impl Checker {
             // The request may have executed, or may still do so. A revocation therefore stays
             // unfinished, and its lease is no longer guaranteed to live.
             Err(Error::LeaderChanged | Error::Timeout) => {
-                self.has_unknown_outcome(id);
+                self.record_unknown_outcome(id);
                 self.requests.remove(&id);
             }
             Err(error) => return Err(Violation::new(format!("unexpected error: {error}"))),

@@ -154,7 +154,8 @@ impl Chain {
     ) {
         let from = arrived.range().start;
         let at = usize::try_from(at).expect("at most 1 GiB").min(arrived.range().end);
-        // An open record is held back, because its payload is still being made contiguous.
+        // Keep the bytes of an open record in `arrived`, where they are still writable. The
+        // payloads of its later frames are moved there, to form one contiguous payload.
         let end = if self.current_payload.is_empty() { at } else { self.current_payload.start };
         let bytes = arrived.hand_out(end.max(from));
         for complete in self.complete_records.drain(..) {

@@ -6,9 +6,10 @@
 //! for I/O, so every other owner and the engine get to run. Waiting costs no throughput, because
 //! rounds take no time on a core that has nothing else to do.
 //!
-//! Short turns make for small batches, which cost throughput. So an owner takes them only for the
-//! sake of others who could notice: while one that is not *throttled* has run in the last few
-//! milliseconds. The first request after a pause can therefore wait for one long turn.
+//! An owner's credit per round is its *quantum*. A short quantum means small batches, which cost
+//! throughput. An owner therefore gets the short one only if it is *throttled* (it has exceeded a
+//! rate limit), or if another, unthrottled owner has just run. The first request after a pause can
+//! thus wait for one long quantum.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -29,7 +30,8 @@ use super::{Owner, Share, Shares};
 const QUANTUM_NS: i64 = 300_000;
 const LONE_QUANTUM_NS: i64 = 10_000_000;
 
-/// An owner that has not run for this long has let others run, as in a round.
+/// An owner that has not run for this long gets new credit without waiting for a round, because the
+/// others have had time to run.
 const PAUSE_NS_MIN: i64 = 100_000;
 
 /// How many of an owner's tasks a round wakes.
@@ -38,9 +40,11 @@ const WOKEN_MAX: usize = 64;
 /// How often a running owner reports to [`Contention`].
 const REPORT_INTERVAL_NS: i64 = 10_000_000;
 
-/// For how long after its last report an owner counts as active, and until when as idle. The first
-/// covers a request's wait for the disk, and a client's pause between two requests.
+/// An owner counts as active for this long after its last report. This covers a request's wait for
+/// the disk, and a client's pause between two requests.
 const ACTIVE_NS: i64 = 30_000_000;
+
+/// It then counts as idle until its last report is this old. After that, it is ignored.
 const IDLE_NS: i64 = 2_000_000_000;
 
 /// How long an owner counts as throttled.
@@ -54,6 +58,8 @@ pub(super) enum Others {
     Active,
 }
 
+/// Tracks whether unthrottled owners compete on this member. The age of the second-latest owner's
+/// report shows how recently two of them ran.
 #[derive(Debug, Default)]
 pub(super) struct Contention {
     /// The owner IDs and times of the last reports of two owners, the latest first.
@@ -82,6 +88,7 @@ impl Contention {
 pub(super) struct Credit {
     /// Negative after a long step.
     left_ns: Cell<i64>,
+    /// When one of the owner's tasks last ran, on the monotonic clock.
     ran_ns: Cell<i64>,
     report_due_ns: Cell<i64>,
     throttled_until_ns: Cell<i64>,
@@ -152,7 +159,7 @@ impl Shares {
         });
     }
 
-    /// The others for whose sake the owner must restrain itself. A throttled one always must.
+    /// How active the other owners are. Always [`Others::Active`] if `owner` is throttled.
     #[inline]
     pub(super) fn others(&self, owner: &Owner) -> Others {
         if owner.credit.is_throttled() {
@@ -169,7 +176,7 @@ impl Shares {
 
 impl Share {
     /// Notes that the owner exceeds a rate. Its requests are delayed anyway, so others need not
-    /// take short turns for its sake, while it must still take them for theirs.
+    /// use the short quantum for its sake, while it must still use it for theirs.
     pub(crate) fn throttle(&self) {
         let credit = &self.owner.borrow().credit;
         credit.throttle_until(credit.ran_ns.get() + THROTTLED_NS);
@@ -214,7 +221,7 @@ impl<F: Future + Unpin> Future for PacedTask<F> {
         let PacedTask { share, task, place } = &mut *self;
         let owner = share.owner();
         let shares = &share.shares;
-        // The coarse clock suffices for long turns.
+        // The coarse clock suffices for the long quantum.
         let is_precise = shares.others(&owner) == Others::Active;
         let credit = &owner.credit;
         let now_ns = monotonic_ns(is_precise);

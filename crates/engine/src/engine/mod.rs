@@ -12,7 +12,7 @@
 //! request ─▶ dispatch ─▶ (any core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log
 //!               │            the reply is in WaitQueue ◀── watermark ◀── committed
 //!               ├─▶ operations::transactions: latch, read, log one record, apply, release
-//!               ├─▶ reads::sharded: read several shards at one revision, merge
+//!               ├─▶ reads::ranges: read several shards at one revision, merge
 //!               └─▶ coordinator (lane 0's core): leases, compaction, members, alarms
 //! ```
 //!

@@ -1,5 +1,8 @@
 //! What a member's cores share to keep one order across lanes: the counter of positions, the
 //! watermark, the feed of control records, and the role.
+//!
+//! Other member-wide state is here too: the current leader, the pinned revisions, the bytes in use,
+//! and the activity that the cores publish for other threads.
 
 pub mod activity;
 pub mod feed;

@@ -94,7 +94,7 @@ impl Pins {
         state.cores_behind > 0
     }
 
-    /// Records whether pins keep the caller, a core or the checkpoint, from removing compacted
+    /// Records whether pins keep the caller (a core or the checkpoint) from removing compacted
     /// versions. This increments or decrements a count, so call it only when `is_behind` changes.
     pub fn set_behind(&self, is_behind: bool) {
         let mut state = self.lock();

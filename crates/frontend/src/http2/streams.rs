@@ -27,8 +27,8 @@ impl Streams {
         Streams { max, total, open: Cell::new(0), published: Cell::new(0) }
     }
 
-    /// Records that a connection went from `before` to `now` open streams, and its owner to `owned`.
-    /// Returns its new limit.
+    /// Records that a connection went from `before` to `now` open streams. `owned` is its owner's
+    /// new total. Returns the connection's new limit.
     pub(super) fn change(&self, before: usize, now: usize, owned: usize) -> usize {
         let open = self.open.get() + now - before;
         self.open.set(open);
@@ -38,8 +38,11 @@ impl Streams {
         }
         let elsewhere = self.total.load(Relaxed) - self.published.get();
         let free = self.max.saturating_sub(open + elsewhere);
-        (now + (free.saturating_sub(now) / 2).min((3 * free).saturating_sub(owned) / 4))
-            .max(STREAMS_MIN)
+        // After opening n more streams, the connection may hold at most what remains free
+        // (now + n <= free - n), and its owner three times that (owned + n <= 3 * (free - n)).
+        let connection_spare = free.saturating_sub(now) / 2;
+        let owner_spare = (3 * free).saturating_sub(owned) / 4;
+        (now + connection_spare.min(owner_spare)).max(STREAMS_MIN)
     }
 }
 

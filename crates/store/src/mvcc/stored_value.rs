@@ -12,6 +12,9 @@ pub struct StoredValue {
 
 /// Identifies a stored value in the cache and in the other in-memory maps of values. Unlike a
 /// [`Place`], it stays the same when a checkpoint moves the value to another segment.
+///
+/// It combines the [`VersionId`] with the value's CRC. The CRC alone would not identify a value,
+/// because clients can choose different values with the same CRC.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct ValueId(
     /// The revision.

@@ -101,7 +101,8 @@ struct Visit {
     uncounted: VecDeque<KeyRange>,
     /// The keys that the current compare or operation has yet to read.
     unread: VecDeque<KeyRange>,
-    /// The keys that the operations so far write. A later write skips these keys.
+    /// The keys written by the operations that have begun. A later write to these keys does not
+    /// read them from the shard again.
     written: WriteSet,
     /// The writes in `written` that replace or delete an existing key in this shard. A later range
     /// operation skips these keys. It need not skip the other writes, since they hide no row, and
@@ -379,8 +380,8 @@ impl TxnReads {
         self.paused.is_some() || !self.unlisted.is_empty()
     }
 
-    /// The memory of the tombstones listed so far, in bytes. The whole deletion needs about twice
-    /// as much.
+    /// About half of the memory needed to delete the keys listed so far: the size of their
+    /// tombstones, plus `VERSION_BYTES / 2` per key.
     pub fn listed_bytes(&self) -> usize {
         self.listed_bytes
     }

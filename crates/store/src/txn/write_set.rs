@@ -140,8 +140,8 @@ impl WriteSet {
         parts.filter(|part| part.end.as_deref() != Some(&[0]))
     }
 
-    /// The cells that a write covers. It must be one of the operations from which the set was
-    /// created.
+    /// The cells that a write covers. The write must be one of the operations from which the set
+    /// was created.
     pub(super) fn cells_of(&self, key: &[u8], range_end: &[u8]) -> Range<usize> {
         let end = match range_end {
             [] => self.cell(Endpoint::after(key)),

@@ -32,6 +32,9 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 /// Switches this core's shards to the new checkpoint, recycles the core's log up to `cuts`, and
 /// decides which older entries the lanes may now evict. If the checkpoint is partial, only the
 /// shards switch: it is not durable, so the log and the entries are still needed.
+///
+/// `is_early` is set if the checkpoint was taken before any limit required it. `copied_bytes_max`
+/// limits the entries kept in memory after such a checkpoint, or while a peer is copying one.
 pub fn swap(
     core: &mut Core,
     from: CoreId,

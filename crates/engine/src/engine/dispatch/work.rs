@@ -11,8 +11,8 @@ use crate::engine::{Engine, turn::Effects};
 use crate::request::{Error, Request, RequestId};
 
 impl Engine {
-    /// Like [`Engine::submit`], for a request for one key that has just arrived at the core that
-    /// owns it.
+    /// Handles a new single-key request whose key this core owns. A request from this core's own
+    /// client bypasses the queue. One that a follower forwarded goes through [`Engine::submit`].
     #[inline]
     pub(super) fn submit_local(
         &mut self,

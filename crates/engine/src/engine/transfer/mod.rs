@@ -1,6 +1,8 @@
-//! Leadership transfer, on an operator's request, at shutdown, because of a slow disk, or by
-//! priority. The leader first *drains*: it completes the requests in flight. A request therefore
-//! fails only if draining times out. The cores exchange these messages:
+//! Leadership transfer: on an operator's request, by priority, before the leader shuts down or is
+//! removed, or because of a slow disk, a full disk or a corrupt checkpoint.
+//!
+//! The leader first *drains*: it completes the requests in flight. A request therefore fails only
+//! if draining times out. The cores exchange these messages:
 //!
 //! ```text
 //! message        sender     when
@@ -8,9 +10,9 @@
 //! Drained        each core  it has replied to all earlier requests
 //! ```
 //!
-//! When all cores have drained, or after an election timeout, core 0 tells another voter to
-//! campaign immediately and steps down. The epoch ends as usual (R7), and each core forwards its
-//! held requests to the new leader.
+//! Core 0 waits, for at most an election timeout, until all cores have drained and the successor
+//! has all entries of lane 0. It then tells the successor to campaign immediately, and steps down.
+//! The epoch ends as usual (R7), and each core forwards its held requests to the new leader.
 //!
 //! A transfer is never cancelled. While it is in progress, the leader rejects the requests that
 //! followers forward, and the followers retry them until the next leader accepts them.

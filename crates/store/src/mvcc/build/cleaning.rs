@@ -4,6 +4,9 @@
 //! segments, so that their files can be deleted. The copies take disk space before any is freed, so
 //! a build cleans only as much as fits on the disk. The next build can then use the freed space.
 //! *Defragmenting* is cleaning until almost no garbage is left.
+//!
+//! *Block files*, which hold the blocks of the index, are emptied too. A file is *faulty* if any
+//! part of it is known to be corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
