@@ -1,11 +1,13 @@
-"""Compares etcd and cored with one member and with three, for the README's table.
+"""Compares etcd and cored with one member and with three, for the README's table and chart.
 
 - memory after the same number of puts, and that of an idle store;
 - puts from one client and from 1,000, and linearizable ranges: throughput, latency, and the CPU time of all members;
 - with one member: etcd's own load tool, and the restart after kill -9;
+- with three: the latency of puts at fixed rates, which double until the cluster cannot keep up;
 - with three: the longest gap between acknowledged puts of four writers with a one-second timeout, when the leader is killed,
   shut down or frozen. A frozen leader (SIGSTOP) closes no connections, so to its peers it looks like a lost machine.
 
+For a steady state, the loads overwrite existing keys, and both servers compact twice during each measurement.
 Ratios are computed within a round, whose rows follow each other within seconds. The report shows their medians.
 """
 
@@ -18,19 +20,23 @@ import subprocess
 import threading
 import time
 
+from common.chart import log_chart
 from common.report import goal, number, table
 from common.servers import Servers, take_turns
 from common.system import memory_mib
 from harness import b64, until
 
 TITLE = "One member and three: etcd and cored"
-DURATION = "10 minutes"
+DURATION = "12 minutes"
 NEEDS = "etcd and its tool `benchmark`"
 
 SERVERS = ["etcd", "cored"]
 SIZES = {1: "One member", 3: "Three members"}
 SATURATED = "--clients 1000 --conns 99"
 WRITERS = 4
+FIRST_RATE = 500
+# A cluster keeps up with a rate if it completes this share of it.
+KEEPS_UP = 0.97
 
 # The label of each figure. table.py finds the figures by their labels.
 FIGURES = {
@@ -118,11 +124,14 @@ class Comparison:
     def __init__(self, options):
         self.options = options
         self.figures = {}
+        # The latencies in ms, by server and rate.
+        self.curves = {server: {} for server in SERVERS}
+        self.compaction_s = max(1, round(options.seconds / 2))
         self.puts = 5000 if options.quick else 300_000
         self.keys = 1000 if options.quick else 100_000
 
-    def start(self, server, members):
-        return Servers(server, self.options.binaries[server], members, self.options.loadgen)
+    def start(self, server, members, **flags):
+        return Servers(server, self.options.binaries[server], members, self.options.loadgen, **flags)
 
     def note(self, row, servers, **figures):
         shown = "  ".join(f"{name} {number(value)}" for name, value in figures.items())
@@ -136,6 +145,21 @@ class Comparison:
         found = result["kinds"][kind]
         latencies = {name: found["response_ms"][name] / latency_unit_ms for name in ("p50", "p99")}
         self.note(row, servers, rate=found["per_s"], cpu=result["cpu"]["server_us_per_op"], **latencies)
+
+    def sweep(self, pair):
+        seconds = self.options.seconds
+        remaining = list(pair)
+        rate = FIRST_RATE
+        while remaining:
+            for servers in list(remaining):
+                flags = f"put {SATURATED} --rate {rate} --keys {self.keys} --duration {seconds}s --warmup {seconds / 5}s"
+                found = servers.load(None, flags)["kinds"]["put"]
+                self.note(f"at {rate}", servers, rate=found["per_s"], p99=found["response_ms"]["p99"])
+                if found["per_s"] >= KEEPS_UP * rate:
+                    self.curves[servers.name][rate] = found["response_ms"]
+                else:
+                    remaining.remove(servers)
+            rate *= 2
 
     def benchmark(self, servers):
         """The tool takes a number of puts instead of a time, so a run that was too short is repeated with more."""
@@ -168,7 +192,8 @@ class Comparison:
             with self.start(server, members) as servers:
                 servers.load(None, f"put {SATURATED} --keys {self.keys} --requests {self.puts}")
                 self.note("memory", servers, rss=rss_mib(servers))
-        with self.start("etcd", members) as etcd, self.start("cored", members) as cored:
+        compaction = {"auto_compaction_mode": "periodic", "auto_compaction_retention": f"{self.compaction_s}s"}
+        with self.start("etcd", members, **compaction) as etcd, self.start("cored", members, **compaction) as cored:
             def turns(rounds):
                 for round_index in range(rounds):
                     yield from take_turns([etcd, cored], round_index)
@@ -183,6 +208,8 @@ class Comparison:
                     self.note(row, servers, ms=failover_ms(servers, signal_number))
             for servers in turns(self.options.rounds):
                 self.load("put-1", servers, servers.leader(), "put", "--clients 1", latency_unit_ms=0.001)
+            if members == 3:
+                self.sweep([etcd, cored])
             for kind in ["put"] if members == 1 else ["range", "put"]:
                 for servers in turns(self.options.rounds):
                     self.load(kind, servers, None, kind, SATURATED)
@@ -199,12 +226,30 @@ class Comparison:
         ratios = [ours / theirs for theirs, ours in zip(etcd, cored)]
         return statistics.median(ratios) if ratios else None
 
-    def text(self):
+    def curves_text(self, report):
+        rates = sorted({rate for curve in self.curves.values() for rate in curve})
+        if not rates:
+            return ""
+        lines = {server: [(rate, it["p99"]) for rate, it in self.curves[server].items()] for server in reversed(SERVERS)}
+        svg = log_chart("Put latency with three members, p99 (ms)", "puts per second", lines, 10)
+        columns = [(server, quantile) for quantile in ("p50", "p99") for server in SERVERS]
+        rows = []
+        for rate in rates:
+            rows.append([f"{rate:,}", *(number(self.curves[server].get(rate, {}).get(quantile)) for server, quantile in columns)])
+        return (
+            "Each rate runs once, with at most 1,000 puts in flight. Latency counts from when a put was due. A curve ends at the "
+            f"last rate of which the cluster completes {KEEPS_UP:.0%}.\n\n"
+            + report.add_chart("latency", "Latency against load", svg) + "\n\n"
+            + table(["puts per second", *(f"{server}, {quantile} (ms)" for server, quantile in columns)], rows) + "\n"
+        )  # fmt: skip
+
+    def text(self, report):
         options = self.options
         body = (
             f"Keys have 8 bytes and values 256. CPU is the time per operation, summed over the members. Loads are medians of "
             f"{options.rounds} rounds of {options.seconds:g} s, restarts and outages of {options.kills} attempts, and a ratio is the "
-            f"median of cored / etcd within each round. Memory and etcd's benchmark are measured once, without compaction.\n\n"
+            f"median of cored / etcd within each round. Memory and etcd's benchmark are measured once. Both servers compact "
+            f"every {self.compaction_s} s, except for the memory after {self.puts:,} puts.\n\n"
         )
         for members, title in SIZES.items():
             rows = []
@@ -213,6 +258,7 @@ class Comparison:
                     medians = [number(self.median(members, figure, server)) for server in SERVERS]
                     rows.append([label.format(puts=self.puts, keys=self.keys), *medians, number(self.ratio(members, figure))])
             body += table([title, *SERVERS, "ratio"], rows) + "\n"
+        body += self.curves_text(report)
         return body + table(["cored with three members", "measured", "goal", "met"], [
             goal("put, 1,000 clients: CPU / etcd's", self.ratio(3, "put cpu"), "≤", 0.3),
             goal("the same: puts per second / etcd's", self.ratio(3, "put rate"), "≥", 3),
@@ -236,4 +282,4 @@ def run(options, report):
     for members, title in SIZES.items():
         with report.step(title):
             comparison.measure(members)
-    return comparison.text()
+    return comparison.text(report)

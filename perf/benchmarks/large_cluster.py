@@ -1,4 +1,4 @@
-"""Measures one member under the load of 100,000 Kubernetes nodes, for the README's table.
+"""Measures one member under the load of 100,000 Kubernetes nodes.
 
 The load is `cored-loadgen k8s-cluster`, first on cored and then on etcd.
 Each server first gets 2 GB of objects, and needs up to 10 GB of disk. The history is largest after two of the run's four

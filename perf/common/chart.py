@@ -5,7 +5,7 @@ import math
 COLORS = ["#0072b2", "#d55e00", "#009e73"]
 
 
-def log_chart(title, x_label, lines, base, reference):
+def log_chart(title, x_label, lines, base, reference=None):
     """Returns a chart whose axes are both logarithmic, with a tick at each power of `base`.
 
     `lines` is {name: [(x, y)]} with positive values. `reference` is the name of a dashed line, and its points or a constant y.
@@ -20,7 +20,7 @@ def log_chart(title, x_label, lines, base, reference):
 
     points = [point for line in lines.values() for point in line]
     x_axis = powers([x for x, _ in points])
-    reference_name, reference_line = reference
+    reference_name, reference_line = reference or ("", [])
     if not isinstance(reference_line, list):
         reference_line = [(base**power, reference_line) for power in (x_axis[0], x_axis[-1])]
     y_axis = powers([y for _, y in points + reference_line])
@@ -33,6 +33,8 @@ def log_chart(title, x_label, lines, base, reference):
     for value in (base**power for power in x_axis):
         parts.append(f'<path d="M{x(value)} 50V310" stroke="#ddd"/><text x="{x(value)}" y="330" text-anchor="middle">{value:,}</text>')
     for place, ((name, line), color) in enumerate(zip([(reference_name, reference_line), *lines.items()], ["#999", *COLORS])):
+        if not line:
+            continue
         corners = " ".join(f"{x(across)},{y(up)}" for across, up in line)
         dashes = "4" if place == 0 else "none"
         parts.append(f'<polyline points="{corners}" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>')
