@@ -36,7 +36,7 @@ use cored_api::BoxFuture;
 use cored_api::upstream::{Command, StreamEvent, Upstream};
 use cored_follow::{EngineReply, OperatorRequest, Options, SourceState};
 use cored_proto::Method;
-use serde_json::Value;
+use cored_proto::coredpb::StandbyReport;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -127,7 +127,7 @@ impl Upstream for Source {
         Box::pin(self.reseed.request())
     }
 
-    fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>> {
+    fn command(&self, command: Command) -> BoxFuture<'_, Option<StandbyReport>> {
         Box::pin(async move {
             let (sender, response) = futures_channel::oneshot::channel();
             self.commands

@@ -89,7 +89,7 @@ fn follow_flags(blindness: &Blindness) -> Vec<String> {
     flags.chain([format!("--follow={}", blindness.url), "--cores=1".to_owned()]).collect()
 }
 
-/// Bypasses coredctl, which would find the source itself.
+/// Bypasses coredctl, which would find the source itself. Returns null if the call fails.
 fn take_over_without_source(standby: &Server) -> Value {
     let (_, login) =
         standby.call("/v3/auth/authenticate", &json!({ "name": "root", "password": "pw" }));
@@ -101,7 +101,7 @@ fn take_over_without_source(standby: &Server) -> Value {
         body.len()
     );
     http.stream.get_mut().write_all(head.as_bytes()).expect("sent");
-    crate::follow::takeover_report(&http.response().expect("a response").json())
+    http.response().expect("a response").json()["report"].clone()
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn no_command_takes_a_rejection_or_a_wrong_address_for_a_loss() {
         standby.restart_with(|command| _ = command.args(follow_flags(blindness)));
         wait_until(&format!("the standby says {:?}", blindness.cause), || {
             let report = take_over_without_source(&standby);
-            assert_ne!(report["follows"], false, "{report}");
+            assert!(report.is_null() || report["follows"] == true, "{report}");
             let text = report.to_string();
             text.contains("may still accept writes") && text.contains(blindness.cause)
         });

@@ -14,6 +14,9 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::common;
+use cored_proto::coredpb::{
+    StandbyReport, StandbyStatusRequest, StandbyStatusResponse, TakeOverRequest, TakeOverResponse,
+};
 use cored_proto::etcdserverpb as pb;
 use prost::Message;
 use serde_json::{Value, json};
@@ -26,6 +29,10 @@ use crate::common::wait::{Stopwatch, hold_fault, pace, wait_until};
 use crate::common::writers::Writers;
 use crate::common::{Http, Server, ServerSetup};
 
+const WITH_SOURCE: TakeOverRequest = TakeOverRequest { dry_run: false, without_source: false };
+const WITHOUT_SOURCE: TakeOverRequest = TakeOverRequest { dry_run: false, without_source: true };
+const DRY_RUN: TakeOverRequest = TakeOverRequest { dry_run: true, without_source: false };
+
 pub fn etcd() -> Server {
     Server::start_in(ServerSetup { binary: common::etcd(), ..ServerSetup::new() }, |_| ())
 }
@@ -37,38 +44,38 @@ pub fn start_standby(source: &Server, count: usize, flags: &[&str]) -> Cluster {
     Cluster::start_many(count, |_| flags.iter().map(ToString::to_string).collect())
 }
 
-/// Requests a takeover with these `options` from the standby's leader. Returns its report.
-fn take_over(cluster: &Cluster, options: &Value) -> Value {
-    report_of_leader(cluster, |mut http| {
-        takeover_report(&http.call("/v3/standby/takeover", options).expect("a response").1)
+/// Requests a takeover from the standby's leader. Returns its report.
+fn take_over(cluster: &Cluster, request: TakeOverRequest) -> StandbyReport {
+    report_of_leader(cluster, |port| {
+        unary::<TakeOverResponse>(port, "/coredpb.Standby/TakeOver", &request).ok()?.report
     })
 }
 
-/// Null if the call has failed.
-pub fn takeover_report(response: &Value) -> Value {
-    response["report"].as_str().map_or(Value::Null, |text| text.parse().expect("JSON"))
+fn status(cluster: &Cluster) -> StandbyReport {
+    report_of_leader(cluster, status_at)
 }
 
-fn status(cluster: &Cluster) -> Value {
-    let page = |mut http: Http| http.request("GET", "/debug/follow", b"").expect("a page").json();
-    report_of_leader(cluster, page)
+/// `None` if the call fails.
+pub fn status_at(port: u16) -> Option<StandbyReport> {
+    let request = StandbyStatusRequest {};
+    unary::<StandbyStatusResponse>(port, "/coredpb.Standby/Status", &request).ok()?.report
 }
 
-/// Calls `request` for the standby's members until one is the leader. Returns its report.
-fn report_of_leader(cluster: &Cluster, request: impl Fn(Http) -> Value) -> Value {
-    let mut report = json!({});
+/// Calls `request` with the ports of the standby's members until one is the leader. Returns its report.
+fn report_of_leader(
+    cluster: &Cluster,
+    request: impl Fn(u16) -> Option<StandbyReport>,
+) -> StandbyReport {
+    let mut report = None;
     wait_until("a member leads and follows", || {
-        let reports = cluster.ports().into_iter().map(Http::connect).map(&request);
-        report = reports.into_iter().find(|it| it["leads"] == true).unwrap_or_default();
-        report.is_object()
+        report = cluster.ports().into_iter().filter_map(&request).find(|it| it.leads);
+        report.is_some()
     });
-    report
+    report.expect("just found")
 }
 
 fn wait_until_ready_to_take_over(cluster: &Cluster) {
-    wait_until("nothing prevents a takeover", || {
-        take_over(cluster, &json!({ "dry_run": true }))["refusals"] == json!([])
-    });
+    wait_until("nothing prevents a takeover", || take_over(cluster, DRY_RUN).rejections.is_empty());
 }
 
 fn hash(port: u16, revision: i64) -> (u32, i64) {
@@ -153,10 +160,10 @@ fn takes_over(source: &Server, count: usize) {
     wait_until_ready_to_take_over(&cluster);
     writers.measure();
     let began = Stopwatch::start();
-    let report = take_over(&cluster, &json!({}));
-    println!("{count} members took over in {:?}: {report}", began.read());
-    assert_eq!((&report["refusals"], &report["follows"]), (&json!([]), &json!(false)));
-    let last = report["revision"].as_i64().expect("a revision");
+    let report = take_over(&cluster, WITH_SOURCE);
+    println!("{count} members took over in {:?}: {report:?}", began.read());
+    assert!(report.rejections.is_empty() && !report.follows, "{report:?}");
+    let last = report.revision;
     writers.wait_for(200);
     let (pause, failed) = writers.measured();
     println!("longest time without a write: {pause:?}; failed writes: {failed}");
@@ -208,7 +215,7 @@ fn three_members_take_over_from_a_running_etcd() {
 fn replication_survives_a_pause_while_the_source_compacts() {
     let source = Server::start();
     let cluster = start_standby(&source, 1, &[]);
-    let is_here = |revision: i64| status(&cluster)["revision"] == revision;
+    let is_here = |revision: i64| status(&cluster).revision == revision;
     let first = source.put("a", "first");
     wait_until("the revision is here", || is_here(first));
     let process = &cluster.members[0].process;
@@ -376,6 +383,7 @@ fn has_no_permissions_without_a_token(member: &Server) {
     assert_eq!((status, &error["message"]), (400, &json!("etcdserver: user name is empty")));
     let status = |verb, path| member.http().request(verb, path, b"").expect("a response").status;
     assert_eq!(status("PUT", "/v3/kv/raw/secret"), 400);
+    assert_eq!(status("POST", "/v3/standby/status"), 400);
     assert_eq!(status("POST", "/v3/standby/takeover"), 400);
     assert_eq!(status("GET", "/health"), 200);
     let create = json!({ "create_request": { "key": b64("secret") } });
@@ -420,9 +428,9 @@ fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     let watched = watch(standby.ports()[0], second, &stops);
     let latest = source.put("w/a", "3");
     let state = || status(&standby);
-    wait_until("the standby has all revisions", || state()["revision"] == latest);
-    let rejected = take_over(&standby, &json!({ "without_source": true }));
-    assert_eq!(rejected["refusals"].as_array().map(Vec::len), Some(1), "{rejected}");
+    wait_until("the standby has all revisions", || state().revision == latest);
+    let rejected = take_over(&standby, WITHOUT_SOURCE);
+    assert_eq!(rejected.rejections.len(), 1, "{rejected:?}");
     source.process.kill();
     let read = |at: usize, serializable: bool| {
         let (status, response) = standby.call(
@@ -442,9 +450,9 @@ fn a_standby_serves_reads_and_takes_over_when_the_source_is_lost() {
     };
     assert_eq!(txn(0), 200);
     assert_ne!(txn(-1), 200, "it is not read at one revision, so it could see half of an import");
-    wait_until("the leader notices it", || state()["refusals"] != json!([]));
-    let report = take_over(&standby, &json!({ "without_source": true }));
-    assert_eq!((&report["revision"], &report["follows"]), (&json!(latest), &json!(false)));
+    wait_until("the leader notices it", || !state().rejections.is_empty());
+    let report = take_over(&standby, WITHOUT_SOURCE);
+    assert_eq!((report.revision, report.follows), (latest, false));
     for at in 0..3 {
         wait_until("the member serves", || read(at, false).as_deref() == Some("3"));
     }
@@ -475,9 +483,9 @@ fn values_above_the_default_limit_are_replicated_and_survive_a_restart() {
     put(source.place.client, b'a');
     let mut cluster = start_standby(&source, 3, &[]);
     let last = put(source.place.client, b'b');
-    wait_until("it has caught up", || status(&cluster)["revision"] == last);
+    wait_until("it has caught up", || status(&cluster).revision == last);
     assert_has(cluster.ports()[0], b'b');
-    wait_until("it takes over", || take_over(&cluster, &json!({}))["follows"] == false);
+    wait_until("it takes over", || !take_over(&cluster, WITH_SOURCE).follows);
     cluster.members[0].process.kill();
     cluster.restart(0);
     cluster.wait_ready(0);

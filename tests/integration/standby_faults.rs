@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 
 use cored_proto::etcdserverpb as pb;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::common::attack::{Attack, MIB, UnreadWatches, unread_ranges};
 use crate::common::cluster::Cluster;
@@ -23,8 +23,9 @@ pub fn standby(ports: &[u16], flags: &[&str]) -> Server {
     })
 }
 
-fn state(standby: &Server) -> Value {
-    standby.http().request("GET", "/debug/follow", b"").expect("a response").json()
+/// `None` if the call fails.
+fn imported_revision(standby: &Server) -> Option<i64> {
+    crate::follow::status_at(standby.port()).map(|report| report.revision)
 }
 
 pub fn metric(standby: &Server, name: &str) -> f64 {
@@ -58,9 +59,7 @@ fn a_standby_leaves_an_endpoint_that_is_cut_off_or_silent() {
     write(standby.port());
     network.separate(&[0], LinkState::Lost);
     let revision = write(source.ports()[2]);
-    wait_until("it follows the majority", || {
-        state(&standby)["revision"].as_i64() >= Some(revision)
-    });
+    wait_until("it follows the majority", || imported_revision(&standby) >= Some(revision));
     write(standby.port());
     let text = take_over(&standby, &["--without-source"]).expect_err("the source can write");
     assert!(text.contains("the source may still accept writes"), "{text}");
@@ -69,7 +68,7 @@ fn a_standby_leaves_an_endpoint_that_is_cut_off_or_silent() {
     source.wait_equal();
     source.members[1].process.signal(libc::SIGSTOP);
     let revision = write(standby.port());
-    wait_until("it follows the others", || state(&standby)["revision"].as_i64() >= Some(revision));
+    wait_until("it follows the others", || imported_revision(&standby) >= Some(revision));
     wait_until("the lag is known", || metric(&standby, "cored_standby_lag_revisions") == 0.0);
 }
 
@@ -78,7 +77,7 @@ fn a_takeover_without_the_source_asks_every_member_and_works_without_a_majority(
     let (mut source, network) = Cluster::start_through_proxies(3);
     let standby = standby(&source.ports()[..1], &[]);
     let revision = write(standby.port());
-    wait_until("it has the revision", || state(&standby)["revision"] == revision);
+    wait_until("it has the revision", || imported_revision(&standby) == Some(revision));
     network.separate(&[0], LinkState::Lost);
     source.leader(&[1, 2]);
     wait_until("the lag is unknown", || metric(&standby, "cored_standby_lag_revisions").is_nan());

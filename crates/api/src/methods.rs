@@ -32,6 +32,12 @@ impl Properties {
         matches!(self.handler, Handler::Kv)
     }
 
+    /// Whether a call waits for an unknown token to arrive from another member. The tokens of a
+    /// standby's source never do.
+    pub(crate) fn waits_for_token(&self) -> bool {
+        self.access != Access::Repair
+    }
+
     /// Whether the method is served to anyone, even by a member that knows no users yet.
     pub(crate) fn is_health_check(&self) -> bool {
         self.access == Access::Anyone && self.place == Place::Local
@@ -248,6 +254,7 @@ table! {
     LimitSet:             Root    Names Admin Local     unary!(limit_set), "limit/set";
     LimitList:            Root    Small Admin Local     listing!(limit_list), "limit/list";
 
+    StandbyStatus:        Repair  Small Read  Local     waits!(standby_status), "standby/status";
     TakeOver:             Root    Small Admin Local     waits!(take_over), "standby/takeover";
     Reseed:               Repair  Small Admin Local     waits!(reseed), "standby/reseed";
     ReportBackup:         Root    Small Write Local     unary!(report_backup), "backup/report";

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 pub use cored_follow::Command;
 use cored_proto::Method;
-use serde_json::Value;
+use cored_proto::coredpb::StandbyReport;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::BoxFuture;
@@ -23,7 +23,8 @@ pub const STREAM_MESSAGE_BYTES: usize = 16 << 10;
 #[derive(Debug)]
 pub enum StreamEvent {
     Message(Bytes),
-    /// The next message has this size. It is received once `reserved` is signaled.
+    /// The next message has this size. It is read from the source only after the receiver has
+    /// reserved memory for it, and has signaled `reserved`.
     Large {
         len_bytes: usize,
         reserved: oneshot::Sender<()>,
@@ -61,5 +62,5 @@ pub trait Upstream: Debug + Send + Sync {
     fn reseed(&self) -> BoxFuture<'static, Result<(), String>>;
 
     /// Runs an operator's command. Returns `None` if too many are queued.
-    fn command(&self, command: Command) -> BoxFuture<'_, Option<Value>>;
+    fn command(&self, command: Command) -> BoxFuture<'_, Option<StandbyReport>>;
 }

@@ -161,6 +161,13 @@ impl Client {
         }
     }
 
+    /// Makes the read-only call `read` at the first endpoint, waiting at most `command_timeout`.
+    /// Unlike [`Client::call`], it fails as soon as the member is unavailable or rejects a new token.
+    pub async fn read_without_retries<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
+        let response = timeout(self.settings.command_timeout, self.read_once(read)).await;
+        response.map_err(connection::timed_out)?
+    }
+
     /// Makes a unary call with no deadline. Only connecting can time out.
     pub async fn call_without_deadline<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
         loop {

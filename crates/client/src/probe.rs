@@ -44,7 +44,7 @@ impl Client {
     }
 
     /// Keeps the connection only after a success, because its token or its socket may be stale.
-    async fn read_once<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
+    pub(super) async fn read_once<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
         loop {
             let kept = self.open.take();
             let is_new = kept.is_none();

@@ -7,11 +7,12 @@ use cored_client::Down;
 use cored_conditions::Kind;
 use cored_follow::fence;
 use cored_follow::survey::{ProbeResult, Prober as _, Seen, survey};
-use cored_proto::coredpb::{ReseedRequest, TakeOverRequest};
+use cored_proto::coredpb::standby_report::Comparison;
+use cored_proto::coredpb::{ReseedRequest, StandbyReport, StandbyStatusRequest, TakeOverRequest};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use cored_store::standby::State;
 use futures_lite::future::zip;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
@@ -20,8 +21,6 @@ use crate::mirror::Remote;
 use crate::print::{Format, Outcome};
 use crate::probe::{self, Prober, label};
 use crate::terminal;
-
-const STATUS_PATH: &str = "/debug/follow";
 
 /// The default timeout. Comparing large stores takes minutes.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -57,6 +56,13 @@ pub enum Follow {
     },
 }
 
+/// What one member says about the standby.
+struct MemberStatus {
+    report: StandbyReport,
+    /// The progress of its new copy of the source, from its conditions.
+    reseeding: Option<String>,
+}
+
 impl Follow {
     pub async fn run(self, context: Context) -> Outcome {
         let takeover = match self {
@@ -70,19 +76,19 @@ impl Follow {
             }
         };
         let is_change = takeover.is_some_and(|it| !it.dry_run);
-        let report = request(&context, takeover).await?;
+        let status = request(&context, takeover).await?;
         if context.out.format() == Format::Json {
-            context.out.json(&report)?;
+            context.out.json(&to_json(&status))?;
         } else {
-            show(&context, &report, is_change)?;
+            show(&context, &status, is_change)?;
         }
-        if let Some(fence) = report["fence"].as_str()
+        let report = status.report;
+        if let Some(fence) = report.fence
             && is_change
         {
             lift_fence(&context, &report, fence).await?;
         }
-        let rejections = report["refusals"].as_array().map_or(0, Vec::len);
-        if rejections > 0 && takeover.is_some() {
+        if !report.rejections.is_empty() && takeover.is_some() {
             return Err(Failure::new(Code::Error, "the cluster is not ready to take over"));
         }
         if let Some(state) = state(&report)
@@ -98,50 +104,35 @@ impl Follow {
     }
 }
 
-fn texts(list: &Value) -> Vec<&str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
-}
-
-fn strings(list: &Value) -> Vec<String> {
-    texts(list).into_iter().map(str::to_owned).collect()
-}
-
-/// `None` if the cluster was not started as a standby, or if only its leader can respond.
-fn state(report: &Value) -> Option<State> {
-    State::ALL.into_iter().find(|state| report["state"] == state.name())
+/// `None` if only the leader can respond.
+fn state(report: &StandbyReport) -> Option<State> {
+    State::ALL.into_iter().find(|state| report.state() == state.to_proto())
 }
 
 /// Looks at the source from this machine, which may reach more of it than the standby does, and asks
 /// the operator. The standby then does the same.
 async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
     let client = context.client()?;
-    let report = request(context, None).await?;
-    if report["follows"] == false {
+    let report = request(context, None).await?.report;
+    if !report.follows {
         return Ok(());
     }
-    let member = |it: &Value| Member {
-        client_ur_ls: strings(&it["client"]),
-        peer_ur_ls: strings(&it["peer"]),
-        ..<_>::default()
-    };
-    let members: Vec<_> =
-        report["source_members"].as_array().into_iter().flatten().map(member).collect();
-    let id = report["source_id"].as_str().and_then(|id| id.parse().ok()).unwrap_or(0);
-    let seen = survey(&Prober::Keys(&client), &strings(&report["source"]), &members, id).await;
+    let prober = Prober::Keys(&client);
+    let seen = survey(&prober, &report.source, &report.source_members, report.source_id).await;
     seen.iter().for_each(|it| eprintln!("From here, {it}"));
-    texts(&report["warnings"]).iter().for_each(|it| eprintln!("From the standby, {it}"));
+    report.warnings.iter().for_each(|it| eprintln!("From the standby, {it}"));
     if let Some(alive) = seen.iter().find(|it| it.may_serve()) {
         return Err(Failure::new(
             Code::Error,
             format!("the source may still accept writes: {alive}"),
         ));
     }
-    eprintln!("The standby has revision {}. {}", report["revision"], caught_up(&report));
+    eprintln!("The standby has revision {}. {}", report.revision, caught_up(&report));
     let has_diverged = state(&report) == Some(State::Diverged);
     if has_diverged {
         eprintln!(
             "It has diverged, and lacks all of the source's later writes: {}",
-            report["reason"].as_str().unwrap_or_default()
+            report.reason.as_deref().unwrap_or_default()
         );
     }
     // A script that cannot be asked goes on only if every host says that its member has exited.
@@ -160,15 +151,15 @@ async fn confirm_loss(context: &Context, has_yes: bool) -> Outcome {
 /// Tells the member whose name sorts first to copy the source. The others follow by themselves.
 async fn reseed(context: &Context, has_yes: bool) -> Outcome {
     let client = context.client()?;
-    let report = request(context, None).await?;
-    if report["follows"] == false {
+    let status = request(context, None).await?;
+    if !status.report.follows {
         return Err(Failure::new(Code::Error, "the cluster is not a standby"));
     }
     let members = client.call(&MemberListRequest::default()).await?.members;
     let first = reach_first(&client, &members).await?;
-    show(context, &report, true)?;
+    show(context, &status, true)?;
     context.out.flush()?;
-    if report["source_serves"] != true {
+    if !status.report.source_serves {
         let text = "the standby cannot read its source, so it may have the only copy of the data";
         return Err(Failure::new(Code::Error, text));
     }
@@ -203,10 +194,9 @@ async fn reach_first(client: &Client, members: &[Member]) -> Result<Client, Fail
 }
 
 /// Clears the alarm of a failed takeover, which the standby could not clear itself.
-async fn lift_fence(context: &Context, report: &Value, fence: &str) -> Outcome {
-    let source =
-        Client::new(Settings { endpoints: strings(&report["source"]), ..context.settings()? });
-    match fence::lift(&Remote::Once(&source), fence.parse().unwrap_or_default()).await {
+async fn lift_fence(context: &Context, report: &StandbyReport, fence: u64) -> Outcome {
+    let source = Client::new(Settings { endpoints: report.source.clone(), ..context.settings()? });
+    match fence::lift(&Remote::Once(&source), fence).await {
         Ok(_) => eprintln!("Lifted the fence from this machine. The source accepts writes again."),
         Err(error) => eprintln!("This machine cannot lift the fence either: {error}"),
     }
@@ -216,13 +206,20 @@ async fn lift_fence(context: &Context, report: &Value, fence: &str) -> Outcome {
 async fn request_at(
     member: &Client,
     takeover: Option<TakeOverRequest>,
-) -> Result<Value, crate::client::Error> {
-    let Some(takeover) = takeover else { return member.json(STATUS_PATH).await };
-    Ok(member.call(&takeover).await?.report.parse().unwrap_or_default())
+) -> Result<StandbyReport, crate::client::Error> {
+    let report = match takeover {
+        Some(takeover) => member.call(&takeover).await?.report,
+        // Retries at a member without a leader would keep the other members from being asked.
+        None => member.read_without_retries(&StandbyStatusRequest {}).await?.report,
+    };
+    report.ok_or_else(|| crate::client::Error::NotGrpc("missing report".into()))
 }
 
 /// Returns a status from any member, or the report of a `takeover` from the leader.
-async fn request(context: &Context, takeover: Option<TakeOverRequest>) -> Result<Value, Failure> {
+async fn request(
+    context: &Context,
+    takeover: Option<TakeOverRequest>,
+) -> Result<MemberStatus, Failure> {
     let client = context.client()?;
     let mut patient = client.settings().clone();
     if !context.has_command_timeout() {
@@ -250,9 +247,9 @@ async fn request(context: &Context, takeover: Option<TakeOverRequest>) -> Result
             continue;
         }
         match report {
-            Ok(mut report) if report["follows"] == false || state(&report).is_some() => {
-                report["reseeding"] = cause_of(Kind::Reseeding).into();
-                return Ok(report);
+            Ok(report) if !report.follows || state(&report).is_some() => {
+                let reseeding = cause_of(Kind::Reseeding).map(str::to_owned);
+                return Ok(MemberStatus { report, reseeding });
             }
             Ok(_) => {
                 let listed = member.call(&MemberListRequest::default()).await.unwrap_or_default();
@@ -274,15 +271,61 @@ async fn request(context: &Context, takeover: Option<TakeOverRequest>) -> Result
     Err(Failure::new(Code::Error, failures.join("; ")))
 }
 
-fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
+/// The output of `-w json`. Scripts depend on it, so it does not follow the protobuf message.
+fn to_json(status: &MemberStatus) -> Value {
+    let report = &status.report;
+    let state = state(report).map(State::name);
+    if !report.follows && report.source.is_empty() {
+        return json!({
+            "follows": false,
+            "state": state,
+            "revision": report.revision,
+            "reseeding": status.reseeding,
+        });
+    }
+    let urls = |it: &Member| json!({ "client": it.client_ur_ls, "peer": it.peer_ur_ls });
+    let members: Vec<Value> = report.source_members.iter().map(urls).collect();
+    let compared = report
+        .compared
+        .map(|it| json!({ "revision": it.revision, "equal": it.equal, "took_ms": it.took_ms }));
+    let mut fields = json!({
+        "follows": report.follows,
+        "leads": report.leads,
+        "state": state,
+        "reason": report.reason,
+        "caught_up_ms": report.caught_up_ms,
+        "source": report.source,
+        "source_serves": report.source_serves,
+        "source_id": report.source_id.to_string(),
+        "source_members": members,
+        "source_revision": report.source_revision,
+        "revision": report.revision,
+        "heard_ms": report.heard_ms,
+        "leases": report.leases,
+        "compared": compared,
+        "refusals": report.rejections,
+        "warnings": report.warnings,
+        "fence": report.fence.map(|id| id.to_string()),
+    });
+    if let Some(waited_ms) = report.waited_ms {
+        fields["waited_ms"] = json!(waited_ms);
+    } else if !report.follows {
+        fields["seen"] = json!(report.seen);
+    }
+    fields["reseeding"] = json!(status.reseeding);
+    fields
+}
+
+fn show(context: &Context, status: &MemberStatus, is_change: bool) -> Outcome {
+    let report = &status.report;
     let out = &context.out;
-    let revision = &report["revision"];
-    let source = texts(&report["source"]).join(",");
-    if report["follows"] == false {
+    let revision = report.revision;
+    let source = report.source.join(",");
+    if !report.follows {
         if source.is_empty() {
             return out.line("The cluster is not a standby.");
         }
-        match report["waited_ms"].as_u64() {
+        match report.waited_ms {
             Some(ms) => {
                 out.line(format_args!("Took over at revision {revision}. Writes waited {ms} ms."))?;
             }
@@ -307,36 +350,33 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
         out.line(format_args!("state     {}. {}", state.name(), caught_up(report)))?;
     }
     out.line(format_args!("source    {source}"))?;
-    match report["source_revision"].as_i64() {
+    match report.source_revision {
         Some(latest) => {
-            let behind = (latest - revision.as_i64().unwrap_or(0)).max(0);
+            let behind = (latest - revision).max(0);
             out.line(format_args!("revision  {revision}, {behind} behind"))?;
         }
         None => {
             out.line(format_args!("revision  {revision}, lag unknown. {}", last_contact(report)))?
         }
     }
-    out.line(format_args!("leases    {}", report["leases"]))?;
-    let compared = &report["compared"];
-    if compared.is_object() {
-        let is_equal = if compared["equal"] == true { "equal" } else { "different" };
-        let at = &compared["revision"];
-        let ms = &compared["took_ms"];
+    out.line(format_args!("leases    {}", report.leases))?;
+    if let Some(Comparison { revision: at, equal, took_ms: ms }) = report.compared {
+        let is_equal = if equal { "equal" } else { "different" };
         out.line(format_args!("hashes    {is_equal} at revision {at}, compared in {ms} ms"))?;
     }
-    for warning in texts(&report["warnings"]) {
+    for warning in &report.warnings {
         out.line(format_args!("warning   {warning}"))?;
     }
-    let rejections = texts(&report["refusals"]);
-    for rejection in &rejections {
+    let rejections = &report.rejections;
+    for rejection in rejections {
         out.line(format_args!("blocked   {rejection}"))?;
     }
-    if let Some(progress) = report["reseeding"].as_str() {
+    if let Some(progress) = &status.reseeding {
         out.line(format_args!("reseeding {progress}"))?;
     } else if state(report) == Some(State::Diverged) {
         out.line("next      coredctl follow reseed")?;
-    } else if let Some(reason) = report["reason"].as_str()
-        && !rejections.contains(&reason)
+    } else if let Some(reason) = &report.reason
+        && !rejections.contains(reason)
     {
         out.line(format_args!("blocked   {reason}"))?;
     } else if rejections.is_empty() && !is_change && state(report).is_none_or(State::is_healthy) {
@@ -345,16 +385,52 @@ fn show(context: &Context, report: &Value, is_change: bool) -> Outcome {
     Ok(())
 }
 
-fn caught_up(report: &Value) -> String {
-    report["caught_up_ms"].as_u64().map_or_else(
+fn caught_up(report: &StandbyReport) -> String {
+    report.caught_up_ms.map_or_else(
         || "It has not caught up yet.".to_owned(),
         |ms| format!("It was last caught up {:.1} s ago.", ms as f64 / 1e3),
     )
 }
 
-fn last_contact(report: &Value) -> String {
-    report["heard_ms"].as_u64().map_or_else(
+fn last_contact(report: &StandbyReport) -> String {
+    report.heard_ms.map_or_else(
         || "No contact with the source since startup.".to_owned(),
         |ms| format!("Last contact with the source was {:.1} s ago.", ms as f64 / 1e3),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_output_is_stable() {
+        let text = |report| to_json(&MemberStatus { report, reseeding: None }).to_string();
+        let state = State::Serving.to_proto().into();
+        let serving = StandbyReport { state, revision: 7, ..<_>::default() };
+        let expected = r#"{"follows":false,"state":"serving","revision":7,"reseeding":null}"#;
+        assert_eq!(text(serving.clone()), expected);
+
+        let without_source = StandbyReport { source: vec!["a".into()], ..serving };
+        assert!(text(without_source.clone()).ends_with(r#"null,"seen":[],"reseeding":null}"#));
+        let with_source = StandbyReport { waited_ms: Some(0), ..without_source.clone() };
+        assert!(text(with_source).ends_with(r#"null,"waited_ms":0,"reseeding":null}"#));
+
+        let standby = StandbyReport {
+            follows: true,
+            state: State::TakingOver.to_proto().into(),
+            source_members: vec![Member { peer_ur_ls: vec!["p".into()], ..<_>::default() }],
+            compared: Some(Comparison { revision: 6, equal: true, took_ms: 1 }),
+            fence: Some(9),
+            ..without_source
+        };
+        let expected = concat!(
+            r#"{"follows":true,"leads":false,"state":"taking over","reason":null,"#,
+            r#""caught_up_ms":null,"source":["a"],"source_serves":false,"source_id":"0","#,
+            r#""source_members":[{"client":[],"peer":["p"]}],"source_revision":null,"revision":7,"#,
+            r#""heard_ms":null,"leases":0,"compared":{"revision":6,"equal":true,"took_ms":1},"#,
+            r#""refusals":[],"warnings":[],"fence":"9","reseeding":null}"#,
+        );
+        assert_eq!(text(standby), expected);
+    }
 }

@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use cored_engine::request::{self, Reply, Request};
 use cored_proto::call::{self, Call};
+use cored_proto::coredpb::StandbyReport;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::history::{self, Step};
 use cored_store::auth::Store;
@@ -47,7 +48,6 @@ use cored_store::standby::{OUTRUN, SourceRecord};
 use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use futures_lite::future::or;
-use serde_json::Value;
 
 pub use leases::RECHECKED_AT_TAKEOVER;
 pub use monitor::SourceState;
@@ -134,7 +134,7 @@ pub enum Command {
 }
 
 /// A command, and where its report goes.
-pub type OperatorRequest = (Command, oneshot::Sender<Value>);
+pub type OperatorRequest = (Command, oneshot::Sender<StandbyReport>);
 
 #[derive(Clone, Debug)]
 pub struct Options {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::{self, HashReply, Import, Request};
+use cored_proto::coredpb::StandbyReport;
 use cored_proto::etcdserverpb as pb;
 use cored_proto::history::{self, Changes, Step};
 use cored_proto::mvccpb::event::EventType;
@@ -20,7 +21,6 @@ use cored_store::types::{LeaseId, Revision};
 use futures_channel::mpsc::Receiver;
 use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
-use serde_json::json;
 
 use super::monitor::Source;
 use super::verify::{Replica, verify};
@@ -242,11 +242,11 @@ impl<'a, E: Environment> Replicator<'a, E> {
                 let mut reasons = Vec::new();
                 let checked = self.check_status(&mut reasons).await;
                 reasons.extend(checked.err().as_ref().map(Error::to_string));
-                let mut report = self.report(reasons);
-                report["leads"] = false.into();
-                report
+                StandbyReport { leads: false, ..self.report(reasons) }
             }
-            (_, Error::Own(request::Error::NoLeader)) => json!({ "follows": true, "leads": false }),
+            (_, Error::Own(request::Error::NoLeader)) => {
+                StandbyReport { follows: true, ..StandbyReport::default() }
+            }
             (Command::WithoutSource, _) => {
                 let served = self.serve_without(|| response.is_canceled()).await;
                 served.unwrap_or_else(|error| self.report(vec![error.to_string()]))
@@ -467,8 +467,9 @@ pub(super) async fn report_until_exit(
     commands: &mut Receiver<OperatorRequest>,
 ) {
     while let Some((_, response)) = commands.next().await {
-        let state = State::Serving.name();
-        let _ = response.send(json!({ "follows": false, "state": state, "revision": revision.0 }));
+        let state = State::Serving.to_proto().into();
+        let report = StandbyReport { state, revision: revision.0, ..StandbyReport::default() };
+        let _ = response.send(report);
     }
 }
 

@@ -12,10 +12,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cored_engine::request::{Import, ReplyBody, Request};
+use cored_proto::coredpb::StandbyReport;
+use cored_proto::coredpb::standby_report::Comparison;
 use cored_proto::etcdserverpb as pb;
 use cored_store::standby::{Progress, SourceRecord, is_fence};
 use cored_store::types::Revision;
-use serde_json::{Value, json};
 
 use super::leases::RECHECKED_AT_TAKEOVER;
 use super::monitor::PROBE_INTERVAL;
@@ -51,7 +52,7 @@ impl<E: Environment> Replicator<'_, E> {
         feed: &mut E::Feed,
         reasons: &mut Vec<String>,
         is_abandoned: impl Fn() -> bool,
-    ) -> Result<Option<Value>, Error> {
+    ) -> Result<Option<StandbyReport>, Error> {
         match command {
             Command::Status => self.check_status(reasons).await?,
             Command::Check => self.check(feed, reasons).await?,
@@ -67,9 +68,9 @@ impl<E: Environment> Replicator<'_, E> {
     }
 
     /// Builds the operator's status report. `reasons` lists what blocks a takeover.
-    pub(super) fn report(&self, mut reasons: Vec<String>) -> Value {
+    pub(super) fn report(&self, mut reasons: Vec<String>) -> StandbyReport {
         let compared = self.last_comparison.map(|(Revision(revision), is_equal, took)| {
-            json!({ "revision": revision, "equal": is_equal, "took_ms": took.as_millis() as u64 })
+            Comparison { revision, equal: is_equal, took_ms: took.as_millis() as u64 }
         });
         let state = self.source.state();
         let now = self.environment.now();
@@ -85,28 +86,28 @@ impl<E: Environment> Replicator<'_, E> {
         }
         let mut seen = BTreeSet::new();
         reasons.retain(|reason| seen.insert(reason.clone()));
-        json!({
-            "follows": true,
-            "leads": true,
-            "state": self.state().name(),
-            "reason": self.record.reason(),
-            "caught_up_ms": (self.record.caught_up_ms > 0)
+        StandbyReport {
+            follows: true,
+            leads: true,
+            state: self.state().to_proto().into(),
+            reason: self.record.reason().map(str::to_owned),
+            caught_up_ms: (self.record.caught_up_ms > 0)
                 .then(|| self.environment.unix_ms().saturating_sub(self.record.caught_up_ms)),
-            "source": endpoints,
-            "source_serves": self.source.serves(),
-            "source_id": self.record.cluster_id.to_string(),
-            "source_members": self.record.members.iter()
-                .map(|it| json!({ "client": it.client_ur_ls, "peer": it.peer_ur_ls }))
-                .collect::<Value>(),
-            "source_revision": state.revision(now),
-            "revision": self.revision.0,
-            "heard_ms": state.confirmed.map(|(at, _)| (now - at).as_millis() as u64),
-            "leases": self.leases.len(),
-            "compared": compared,
-            "refusals": reasons,
-            "warnings": self.warnings(),
-            "fence": fence.map(|id| id.to_string()),
-        })
+            source: endpoints.clone(),
+            source_serves: self.source.serves(),
+            source_id: self.record.cluster_id,
+            source_members: self.record.members.clone(),
+            source_revision: state.revision(now),
+            revision: self.revision.0,
+            heard_ms: state.confirmed.map(|(at, _)| (now - at).as_millis() as u64),
+            leases: self.leases.len() as u64,
+            compared,
+            rejections: reasons,
+            warnings: self.warnings(),
+            fence,
+            waited_ms: None,
+            seen: Vec::new(),
+        }
     }
 
     /// What makes a takeover less reliable, without blocking it.
@@ -202,7 +203,7 @@ impl<E: Environment> Replicator<'_, E> {
         &mut self,
         feed: &mut E::Feed,
         is_abandoned: impl Fn() -> bool,
-    ) -> Result<Value, Error> {
+    ) -> Result<StandbyReport, Error> {
         // The source has advanced during the check. Catch up first, so that the fence is brief.
         loop {
             let latest = self.source_revision().await?;
@@ -242,10 +243,7 @@ impl<E: Environment> Replicator<'_, E> {
             );
         }
         tracing::info!(revision = self.revision.0, waited_ms = waited, "took over from the source");
-        let mut report = self.report(Vec::new());
-        report["follows"] = false.into();
-        report["waited_ms"] = waited.into();
-        Ok(report)
+        Ok(StandbyReport { follows: false, waited_ms: Some(waited), ..self.report(Vec::new()) })
     }
 
     /// Fences the source, imports its last revision, and leaves standby mode.
@@ -301,7 +299,7 @@ impl<E: Environment> Replicator<'_, E> {
     pub(super) async fn serve_without(
         &mut self,
         is_abandoned: impl Fn() -> bool,
-    ) -> Result<Value, Error> {
+    ) -> Result<StandbyReport, Error> {
         let environment = self.environment;
         let endpoints = &self.options.endpoints;
         let began = environment.now();
@@ -339,10 +337,7 @@ impl<E: Environment> Replicator<'_, E> {
             seen = seen.join("; "),
             "serving without the source"
         );
-        let mut report = self.report(Vec::new());
-        report["follows"] = false.into();
-        report["seen"] = seen.into();
-        Ok(report)
+        Ok(StandbyReport { follows: false, seen, ..self.report(Vec::new()) })
     }
 }
 

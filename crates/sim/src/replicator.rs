@@ -15,6 +15,7 @@ use cored_follow::{
     SourceState,
 };
 use cored_proto::call::{Call, Down, Error};
+use cored_proto::coredpb::StandbyReport;
 use cored_proto::history::{self, Step};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_random::Random;
@@ -23,7 +24,6 @@ use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use pb::alarm_request::AlarmAction;
 use prost::Message as _;
-use serde_json::Value;
 
 use super::source::{AlarmCall, ENDPOINTS, MemberState, Source, URLS};
 
@@ -73,7 +73,7 @@ impl Replicator {
     }
 
     /// Returns the receiver of the report, which is canceled if too many commands are queued.
-    pub(super) fn command(&mut self, command: Command) -> oneshot::Receiver<Value> {
+    pub(super) fn command(&mut self, command: Command) -> oneshot::Receiver<StandbyReport> {
         let (sender, report) = oneshot::channel();
         let _ = self.commands.try_send((command, sender));
         report

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use cored_proto::coredpb::standby_report;
 use cored_proto::etcdserverpb as pb;
 
 /// A standby that has not been caught up for this long is stalled.
@@ -122,6 +123,17 @@ impl State {
             State::Diverged => "diverged",
             State::TakingOver => "taking over",
             State::Serving => "serving",
+        }
+    }
+
+    pub fn to_proto(self) -> standby_report::State {
+        match self {
+            State::Seeding => standby_report::State::Seeding,
+            State::Replicating => standby_report::State::Replicating,
+            State::Stalled => standby_report::State::Stalled,
+            State::Diverged => standby_report::State::Diverged,
+            State::TakingOver => standby_report::State::TakingOver,
+            State::Serving => standby_report::State::Serving,
         }
     }
 

@@ -71,7 +71,8 @@ fn read_files(directory: &Path) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
 }
 
 /// Generates the `Method` enum and its descriptors, in file and service order. A variant has its
-/// method's name; those of the health service also have its prefix, because one is `Watch` too.
+/// method's name; those of the health service and `Standby.Status` also have their service's,
+/// because etcd has a `Watch` and a `Status` too.
 fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
     let mut variants = String::new();
     let mut all = String::new();
@@ -85,7 +86,10 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
                     (true, false) => "ClientStream",
                     (true, true) => "BidiStream",
                 };
-                let prefix = if service.name() == "Health" { "Health" } else { "" };
+                let prefix = match (service.name(), method.name()) {
+                    ("Health", _) | ("Standby", "Status") => service.name(),
+                    _ => "",
+                };
                 let service = format!("{}.{}", file.package(), service.name());
                 let name = method.name();
                 let input = method.input_type().trim_start_matches('.');

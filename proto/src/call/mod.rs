@@ -99,6 +99,7 @@ calls! {
     v3electionpb "Election/Resign" ResignRequest => ResignResponse;
     coredpb "Limits/LimitSet" LimitSetRequest => LimitSetResponse;
     coredpb "Limits/LimitList" LimitListRequest => LimitListResponse read;
+    coredpb "Standby/Status" StandbyStatusRequest => StandbyStatusResponse read;
     coredpb "Standby/TakeOver" TakeOverRequest => TakeOverResponse;
     coredpb "Standby/Reseed" ReseedRequest => ReseedResponse;
     coredpb "Backups/ReportBackup" ReportBackupRequest => ReportBackupResponse;

@@ -99,6 +99,141 @@ pub struct MemberReplaceResponse {
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<super::etcdserverpb::Member>,
 }
+/// What a member knows about its standby cluster. After the response to a successful takeover, reports have only
+/// `state` and `revision`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StandbyReport {
+    /// False once the cluster has taken over.
+    #[prost(bool, tag = "1")]
+    pub follows: bool,
+    /// Whether this member is the standby's leader.
+    #[prost(bool, tag = "2")]
+    pub leads: bool,
+    #[prost(enumeration = "standby_report::State", tag = "3")]
+    pub state: i32,
+    /// Why the standby is stalled or has diverged, if that is known.
+    #[prost(string, optional, tag = "4")]
+    pub reason: ::core::option::Option<::prost::alloc::string::String>,
+    /// The time since the standby was last caught up, if it ever was.
+    #[prost(uint64, optional, tag = "5")]
+    pub caught_up_ms: ::core::option::Option<u64>,
+    /// The endpoints in `--follow`.
+    #[prost(string, repeated, tag = "6")]
+    pub source: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether this member can read from the source.
+    #[prost(bool, tag = "7")]
+    pub source_serves: bool,
+    /// The source's cluster ID, or 0 until its data has been verified once.
+    #[prost(uint64, tag = "8")]
+    pub source_id: u64,
+    /// As last seen, with only their IDs and URLs.
+    #[prost(message, repeated, tag = "9")]
+    pub source_members: ::prost::alloc::vec::Vec<super::etcdserverpb::Member>,
+    /// Absent unless the source's quorum has confirmed it recently.
+    #[prost(int64, optional, tag = "10")]
+    pub source_revision: ::core::option::Option<i64>,
+    /// The last imported revision.
+    #[prost(int64, tag = "11")]
+    pub revision: i64,
+    /// The time since the last contact with the source, if there was one since startup.
+    #[prost(uint64, optional, tag = "12")]
+    pub heard_ms: ::core::option::Option<u64>,
+    /// The number of leases.
+    #[prost(uint64, tag = "13")]
+    pub leases: u64,
+    /// This member's latest comparison.
+    #[prost(message, optional, tag = "14")]
+    pub compared: ::core::option::Option<standby_report::Comparison>,
+    /// What blocks a takeover.
+    #[prost(string, repeated, tag = "15")]
+    pub rejections: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What makes a takeover less reliable, without blocking it.
+    #[prost(string, repeated, tag = "16")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The member ID in the alarm that a failed takeover may have left at the source. It is safe to clear that alarm.
+    #[prost(uint64, optional, tag = "17")]
+    pub fence: ::core::option::Option<u64>,
+    /// Only for a takeover with the source: how long writes had to wait.
+    #[prost(uint64, optional, tag = "18")]
+    pub waited_ms: ::core::option::Option<u64>,
+    /// Only for a takeover without the source: the results of probing it.
+    #[prost(string, repeated, tag = "19")]
+    pub seen: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Nested message and enum types in `StandbyReport`.
+pub mod standby_report {
+    /// A comparison of the standby's data with the source's.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Comparison {
+        #[prost(int64, tag = "1")]
+        pub revision: i64,
+        #[prost(bool, tag = "2")]
+        pub equal: bool,
+        #[prost(uint64, tag = "3")]
+        pub took_ms: u64,
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// A takeover was requested from a member that is not the leader. Only `follows` is set.
+        Unknown = 0,
+        Seeding = 1,
+        Replicating = 2,
+        Stalled = 3,
+        Diverged = 4,
+        TakingOver = 5,
+        Serving = 6,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unknown => "UNKNOWN",
+                Self::Seeding => "SEEDING",
+                Self::Replicating => "REPLICATING",
+                Self::Stalled => "STALLED",
+                Self::Diverged => "DIVERGED",
+                Self::TakingOver => "TAKING_OVER",
+                Self::Serving => "SERVING",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNKNOWN" => Some(Self::Unknown),
+                "SEEDING" => Some(Self::Seeding),
+                "REPLICATING" => Some(Self::Replicating),
+                "STALLED" => Some(Self::Stalled),
+                "DIVERGED" => Some(Self::Diverged),
+                "TAKING_OVER" => Some(Self::TakingOver),
+                "SERVING" => Some(Self::Serving),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbyStatusRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StandbyStatusResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<StandbyReport>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeOverRequest {
     /// Runs all checks, and changes nothing.
@@ -108,13 +243,12 @@ pub struct TakeOverRequest {
     #[prost(bool, tag = "2")]
     pub without_source: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TakeOverResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
-    /// A JSON object, as `/debug/follow` serves it. Its field `follows` is false once the cluster has taken over.
-    #[prost(string, tag = "2")]
-    pub report: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<StandbyReport>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReseedRequest {}

@@ -1,6 +1,7 @@
 static AUTHPB__PERMISSION__TYPE: Names = Names { values: &[("READ", 0), ("WRITE", 1), ("READWRITE", 2)] };
 static COREDPB__LIMIT__KIND: Names = Names { values: &[("REQUESTS", 0), ("WRITE_BYTES", 1), ("WATCHERS", 2), ("LEASES", 3), ("BYTES", 4), ("KEYS", 5)] };
 static COREDPB__ROSTERENTRY__STATE: Names = Names { values: &[("ABSENT", 0), ("JOINING", 1), ("VOTER", 2), ("LEARNER", 3), ("LEAVING", 4)] };
+static COREDPB__STANDBYREPORT__STATE: Names = Names { values: &[("UNKNOWN", 0), ("SEEDING", 1), ("REPLICATING", 2), ("STALLED", 3), ("DIVERGED", 4), ("TAKING_OVER", 5), ("SERVING", 6)] };
 static ETCDSERVERPB__ALARMREQUEST__ALARMACTION: Names = Names { values: &[("GET", 0), ("ACTIVATE", 1), ("DEACTIVATE", 2)] };
 static ETCDSERVERPB__ALARMTYPE: Names = Names { values: &[("NONE", 0), ("NOSPACE", 1), ("CORRUPT", 2), ("FENCED", 1000)] };
 static ETCDSERVERPB__COMPARE__COMPARERESULT: Names = Names { values: &[("EQUAL", 0), ("GREATER", 1), ("LESS", 2), ("NOT_EQUAL", 3)] };
@@ -85,13 +86,45 @@ static COREDPB__ROSTERLISTRESPONSE: Shape = Shape { name: "coredpb.RosterListRes
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
 Field { name: "entries", json_name: "entries", number: 2, repeated: true, oneof: None, kind: Kind::Message(&COREDPB__ROSTERENTRY) },
 ] };
+static COREDPB__STANDBYREPORT: Shape = Shape { name: "coredpb.StandbyReport", oneofs: &["coredpb.StandbyReport._reason", "coredpb.StandbyReport._caught_up_ms", "coredpb.StandbyReport._source_revision", "coredpb.StandbyReport._heard_ms", "coredpb.StandbyReport._fence", "coredpb.StandbyReport._waited_ms"], fields: &[
+Field { name: "follows", json_name: "follows", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
+Field { name: "leads", json_name: "leads", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
+Field { name: "state", json_name: "state", number: 3, repeated: false, oneof: None, kind: Kind::Enum(&COREDPB__STANDBYREPORT__STATE) },
+Field { name: "reason", json_name: "reason", number: 4, repeated: false, oneof: Some(0), kind: Kind::String },
+Field { name: "caught_up_ms", json_name: "caughtUpMs", number: 5, repeated: false, oneof: Some(1), kind: Kind::Uint64 },
+Field { name: "source", json_name: "source", number: 6, repeated: true, oneof: None, kind: Kind::String },
+Field { name: "source_serves", json_name: "sourceServes", number: 7, repeated: false, oneof: None, kind: Kind::Bool },
+Field { name: "source_id", json_name: "sourceId", number: 8, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "source_members", json_name: "sourceMembers", number: 9, repeated: true, oneof: None, kind: Kind::Message(&ETCDSERVERPB__MEMBER) },
+Field { name: "source_revision", json_name: "sourceRevision", number: 10, repeated: false, oneof: Some(2), kind: Kind::Int64 },
+Field { name: "revision", json_name: "revision", number: 11, repeated: false, oneof: None, kind: Kind::Int64 },
+Field { name: "heard_ms", json_name: "heardMs", number: 12, repeated: false, oneof: Some(3), kind: Kind::Uint64 },
+Field { name: "leases", json_name: "leases", number: 13, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "compared", json_name: "compared", number: 14, repeated: false, oneof: None, kind: Kind::Message(&COREDPB__STANDBYREPORT__COMPARISON) },
+Field { name: "rejections", json_name: "rejections", number: 15, repeated: true, oneof: None, kind: Kind::String },
+Field { name: "warnings", json_name: "warnings", number: 16, repeated: true, oneof: None, kind: Kind::String },
+Field { name: "fence", json_name: "fence", number: 17, repeated: false, oneof: Some(4), kind: Kind::Uint64 },
+Field { name: "waited_ms", json_name: "waitedMs", number: 18, repeated: false, oneof: Some(5), kind: Kind::Uint64 },
+Field { name: "seen", json_name: "seen", number: 19, repeated: true, oneof: None, kind: Kind::String },
+] };
+static COREDPB__STANDBYREPORT__COMPARISON: Shape = Shape { name: "coredpb.StandbyReport.Comparison", oneofs: &[], fields: &[
+Field { name: "revision", json_name: "revision", number: 1, repeated: false, oneof: None, kind: Kind::Int64 },
+Field { name: "equal", json_name: "equal", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
+Field { name: "took_ms", json_name: "tookMs", number: 3, repeated: false, oneof: None, kind: Kind::Uint64 },
+] };
+static COREDPB__STANDBYSTATUSREQUEST: Shape = Shape { name: "coredpb.StandbyStatusRequest", oneofs: &[], fields: &[
+] };
+static COREDPB__STANDBYSTATUSRESPONSE: Shape = Shape { name: "coredpb.StandbyStatusResponse", oneofs: &[], fields: &[
+Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
+Field { name: "report", json_name: "report", number: 2, repeated: false, oneof: None, kind: Kind::Message(&COREDPB__STANDBYREPORT) },
+] };
 static COREDPB__TAKEOVERREQUEST: Shape = Shape { name: "coredpb.TakeOverRequest", oneofs: &[], fields: &[
 Field { name: "dry_run", json_name: "dryRun", number: 1, repeated: false, oneof: None, kind: Kind::Bool },
 Field { name: "without_source", json_name: "withoutSource", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
 ] };
 static COREDPB__TAKEOVERRESPONSE: Shape = Shape { name: "coredpb.TakeOverResponse", oneofs: &[], fields: &[
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
-Field { name: "report", json_name: "report", number: 2, repeated: false, oneof: None, kind: Kind::String },
+Field { name: "report", json_name: "report", number: 2, repeated: false, oneof: None, kind: Kind::Message(&COREDPB__STANDBYREPORT) },
 ] };
 static ETCDSERVERPB__ALARMMEMBER: Shape = Shape { name: "etcdserverpb.AlarmMember", oneofs: &[], fields: &[
 Field { name: "memberID", json_name: "memberID", number: 1, repeated: false, oneof: None, kind: Kind::Uint64 },
@@ -596,6 +629,10 @@ pub(super) static SHAPES: &[&Shape] = &[&AUTHPB__PERMISSION,
 &COREDPB__ROSTERENTRY,
 &COREDPB__ROSTERLISTREQUEST,
 &COREDPB__ROSTERLISTRESPONSE,
+&COREDPB__STANDBYREPORT,
+&COREDPB__STANDBYREPORT__COMPARISON,
+&COREDPB__STANDBYSTATUSREQUEST,
+&COREDPB__STANDBYSTATUSRESPONSE,
 &COREDPB__TAKEOVERREQUEST,
 &COREDPB__TAKEOVERRESPONSE,
 &ETCDSERVERPB__ALARMMEMBER,

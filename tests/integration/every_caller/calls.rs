@@ -20,15 +20,14 @@ use crate::common::{TIMEOUT, grpc};
 /// Every request names this key, or a user or role with this name. Only root may access it.
 pub const KEY: &str = "secret";
 
-/// The routes that are not in the table of methods. Those of a standby are 404 elsewhere.
-const PAGES: [(&str, &str); 7] = [
+/// The routes that are not in the table of methods.
+const PAGES: [(&str, &str); 6] = [
     ("GET", "/v3/kv/raw/secret"),
     ("PUT", "/v3/kv/raw/secret"),
     ("DELETE", "/v3/kv/raw/secret"),
     ("GET", "/debug/hot"),
     ("GET", "/debug/slow"),
     ("GET", "/debug/pprof/profile?seconds=1"),
-    ("GET", "/debug/follow"),
 ];
 
 /// Any other outcome, even an error such as "member not found", shows that a call was let through.

@@ -153,10 +153,9 @@ impl Scene {
 fn without_authentication_every_route_is_admitted() {
     let server = Server::start_with(|it| _ = it.args(["--bcrypt-cost=4", "--enable-pprof"]));
     let mut routes = routes();
-    // These wait for other candidates, or exist only on a standby.
+    // These wait for other candidates.
     let waits = [Method::Lock, Method::Campaign, Method::Observe, Method::Leader];
     routes.retain(|route| route.method.is_none_or(|method| !waits.contains(&method)));
-    routes.retain(|route| route.path != "/debug/follow");
     // This would reject the others.
     routes.retain(|route| route.method != Some(Method::AuthEnable));
     let names: Vec<String> = routes.iter().map(Route::name).collect();
@@ -303,7 +302,7 @@ fn a_member_that_missed_the_takeover_does_not_trust_its_source() {
     let text = page.expect("a response").text();
     assert!(text.contains("may have taken over") || text.contains("sorts first"), "{text}");
     let mut routes = standby_routes();
-    routes.retain(|route| route.path != "/debug/follow" && route.method != Some(Method::Reseed));
+    routes.retain(|route| !matches!(route.method, Some(Method::StandbyStatus | Method::Reseed)));
     let sockets = scene.connect(scene.port(member));
     heal_during(&scene.network, || scene.assert_rejects_routes(sockets, &routes, Change::Enable));
 }
@@ -347,7 +346,7 @@ fn a_standby_keeps_its_users_if_its_source_loses_them() {
     assert_eq!(error_of(source.port(), "", "Auth/AuthEnable", &pb::AuthEnableRequest {}), None);
     let intruder = log_in(source.port(), "root", "another").expect("a token");
     let mut routes = standby_routes();
-    routes.retain(|route| route.path != "/debug/follow" && route.method != Some(Method::Reseed));
+    routes.retain(|route| !matches!(route.method, Some(Method::StandbyStatus | Method::Reseed)));
     assert_eq!(admitted_with(&intruder, routes), [""; 0]);
 }
 
@@ -416,8 +415,9 @@ fn standby_routes() -> Vec<Route> {
     use Method::*;
     let of_members = [MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader];
     let of_roster = [RosterApply, RosterList, MemberReplace];
-    let own = [&of_members[..], &of_roster, &[LimitSet, LimitList, TakeOver, Reseed, ReportBackup]]
-        .concat();
+    let of_standby = [StandbyStatus, TakeOver, Reseed];
+    let own =
+        [&of_members[..], &of_roster, &of_standby, &[LimitSet, LimitList, ReportBackup]].concat();
     routes().into_iter().filter(|route| route.method.is_none_or(|it| own.contains(&it))).collect()
 }
 

@@ -134,7 +134,8 @@ impl Api {
             Box::pin(self.wait_for_auth()).await?;
         }
         // Most tokens that a standby sees were issued by its source, and will never arrive.
-        call.who = self.identify_first(&mut call.caller, !self.may_proxy(call.method)).await;
+        let waits = !self.may_proxy(call.method) && properties(call.method).waits_for_token();
+        call.who = self.identify_first(&mut call.caller, waits).await;
         if let (Some(user), Some(share)) = (call.who.user(), call.memory.share()) {
             share.identify(user);
         }
@@ -153,8 +154,10 @@ impl Api {
             self.require_leader(call)?;
             call.permit = self.authorize(call, &call.who).await?;
         }
-        // An administrator can always lift a limit.
-        if call.who.user().is_some() && properties(call.method).access != Access::Root {
+        // An administrator can always lift a limit, and repair a standby.
+        if call.who.user().is_some()
+            && !matches!(properties(call.method).access, Access::Root | Access::Repair)
+        {
             self.limit_call(call).await?;
         }
         Ok(())
@@ -205,11 +208,7 @@ impl Api {
 
     /// Like [`Api::authorize_root`], to diagnose and reseed a standby. That must work
     /// after a divergence and without a quorum, as long as the source responds.
-    pub(crate) async fn authorize_repair(
-        &self,
-        caller: &Caller,
-        who: &Credential,
-    ) -> Result<Permit, Status> {
+    async fn authorize_repair(&self, caller: &Caller, who: &Credential) -> Result<Permit, Status> {
         match self.verdict_of_source(caller, Method::UserList).await {
             Some(Ok(permit)) => Ok(permit),
             Some(Err(denied)) => self.permit_certificate(caller, who).ok_or(denied),

@@ -3,7 +3,6 @@
 //! - `/debug/hot`: the most requested keys, as JSON.
 //! - `/debug/slow`: the slowest requests, as JSON.
 //! - `/debug/pprof/profile`: a CPU profile.
-//! - `/debug/follow`: the state of a standby, as JSON.
 //!
 //! Keys and addresses are sensitive, so these require the root role if auth is enabled.
 
@@ -18,7 +17,6 @@ use serde_json::{Value, json};
 
 use crate::http::endpoints::{JSON, Page, TEXT, decoded, values};
 use crate::status::{Code, Status};
-use crate::upstream::Command;
 use crate::{Api, Caller, ProfileFormat, ProfileFuture};
 
 /// Default and maximum profile duration.
@@ -34,20 +32,13 @@ impl Api {
         caller: &Caller,
     ) -> Option<Page> {
         let profile = if name == "pprof/profile" { self.settings.profile } else { None };
-        let source = if name == "follow" { self.settings.source.as_ref() } else { None };
-        if profile.is_none() && source.is_none() && !matches!(name, "hot" | "slow") {
+        if profile.is_none() && !matches!(name, "hot" | "slow") {
             return None;
         }
         let (status, body) = match self.check_operator(name, caller).await {
             Ok(()) if name == "hot" => (200, self.hot_page(query)),
             Ok(()) if name == "slow" => (200, self.slow_page(query)),
-            Ok(()) => match source {
-                Some(source) => match source.command(Command::Status).await {
-                    Some(report) => (200, report),
-                    None => rejection(&Status::TOO_MANY_REQUESTS),
-                },
-                None => return Some(profile_page(profile?, query).await),
-            },
+            Ok(()) => return Some(profile_page(profile?, query).await),
             Err(status) => rejection(&status),
         };
         Some(Page { status, content_type: JSON, body: body.to_string().into() })
@@ -67,10 +58,7 @@ impl Api {
         self.wait_for_auth().await?;
         let mut operator = Caller { json: false, ..caller.clone() }.into();
         let who = self.identify_first(&mut operator, false).await;
-        let checked = match name {
-            "follow" => self.authorize_repair(&operator, &who).await.map(drop),
-            _ => self.authorize_root(&operator, &who).await.map(drop),
-        };
+        let checked = self.authorize_root(&operator, &who).await.map(drop);
         if let Some(mut entry) = self.audit_action("/debug", caller, who.user(), false) {
             entry.finish_stream(&checked);
         }

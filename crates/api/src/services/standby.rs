@@ -10,6 +10,16 @@ use crate::upstream::Command;
 const NO_STANDBY: Status = Status::fixed(Code::FailedPrecondition, "this cluster is not a standby");
 
 impl Api {
+    pub(crate) async fn standby_status(
+        &self,
+        _: &Call,
+        _: coredpb::StandbyStatusRequest,
+    ) -> Result<coredpb::StandbyStatusResponse, Status> {
+        let report = self.run_standby_command(Command::Status).await?;
+        let header = Some(self.queue.header(report.revision));
+        Ok(coredpb::StandbyStatusResponse { header, report: Some(report) })
+    }
+
     /// Canceling the call abandons a takeover that has not fenced the source yet.
     pub(crate) async fn take_over(
         &self,
@@ -24,10 +34,9 @@ impl Api {
                 return Err(Status::fixed(Code::InvalidArgument, "a dry run needs the source"));
             }
         };
-        let source = self.settings.source.as_ref().ok_or(NO_STANDBY)?;
-        let report = source.command(command).await.ok_or(Status::TOO_MANY_REQUESTS)?;
-        let header = Some(self.queue.header(report["revision"].as_i64().unwrap_or(0)));
-        Ok(coredpb::TakeOverResponse { header, report: report.to_string() })
+        let report = self.run_standby_command(command).await?;
+        let header = Some(self.queue.header(report.revision));
+        Ok(coredpb::TakeOverResponse { header, report: Some(report) })
     }
 
     pub(crate) async fn reseed(
@@ -38,5 +47,13 @@ impl Api {
         let rejected = |why: String| Status { code: Code::FailedPrecondition, message: why.into() };
         self.followed().ok_or(NO_STANDBY)?.reseed().await.map_err(rejected)?;
         Ok(coredpb::ReseedResponse { header: Some(self.queue.header(0)) })
+    }
+
+    async fn run_standby_command(
+        &self,
+        command: Command,
+    ) -> Result<coredpb::StandbyReport, Status> {
+        let source = self.settings.source.as_ref().ok_or(NO_STANDBY)?;
+        source.command(command).await.ok_or(Status::TOO_MANY_REQUESTS)
     }
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use cored_engine::request::{Error, Import, Reply, Request};
 use cored_follow::{Command, EngineReply};
+use cored_proto::coredpb::StandbyReport;
 use cored_store::txn::cost;
 use futures_channel::oneshot;
-use serde_json::Value;
 
 use super::World;
 use super::finish::EarlyStop;
@@ -39,7 +39,7 @@ pub(super) struct Standby {
     /// By member index.
     followers: BTreeMap<usize, RunningReplicator>,
     /// The operator's pending command.
-    command: Option<(Command, oneshot::Receiver<Value>)>,
+    command: Option<(Command, oneshot::Receiver<StandbyReport>)>,
     /// An earlier import, kept to be delivered again as a duplicate.
     imported: Option<Import>,
     has_taken_over: bool,

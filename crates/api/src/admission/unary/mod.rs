@@ -246,7 +246,8 @@ impl Api {
     async fn admit_again(&self, call: &mut Call) -> Result<(), Status> {
         if !call.permit.is_some_and(|permit| self.queue.is_current(permit)) {
             self.require_leader(call)?;
-            call.who = Box::pin(self.identify_first(&mut call.caller, true)).await;
+            let waits = properties(call.method).waits_for_token();
+            call.who = Box::pin(self.identify_first(&mut call.caller, waits)).await;
             call.permit = self.authorize(call, &call.who).await?;
         }
         Ok(())
