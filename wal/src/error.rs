@@ -18,12 +18,12 @@ pub enum Error {
     #[error("{op} {file} at byte {offset_bytes}: {source}")]
     Io {
         op: &'static str,
-        /// The segment file name, or empty if the error concerns no particular file.
+        /// The file's name or the directory's path. Empty if listing the segments failed.
         file: String,
         offset_bytes: u64,
         source: Arc<io::Error>,
     },
-    /// Bytes that were reported durable are corrupt. Recovery stops without modifying the disk.
+    /// Bytes that were reported durable are corrupt. Recovery stops without modifying any segment.
     #[error("{file}: corrupt at byte {offset_bytes}{}", lane_text(*.lane))]
     Corrupt {
         file: String,

@@ -4,10 +4,11 @@
 //! reports the latest durable record.
 //!
 //! **Invariants.** Opening the log replays every record that was ever reported durable, in order,
-//! or fails with the location of the corruption. Only `open`, `verify`, `flush` and `close` block.
+//! or fails with the location of the corruption. Only `open`, `verify`, `flush` and `close` block,
+//! and dropping a log waits for its I/O in flight.
 //!
-//! **It must not know** about Raft, keys or clients. It reads no clock: the caller passes the time
-//! to [`Log::tick`].
+//! **It must not know** about Raft, keys or clients. A `Log` reads no clock: the caller passes the
+//! time to [`Log::tick`].
 //!
 //! ```text
 //! append ─▶ forming group ─▶ submit ─▶ one write ─▶ complete ─▶ durable sequence

@@ -17,7 +17,8 @@ pub struct Options {
     /// The maximum segment size, a multiple of 4 KiB. Segments grow towards it with the write
     /// volume; see [`Log::end_cycle`](crate::Log::end_cycle).
     pub segment_bytes: u64,
-    /// Size of the first and smallest segment, in multiples of `group_bytes_max`; at least 2.
+    /// Size of the first and smallest segment, in multiples of `group_bytes_max`; at least 2. The
+    /// size is capped at `segment_bytes`.
     pub first_segment_groups: u64,
     /// The maximum size of a group, the records of one disk write. A multiple of 4 KiB, and at most
     /// half a segment. Larger records are split. The first write to a segment can exceed this size,

@@ -66,7 +66,8 @@ impl Header {
     }
 }
 
-/// A frame that passed every check.
+/// A frame with a valid tag, flags and checksum. It may still be at the wrong offset, or not follow
+/// the previous frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame<'a> {
     pub header: Header,

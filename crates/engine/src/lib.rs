@@ -11,9 +11,9 @@
 //! or the simulation drives it.
 //!
 //! ```text
-//! lane               a Raft group and its log           order    revision counter and watermark
+//! lane               a Raft group and its log           order    position counter and watermark
 //! shard              the keys of one lane               route    the range map, latches, balancing
-//! request            requests, replies and errors       replay   merges lanes in revision order
+//! request            requests, replies and errors       replay   merges lanes in position order
 //! control_state      leases, users, alarms, range map   codec    encodes messages between members
 //! checkpoint_format  manifests and snapshots            engine   the protocols built on these
 //! timeouts           how long members wait for others

@@ -13,10 +13,12 @@ use crate::lane::ELECTION_TICKS;
 pub struct Timeouts {
     /// The election timeout, from which the others derive.
     pub election_ms: u64,
-    /// How long to wait for a client's request on a follower, for a leadership transfer, and for a
-    /// peer's hash in the corruption check at startup. As in etcd, the timeout is five seconds plus
-    /// two election timeouts. It is raised to four election timeouts if that is longer, because a
-    /// slow leadership transfer takes 20 round trips, each up to a fifth of an election timeout.
+    /// The general request timeout. For example, it limits how long a client's request waits on a
+    /// follower or for a stalled disk, how long a leadership transfer is awaited, and how long the
+    /// corruption check at startup waits for a peer's hash. As in etcd, the timeout is five seconds
+    /// plus two election timeouts. It is raised to four election timeouts if that is longer,
+    /// because a slow leadership transfer takes 20 round trips, each up to a fifth of an election
+    /// timeout.
     pub request_ms: u64,
     /// How long to wait for an unknown auth token, which another member may have just issued and
     /// broadcast. The token is rejected only after this time.

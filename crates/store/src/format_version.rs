@@ -28,7 +28,7 @@ pub type Formats = &'static [(Release, u8)];
 /// Redo record tags (`redo`).
 pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23)];
 
-/// Peer message tags (`peer::codec`).
+/// Peer message tags (the engine's `codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 16)];
 
 /// Request tags in peer messages.
@@ -54,9 +54,10 @@ impl Release {
     /// from older releases can still be restored.
     pub const OLDEST: Release = V0_4;
 
-    /// The first release that can *reseed* a standby, that is, replace its data with a new copy of
-    /// the source. One member copies the source, and the other members then copy that member. All
-    /// members must therefore support it, so the cluster version must be at least this release.
+    /// The first release that can *reseed* a standby, that is, replace it with a *successor*: a new
+    /// copy of the source on the same members. One member copies the source, and the other members
+    /// then copy that member. All members must therefore support reseeding, so the cluster version
+    /// must be at least this release.
     pub const WITH_SUCCESSORS: Release = V0_5;
 
     /// All releases that can be in a cluster, oldest first.

@@ -1,5 +1,6 @@
-//! Bounds on the work and memory of one turn. They are fields, not constants, so that tests and the
-//! simulation can lower them and hit them with a few keys, running the same code as the server.
+//! Bounds on the work and memory of turns, requests and Raft messages, and the balancer's
+//! thresholds. They are fields, not constants, so that tests and the simulation can lower them and
+//! hit them with a few keys, running the same code as the server.
 
 /// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +36,8 @@ pub struct Limits {
     /// See `txn/reads.rs`.
     pub deleted_key_bytes: usize,
     /// Limit on the events in one read of a watcher's history. Reading that many takes about a
-    /// millisecond. A revision is split across reads only if it alone has that many events.
+    /// millisecond. This limit splits a revision across reads only if the revision alone has more
+    /// events than that.
     pub history_events: usize,
     /// The lease index keeps its own copy of keys up to this length. Once a longer key is in a
     /// checkpoint, the index refers to the bytes there instead.

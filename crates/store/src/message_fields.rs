@@ -1,6 +1,6 @@
-//! Wire encodings for this crate's types that are sent between members but never logged. The
-//! engine's `codec` defines the other messages. The errors here and those in `codec` share one set
-//! of tags, so a new error needs a tag that neither file uses.
+//! Wire encodings for this crate's types that occur in messages between members. The engine's
+//! `codec` defines the other messages. The errors here and those in `codec` share one set of tags,
+//! so a new error needs a tag that neither file uses.
 
 use crate::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
 use crate::format_version::Release;
@@ -65,6 +65,7 @@ written_as! {
     Permit as u64: |permit| permit.number(), |number| Some(Permit::from_number(number));
 }
 
+/// A membership is sent as its redo record, in a format that every supported release can read.
 impl Field for Configuration {
     fn put(&self, out: &mut Vec<u8>) {
         let mut record = Vec::new();

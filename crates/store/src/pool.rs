@@ -7,8 +7,8 @@
 //! connections it opens. The next owner gets the same fractions of the rest. Both rules compare
 //! with what is free *before* an addition, so a single large addition can exceed these fractions.
 //!
-//! A pool only counts. The caller decides whether a client that exceeds its share waits or is
-//! rejected.
+//! A connection's *share* is what these two rules let it hold. A pool only counts. The caller
+//! decides whether a client that exceeds its share waits or is rejected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -114,7 +114,7 @@ impl Account {
         self.change(0, held);
     }
 
-    /// Releases `before` and takes `now`, without checking the share.
+    /// Replaces a held amount of `before` with one of `now`, without checking the share.
     #[inline]
     pub fn change(&self, before: usize, now: usize) {
         for held in [&self.held, &self.owner.borrow().held, &self.pool.totals.held] {

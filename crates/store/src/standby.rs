@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cored_proto::coredpb::standby_report;
 use cored_proto::etcdserverpb as pb;
 
-/// A standby that has not been caught up for this long is stalled.
+/// A standby is reported as stalled once `SourceRecord::caught_up_ms` is this far in the past.
 const STALLED_MS: u64 = 10_000;
 
 /// The reason in [`Progress::Failing`] when the source has compacted revisions that the standby
@@ -144,8 +144,9 @@ impl State {
 }
 
 impl SourceRecord {
-    /// The state at the Unix time `now_ms`. It becomes [`State::Stalled`] once `caught_up_ms` is
-    /// too old. That needs no new record, so even a standby without a leader reports the stall.
+    /// The state at the Unix time `now_ms`. It is [`State::Stalled`] if replication is failing, or
+    /// if `caught_up_ms` is `STALLED_MS` old. The second case needs no new record, so even a
+    /// standby without a leader reports the stall.
     pub fn state(&self, is_standby: bool, now_ms: u64) -> State {
         if !is_standby {
             return State::Serving;

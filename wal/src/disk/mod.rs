@@ -64,7 +64,7 @@ pub enum Completion {
     },
     /// A [`Disk::prepare`] completed.
     Prepared { segment: u64, result: io::Result<()> },
-    /// A [`Disk::retire`] completed.
+    /// A [`Disk::retire`] completed, or a spare that last held `segment` was removed.
     Retired { segment: u64, result: io::Result<()> },
 }
 
@@ -144,13 +144,15 @@ pub trait Disk {
         buffer: Buffer,
     ) -> io::Result<()>;
 
-    /// Returns the next completion. If none is ready and `wait` is false, returns `None` without a
-    /// system call. With `wait`, blocks for a completion unless no operation is in flight.
+    /// Returns the next completion. If none is ready and `wait` is false, returns `None` without
+    /// blocking. With `wait`, blocks for a completion unless no operation is in flight.
     fn reap(&mut self, wait: bool) -> io::Result<Option<Completion>>;
 
-    /// Whether an operation is running or has a completion that `reap` has not returned.
+    /// Whether an operation is running, is paused by `hold_back_jobs`, or has a completion that
+    /// `reap` has not returned.
     fn is_busy(&self) -> bool;
 
-    /// An eventfd that becomes readable when `reap` has a completion.
+    /// An eventfd that becomes readable when `reap` has work to do. That may be only an
+    /// intermediate step of `prepare` or `retire`, for which `reap` returns no completion.
     fn wake_fd(&self) -> Option<BorrowedFd<'_>>;
 }

@@ -7,7 +7,7 @@ use crate::disk::Disk;
 use crate::error::Error;
 
 /// After a failure, creating the next segment is retried each time another 1/8 of the current one
-/// has been written.
+/// has been written. Retiring a segment and `retry_prepare_next` also cause a retry.
 const RETRY_FRACTION: u64 = 8;
 
 #[derive(Clone, Debug)]

@@ -67,8 +67,8 @@ pub struct Log<D> {
     /// Whether to retry immediately if creating the segment in `preparing` fails. Set when space
     /// may have been freed since that segment was requested.
     retry_prepare: bool,
-    /// Written to the headers of new segments. It is above the epoch of every recovered segment,
-    /// and unrelated to the epochs of replication.
+    /// Written to the headers of new segments, as an input to their `Key`. It is above the epoch of
+    /// every recovered segment, and unrelated to the epochs of replication.
     epoch: u64,
     segments: Segments,
     cycle: sizing::Cycle,
@@ -114,7 +114,7 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// - [`Error::Corrupt`], [`Error::Missing`] if records that were reported durable are lost.
-    ///   `visit` may already have been called. The disk is left unmodified.
+    ///   `visit` may already have been called. No segment is modified.
     /// - [`Error::Foreign`], [`Error::WrongLog`], [`Error::NewerFormat`] if the files are not ours.
     /// - [`Error::Options`] if the options contradict each other, or are too small for the carried
     ///   state.
@@ -149,8 +149,9 @@ impl<D: Disk> Log<D> {
         Ok((log, recovered))
     }
 
-    /// Reads the entire log and fails like [`Log::open`], but modifies nothing: records are not
-    /// synced, and a torn tail is left in place.
+    /// Reads the entire log and fails like [`Log::open`], but modifies no segment: records are not
+    /// synced, and a torn tail is left in place. Listing the segments may still remove incomplete
+    /// files and excess spares.
     pub fn verify(
         mut disk: D,
         options: Options,
@@ -276,7 +277,7 @@ impl<D: Disk> Log<D> {
 
     /// Processes completed writes and starts the next queued group. Returns the latest durable
     /// sequence if it has advanced, which requires all earlier groups to be durable too. Makes no
-    /// system call if nothing has completed.
+    /// system call if nothing has completed and nothing is ready to start.
     pub fn complete(&mut self) -> Result<Option<Sequence>, Error> {
         self.check()?;
         let result = self.reap(false);
@@ -293,7 +294,8 @@ impl<D: Disk> Log<D> {
         !self.queue.is_empty() || !self.in_flight.is_empty()
     }
 
-    /// Number of writes in flight: 0, 1 or 2.
+    /// Number of writes in flight: 0, 1 or 2. Includes a completed write that waits for an earlier
+    /// one.
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
@@ -338,8 +340,8 @@ impl<D: Disk> Log<D> {
         Some(self.seal_due.map_or(self.now_ms, |deadline| deadline.due_ms))
     }
 
-    /// Whether the disk has operations in flight. [`Log::wake_fd`] becomes readable when one
-    /// completes.
+    /// Whether the disk has operations in flight, or a step that `hold_back_jobs` has paused.
+    /// [`Log::wake_fd`] becomes readable when an operation completes.
     pub fn is_busy(&self) -> bool {
         self.disk.is_busy()
     }
@@ -367,8 +369,10 @@ impl<D: Disk> Log<D> {
         oldest.copied().unwrap_or(self.current.header.segment)
     }
 
-    /// Recycles the segments below `segment` in the background, and returns how many. A segment is
-    /// kept as long as it may hold the only durable copy of some carried state.
+    /// Recycles the segments below `segment` in the background, and returns how many. To *recycle*
+    /// or *retire* a segment is to remove its file, or to keep the file as a *spare* for a later
+    /// segment. A segment is not recycled as long as it may hold the only durable copy of some
+    /// carried state.
     pub fn recycle_below(&mut self, segment: u64) -> Result<usize, Error> {
         self.check()?;
         let headed = self.segments.headed;

@@ -26,7 +26,8 @@ pub(super) fn first_segment<D: Disk>(
     Ok(header)
 }
 
-/// Makes the recovered records durable and overwrites the dropped tail with zeros.
+/// Makes the recovered records durable and zeroes the blocks of a discarded torn write
+/// (`found.voids`).
 pub(super) fn sync_and_zero_tail<D: Disk>(
     disk: &mut D,
     options: &Options,

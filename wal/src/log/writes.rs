@@ -21,13 +21,15 @@ pub(super) struct GroupWrite {
     records: u64,
     /// The latest durable sequence when the write started, as stored in its frames.
     acked_through: u64,
-    /// Whether this group is the first of its segment.
+    /// Whether the log moved on to a new segment for this write, which therefore begins with the
+    /// carried state.
     is_head: bool,
     done: bool,
 }
 
 impl<D: Disk> Log<D> {
-    /// Processes all completions. With `wait`, blocks until there is one.
+    /// Processes all completions, then starts the queued groups that may be written. With `wait`,
+    /// blocks for the first completion. Returns the latest durable sequence if it has advanced.
     pub(super) fn reap(&mut self, mut wait: bool) -> Result<Option<Sequence>, Error> {
         let before = self.durable;
         loop {

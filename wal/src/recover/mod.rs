@@ -11,8 +11,9 @@
 //!
 //! - If any has `acked_through` ≥ the missing sequence, that record was reported durable and has
 //!   been lost. Recovery fails with [`Error::Corrupt`] and modifies nothing.
-//! - Otherwise the missing records were never reported durable. If two writes were in flight, the
-//!   later one may be complete; it is discarded along with the earlier one.
+//! - Otherwise nothing shows that the missing records were reported durable, and they count as a
+//!   torn write. If two writes were in flight, the later one may be complete; it is discarded along
+//!   with the earlier one.
 //!
 //! Two shortcuts reduce the amount read. [`crate::Log::verify`] uses neither.
 //!
@@ -25,17 +26,18 @@
 //!   unnoticed only if corruption had erased that whole stretch, and the frames after it all lay
 //!   between two samples.
 //!
-//! **Why a discarded tail never reappears.** `RecoveredState::voids` lists all blocks after the end
-//! that contain their segment's tag. The log durably zeroes them before it accepts a record, and
-//! continues at the next block. If the power fails during zeroing, some of these blocks remain.
-//! None of them continues the chain, so the next recovery discards them again.
+//! **Why a discarded tail never reappears.** `RecoveredState::voids` covers all blocks after the
+//! end that contain their segment's *tag*, the value that marks its frames (see `segment::Key`).
+//! The log durably zeroes them before it accepts a record, and continues at the next block. If the
+//! power fails during zeroing, some of these blocks remain. None of them continues the chain, so
+//! the next recovery discards them again.
 //!
 //! The block in which the chain ends is never overwritten, so a torn frame may remain in the rest
 //! of that block. Such a frame cannot become complete later: its missing part would lie in the
 //! following blocks, and a group written there starts with its own frames.
 //!
-//! The last recovered records may be readable without being durable. Before the log is used, it
-//! therefore syncs them and writes a *seal*, an empty frame whose `acked_through` covers them.
+//! The last recovered records may be readable without being durable. `Log::open` therefore syncs
+//! them and writes a *seal*, an empty frame whose `acked_through` covers them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -13,7 +13,7 @@ use crate::segment::{self, SegmentHeader};
 pub(super) struct Tail {
     /// Index in `RecoveredState::headers` of the first segment that does not continue the chain.
     pub(super) missing: Option<usize>,
-    /// The highest `acked_through` in any valid frame.
+    /// The highest `acked_through` in any valid frame of the tail.
     pub(super) acked_through: u64,
     /// The blocks that contain the tail's frames, and must be zeroed.
     pub(super) voids: Vec<Void>,
@@ -91,9 +91,9 @@ impl Tail {
     }
 
     /// Sets `suspect` to where the chain's next frame should have been, unless it is already set.
-    /// If non-zero bytes follow the chain's `end`, that is `end` itself. If not, but the segment's
-    /// tag was found further on (`tagged`), it is the next block. Otherwise this segment ends
-    /// cleanly, and any break is in a later segment.
+    /// If non-zero bytes directly follow the chain's `end` in the same block, that place is `end`.
+    /// If not, but the segment's tag was found further on (`tagged`), it is the next block.
+    /// Otherwise this segment ends cleanly, and any break is in a later segment.
     fn locate_suspect(
         &mut self,
         window: &Window<'_>,

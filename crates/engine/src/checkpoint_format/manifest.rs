@@ -114,7 +114,7 @@ impl Manifest {
     /// The release whose formats the checkpoint uses. The checkpoint must not be sent to a member
     /// that runs an older release. The result is normally the cluster version in the checkpoint. If
     /// the checkpoint was taken in the state `Downgrade::Begun`, the result is this binary's
-    /// release.
+    /// release, because the log after the checkpoint may still hold the newer formats.
     pub fn release(&self) -> Release {
         release_of(&self.control)
     }

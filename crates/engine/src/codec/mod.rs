@@ -110,9 +110,9 @@ fields! {
     }
 }
 
-/// A request's `Allowance` is encoded in the high bits of its request number, from this bit up.
-/// Request numbers never grow large enough to use those bits. Release 0.4 does not enforce the
-/// allowance, but returns the bits unchanged with the reply.
+/// A request's `Allowance` is encoded in six bits of its request number, from this bit up. Request
+/// numbers never grow large enough to use those bits. Release 0.4 does not enforce the allowance,
+/// but returns the bits unchanged with the reply.
 const ALLOWANCE_SHIFT: u32 = 55;
 
 impl Field for RequestId {
@@ -157,7 +157,8 @@ pub fn can_encode(request: &Request, release: Release) -> bool {
 }
 
 /// Appends a message in a format that `release` can read. Appends nothing for a Raft message of a
-/// type that is never sent between members.
+/// type that is never sent between members, or for a `Priority` if `release` does not know that
+/// message.
 pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
         && !raft::is_sent(message)

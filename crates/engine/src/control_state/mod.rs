@@ -1,4 +1,5 @@
-//! Control state: leases, alarms, users, limits, the last compaction, the range map and the epoch.
+//! Control state: leases, alarms, users, limits, the last compaction, the range map, published
+//! member attributes, the roster, the standby's state, the cluster version and the epoch.
 //!
 //! Only control records change this state. Each record is applied exactly once, in the order of the
 //! positions. At a given position, the state is therefore the same on all cores and members (R13).
@@ -24,7 +25,7 @@ use cored_store::types::Revision;
 use crate::request::{Error, Request};
 use crate::route::RangeMap;
 
-/// The replicated state other than keys. The default is that of an empty store.
+/// The replicated state other than keys and the membership. The default is that of an empty store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ControlState {
     pub map: RangeMap,

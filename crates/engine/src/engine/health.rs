@@ -1,4 +1,5 @@
-//! The engine's view of its member's health, from which the member's conditions are derived.
+//! The engine's view of its member's health, from which the server derives the *conditions*: the
+//! problems that it reports to operators.
 
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;

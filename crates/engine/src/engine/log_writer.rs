@@ -36,8 +36,8 @@ pub struct LogWriter {
     members_version: u64,
     /// The turn that logged the commit of `members_version`.
     members_turn: u64,
-    /// The last turn that logged a hard state. Once that turn is durable, so are all lanes' terms
-    /// and votes.
+    /// The last turn that logged a hard state from a ready. Once that turn is durable, so are all
+    /// lanes' terms and votes.
     hard_state_turn: u64,
     /// Whether the disk was stalled at the last Raft tick; see [`LogWriter::is_stalled`].
     was_stalled: bool,
@@ -134,8 +134,9 @@ impl LogWriter {
 
     /// Whether a follower may send `message` before its entries are durable (R4). Only a heartbeat
     /// response may, because the leader needs it to confirm reads, which should not wait for a
-    /// disk. It says nothing about entries, so only the term must be durable. A member whose disk
-    /// has stalled sends none early, so that it stops counting toward the leader's quorum.
+    /// disk. The response says nothing about entries, so only the term must be durable. A member
+    /// whose disk has stalled sends none early, so that it stops counting toward the leader's
+    /// quorum.
     fn may_overtake_entries(&self, message: &RaftMessage) -> bool {
         message.msg_type == MessageType::MsgHeartbeatResponse
             && self.is_durable(self.hard_state_turn)
@@ -210,8 +211,8 @@ impl LogWriter {
         }
     }
 
-    /// Processes the pending output of one lane's Raft group. Returns `None` if the group has no
-    /// ready.
+    /// Processes the pending output of one lane's Raft group. Also tells the followers that need
+    /// evicted entries to copy a checkpoint. Returns `None` if the group has no raft-rs `Ready`.
     pub fn drain(
         &mut self,
         core: &mut Core,

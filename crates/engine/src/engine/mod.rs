@@ -1,5 +1,5 @@
 //! The per-core engine: shards and lanes, cross-shard operations, and the requests and watch
-//! streams of the core's clients.
+//! streams of the core's clients. W is the watermark.
 //!
 //! A turn is [`Engine::begin`], one [`Engine::step`] per [`Input`], then [`Engine::flush`]. These
 //! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
@@ -269,7 +269,8 @@ impl Engine {
 
     /// Finishes a turn: proposes new records, advances the watermark, and releases the replies that
     /// it covers. Two orderings matter. `check_leadership` precedes `advance_lanes`, so that a core
-    /// that has lost a lane proposes nothing. `events_sent` follows `send_events` (R11).
+    /// that has lost a lane proposes nothing. `events_sent` follows `send_events`, so that the
+    /// watermark passes a revision only after its events are queued (R11).
     pub fn flush(&mut self, now_ms: u64, fx: &mut Effects) {
         self.core.advance(now_ms);
         self.catch_up(fx);
@@ -424,12 +425,12 @@ impl Engine {
         self.core.lane(lane).group.step_down();
     }
 
-    /// The size of this core's in-memory log entries. For the simulation.
+    /// The size of this core's in-memory log entries.
     pub fn entry_bytes(&self) -> u64 {
         self.core.lanes.iter().map(|state| state.group.bytes() as u64).sum()
     }
 
-    /// The control state in effect on this core. For the simulation.
+    /// The control state in effect on this core.
     pub fn control(&self) -> &ControlState {
         &self.core.control
     }
@@ -440,7 +441,7 @@ impl Engine {
         settled.map(|state| (state.lane(), &state.shard))
     }
 
-    /// This core's position, which [`Engine::control`] reflects. For the simulation.
+    /// This core's position, which [`Engine::control`] reflects.
     pub fn position(&self) -> Position {
         self.core.position()
     }
@@ -467,7 +468,8 @@ impl Engine {
 
     /// Applies, proposes and commits records, until nothing is left to do or the role must change.
     /// In the loop, `publish` advances W, `catch_up` brings this core to W, and `release` runs what
-    /// waited for it. `rearrange_shards` must directly follow `catch_up`.
+    /// waited for it. `rearrange_shards` must directly follow `catch_up`, because a checkpoint's
+    /// freeze needs a freshly loaded position.
     fn advance_lanes(&mut self, fx: &mut Effects) {
         self.take_lanes(fx);
         if self.core.follows() {
@@ -532,7 +534,7 @@ impl Engine {
     }
 
     /// Sends the frontier to followers (R8) and requests the leadership confirmations that pending
-    /// requests need (R4).
+    /// requests need (R4). At shutdown, also sends the stop notices.
     fn send_to_peers(&mut self, fx: &mut Effects) {
         let core = &mut self.core;
         if core.members.is_alone {

@@ -31,7 +31,7 @@ pub struct CoreStats {
     pub leases_expired: u64,
     /// The last Raft index, summed over the lanes.
     pub raft_index: u64,
-    /// The Raft commit index, summed over the lanes.
+    /// The Raft commit index, summed over the lanes. Clients see it as the applied index.
     pub raft_applied: u64,
     /// Whether this member's disk is full. Set only on lane 0's core.
     pub is_disk_full: bool,

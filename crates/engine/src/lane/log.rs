@@ -1,5 +1,5 @@
-//! A lane's storage: the recent entries that raft-rs reads from memory, and the format of the
-//! lane's log records. This module does no I/O.
+//! A lane's storage: the recent entries that raft-rs reads from memory, the format of the lane's
+//! log records, and the recovery of a lane from those records. This module does no I/O.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -49,8 +49,8 @@ impl LogRecord {
         LogRecord::new(LogRecordKind::Entry, [entry.term, entry.index, commit], entry.data.clone())
     }
 
-    /// Encodes the term and vote. `commit` must not exceed the index of the last entry that
-    /// precedes this record in the log.
+    /// Encodes the term, the vote and `commit`. `commit` must not exceed the index of the last
+    /// entry that precedes this record in the log.
     pub(super) fn hard_state(state: &HardState, commit: u64) -> LogRecord {
         LogRecord::new(LogRecordKind::HardState, [state.term, state.vote, commit], Bytes::new())
     }
@@ -166,7 +166,8 @@ impl RecoveredLane {
         Ok(())
     }
 
-    /// Call after the last record. Fails if entries after the cut are missing.
+    /// Call after the last record. Drops all entries if the log does not fit the checkpoint (see
+    /// `needs_rewrite`). Fails if entries after the cut are missing.
     pub fn finish(&mut self) -> Result<(), CorruptLane> {
         if self.needs_rewrite() {
             let is_at_cut = self.last_covered.is_some_and(|last| last.index == self.cut.index);

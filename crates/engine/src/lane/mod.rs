@@ -1,12 +1,16 @@
 //! A lane: a raft-rs group whose `Ready` is translated into plain effects.
 //!
-//! The group never blocks. It returns [`LogRecord`] records for the caller to write to the log, and
-//! the caller reports them durable with [`Group::persisted`]. Entry contents are opaque to it.
+//! The group never blocks. It returns [`LogRecord`]s for the caller to write to the log, and the
+//! caller reports them durable with [`Group::persisted`]. The group does not decode the contents of
+//! entries.
 //!
 //! All lanes of a cluster share the same voters, leader and term (R5). Lane 0 holds ordinary Raft
 //! elections ([`Group::tick`], [`Group::campaign`]). Its leader then fetches the entries it is
 //! missing in the other lanes ([`Group::append_missing`]) and campaigns there in the same term
 //! ([`Group::campaign_in`]).
+//!
+//! `election` has the timers, `validate` checks incoming messages, `log` stores and recovers
+//! entries, `cuts` maps positions to entries, and `text` renders log records.
 
 mod cuts;
 mod election;
@@ -67,6 +71,8 @@ impl From<&Configuration> for Voters {
     }
 }
 
+/// A Raft entry. Despite the name, those that `Group::above` returns and `Group::append_missing`
+/// takes may be uncommitted.
 #[derive(Clone, Debug)]
 pub struct CommittedEntry {
     pub index: u64,
@@ -414,6 +420,7 @@ impl Group {
         self.node.store().first().map_or(self.last_index(), |first| first.index - 1)
     }
 
+    /// The size of the data of the entries in memory.
     pub fn bytes(&self) -> usize {
         self.node.store().bytes()
     }
@@ -431,8 +438,9 @@ impl Group {
     }
 
     /// Whether `member` has at least 90% of the entries (etcd's threshold), and the entries that it
-    /// lacks are still in this member's memory. However short the log is, it must have acknowledged
-    /// an entry, because otherwise it may never have started. Meaningful only on the leader.
+    /// lacks are still in this member's memory. However short the log is, `member` must have
+    /// acknowledged an entry, because otherwise it may never have started. Meaningful only on the
+    /// leader.
     pub fn has_caught_up(&self, member: u64) -> bool {
         let matched = self.matched(member);
         matched > 0 && matched >= self.evicted_index().max(self.last_index() / 10 * 9)

@@ -1,8 +1,8 @@
 //! Validates incoming Raft messages before raft-rs sees them. raft-rs trusts its peers, and panics
 //! if one contradicts the local log.
 //!
-//! That happens when a member loses entries it has acknowledged, for example because its disk was
-//! replaced by an older copy:
+//! Such a contradiction arises when a member loses entries it has acknowledged, for example because
+//! its disk was replaced by an older copy:
 //!
 //! ```text
 //! leader:      you have acknowledged entry 90        (a heartbeat)
@@ -165,7 +165,7 @@ impl Group {
     }
 
     /// Stores the recipient's last acknowledged entry in each heartbeat, in fields that raft-rs
-    /// leaves unused.
+    /// leaves unused. They stay 0 if that entry's term is no longer in memory.
     pub(super) fn attach_match_index(&self, messages: &mut [Message]) {
         for message in messages {
             if message.msg_type != MessageType::MsgHeartbeat {

@@ -1,5 +1,6 @@
 //! The current leader, shared by all of a member's threads. The coordinator updates it every turn.
-//! No other data depends on it, so all accesses are relaxed.
+//! Any thread can also leave a request for a leadership transfer here, which the coordinator takes.
+//! No other data depends on these values, so all accesses are relaxed.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

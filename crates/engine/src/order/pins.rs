@@ -107,7 +107,8 @@ impl Pins {
     }
 
     /// Returns the revision up to which the caller may collect garbage: the lower of `upto` and the
-    /// lowest pin. From now on, [`Pins::pin`] rejects revisions below it.
+    /// lowest pin. From now on, [`Pins::pin`] rejects revisions below the returned one. `upto` must
+    /// be the caller's compaction revision, which is recorded for `give_way`.
     pub fn limit_collection(&self, upto: Revision) -> Revision {
         let mut state = self.lock();
         state.compacted = state.compacted.max(upto);

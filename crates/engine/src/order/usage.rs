@@ -108,6 +108,7 @@ impl Usage {
         self.is_memory_full.store(is_full, Relaxed);
     }
 
+    /// Whether the bytes in use exceed half of the quota. False if there is no quota.
     pub fn is_half_full(&self) -> bool {
         let bytes = self.bytes_in_use();
         let quota_bytes = self.quota_bytes.load(Relaxed);

@@ -4,6 +4,9 @@
 //! record becomes visible when the [watermark](Order::position) reaches it: everything up to the
 //! watermark is committed, applied and queued for watchers, without gaps. See R1, R2 and R6 in
 //! `docs/design.md`.
+//!
+//! `Order` also holds the rest of what the cores share, such as the epoch, the lanes' commit
+//! indexes, and flags for checkpoints and stalled logs.
 
 use std::ops::Deref;
 use std::sync::atomic::{
@@ -98,7 +101,8 @@ pub struct Order {
     /// Set while a checkpoint is being frozen. The lanes' cuts then do not advance with W, because
     /// the checkpoint needs the cuts at its own position.
     holds_cuts: AtomicBool,
-    /// Leader only: for each lane, the commit index and the index that every member has replicated.
+    /// Leader only: for each lane, the commit index and the index that the followers have
+    /// replicated, as defined for `Frontier::replicated`.
     committed: Box<[CachePadded<AtomicU64>]>,
     replicated: Box<[CachePadded<AtomicU64>]>,
     /// For each lane, the index up to which entries were evicted from memory.
@@ -333,7 +337,8 @@ impl Order {
         self.replicated[usize::from(lane.0)].store(index, SeqCst);
     }
 
-    /// Returns each lane's commit index, and each lane's highest index that all members have.
+    /// Returns each lane's commit index, and each lane's highest index that all followers have.
+    /// Unresponsive followers may be left out; see `Frontier::replicated`.
     pub fn commits(&self) -> (Arc<[u64]>, Arc<[u64]>) {
         let load = |indexes: &[CachePadded<AtomicU64>]| {
             indexes.iter().map(|index| index.load(SeqCst)).collect()

@@ -26,7 +26,7 @@ use cored_store::types::{LaneId, Position, Revision};
 
 use crate::lane::{CommittedEntry, Cut};
 
-/// An epoch record contradicts its predecessor.
+/// An epoch record contradicts the previous epoch, or would void positions that were already taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("epoch {epoch} cannot follow epoch {last}")]
 pub struct OutOfOrder {
@@ -151,7 +151,8 @@ impl Merge {
 
     /// Takes the next records in order, up to position `upto`, and passes each to `visit`. Stops
     /// and returns false as soon as `visit` returns false. Returns true once it has reached `upto`,
-    /// or if the next record has not been received.
+    /// or if it needs more entries: the next record, the last part of a large revision, or a
+    /// barrier of the next epoch.
     ///
     /// One kind of record above `upto` is visited too. If the next position is a large revision
     /// whose parts have all been received, its non-final parts are visited. No epoch can void that

@@ -185,8 +185,9 @@ impl Recovery {
         Ok(Recovery { start, lanes, memberships, held })
     }
 
-    /// For a single-member cluster, checks that no record is missing. Always succeeds if there ever
-    /// were other members, since they can supply what is missing.
+    /// For a single-member cluster, checks that no record is missing. Always succeeds if any
+    /// membership in the checkpoint or the logs has other members, since those can supply what is
+    /// missing.
     ///
     /// # Errors
     /// [`RecoverError::Lost`] if a record is missing, or [`RecoverError::Lane`] if the checkpoint

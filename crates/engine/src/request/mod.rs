@@ -1,5 +1,8 @@
-//! The engine's requests and replies. Requests have passed `api::validate` and are well-formed, so
-//! only the state of the store can cause a rejection. The `table` module declares all requests.
+//! The engine's requests and replies. Requests have passed the checks in `validate` and
+//! `api::validate`, so the engine assumes that they are well-formed. `table` declares all requests,
+//! with the macros in `declare`. `slice` has the types for reading a large range in parts.
+//!
+//! A *row* of a reply is one `KeyValue`.
 
 #[macro_use]
 mod declare;
@@ -193,7 +196,8 @@ impl Request {
         cost_bytes as usize + cost::kept_bytes(self.kept_values(), allowance)
     }
 
-    /// The approximate memory for the request and its reply.
+    /// The approximate memory for the request and its reply. It omits the rows of a `Range` or
+    /// `Slice`.
     pub fn memory_bytes(&self, allowance: Allowance) -> usize {
         /// The size of a request without keys and values.
         const FIXED_BYTES: usize = 256;

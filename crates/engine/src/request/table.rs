@@ -95,6 +95,7 @@ requests! {
             -> (), Leader, None;
         /// Compute etcd's HashKV digest. Revision 0 means the current one.
         HashKv { revision: i64 } -> HashReply, ThisSlowly, None;
+        /// etcd's `Maintenance.Hash`. Here it is the HashKV digest at the current revision.
         Hash -> HashReply, ThisSlowly, None;
         /// Like [`Request::HashKv`], but with a stronger hash. HashKV is a CRC, which cannot tell
         /// certain values apart.

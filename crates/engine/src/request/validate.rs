@@ -13,12 +13,14 @@ pub enum InvalidRequest {
     DuplicateKey,
     EmptyKey,
     InvalidSortOption,
+    /// A transaction has an operation that contains no request.
     KeyNotFound,
     LeaseProvided,
     TooManyOps,
     ValueProvided,
 }
 
+/// etcd's `MaxLeaseTTL`, about 285 years.
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 
 /// Maximum transaction nesting depth, including the outermost level. It keeps protobuf messages

@@ -1,8 +1,8 @@
 //! Measures the load on keys: shards sample their operations, and the coordinator combines the
 //! samples of one second.
 //!
-//! The load is measured as a number of operations, not as time, because timing each operation would
-//! cost too much.
+//! The load on keys is a number of operations, not a time, because timing each operation would cost
+//! too much. The cores' busy time, which the balancer also uses, is measured elsewhere.
 
 use bytes::Bytes;
 use cored_store::types::KeyRange;
@@ -16,7 +16,8 @@ const SAMPLES_MIN: usize = 128;
 /// About how many samples all shards together take per second. The coordinator has to sort them.
 const SAMPLES_TOTAL: usize = 4096;
 
-/// Sampled keys are truncated to this length, which is enough to find their range.
+/// Sampled keys are truncated to this length. The balancer splits ranges only at sampled keys, so
+/// it cannot separate keys that share a prefix this long.
 pub const SAMPLE_BYTES_MAX: usize = 256;
 
 /// The summary that a follower sends to the leader has one key per this many operations, so that it

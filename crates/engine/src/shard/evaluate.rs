@@ -187,8 +187,9 @@ impl Shard {
         Ok(Some(Outcome { body: ReplyBody::Txn(executed.response), at: Some(at), kept_bytes }))
     }
 
-    /// Reports an executed transaction's reads to the load sampler, so that the balancer also sees
-    /// ranges that are read mostly in transactions.
+    /// Reports the range operations of the executed branch to the load sampler, so that the
+    /// balancer also sees keys that are read mostly in transactions. Compares and the reads of
+    /// nested transactions are not reported.
     fn note_reads(&mut self, request: &pb::TxnRequest, succeeded: bool) {
         let ops = if succeeded { &request.success } else { &request.failure };
         for op in ops {

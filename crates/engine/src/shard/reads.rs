@@ -87,7 +87,7 @@ struct ScanEnd {
 }
 
 impl Shard {
-    /// Reads a request at revision `at`. This shard must own all its keys.
+    /// Serves a range request at revision `at`. This shard must own all requested keys.
     pub fn whole_range(
         &mut self,
         request: &pb::RangeRequest,
@@ -243,7 +243,7 @@ impl Shard {
         true
     }
 
-    /// Reads the next slice of a large range. This shard must own all its keys.
+    /// Reads the next slice of a large range. This shard must own all of `slice.keys`.
     pub fn slice(&mut self, slice: &Slice) -> SliceReply {
         self.sampler.record(&slice.keys.start);
         let mut reply = match &slice.output {
@@ -332,7 +332,8 @@ impl Shard {
     }
 
     /// Returns the events in `range` from version `from` through revision `through`, up to about
-    /// `limits`. The reply ends within a revision only if that revision is large.
+    /// `limits`. These limits split a revision across replies only if it has very many events or
+    /// bytes. The read also stops after `SKIPPED_MAX` versions outside `range`.
     ///
     /// If `previous` is set, the events include previous values. `pinned` is the revision that the
     /// caller has pinned. Previous values are readable from that revision on, even if it is
@@ -358,7 +359,7 @@ impl Shard {
             }
             // A full reply normally ends between two revisions. It ends within a revision only if
             // that revision alone reaches the key limit, or if the reply exceeds the byte limit by
-            // more than four chunks.
+            // more than four times `CHUNK_BYTES`.
             let is_large = revision_events >= limits.keys || bytes > limits.bytes + 4 * CHUNK_BYTES;
             let is_full = count >= limits.keys || bytes > limits.bytes;
             if is_large || (is_full && revision_events == 0) {

@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// Checks that a credential from an earlier auth revision is still valid: the user exists and
-    /// has the same password.
+    /// has the same password, and auth was not disabled in between.
     pub fn check_credential(&self, who: Option<&Principal>) -> CheckResult {
         let Some(Principal { user, revision }) = who else { return Ok(()) };
         if self.enabled && *revision < self.revision && !self.is_token_valid(user, *revision) {
@@ -168,8 +168,8 @@ impl Store {
         Permit(2 * self.revision + u64::from(self.enabled))
     }
 
-    /// Checks that `permit` is still valid, that is, auth has not been enabled and no user or role
-    /// has changed since it was issued. While auth is disabled, every permit is valid.
+    /// Checks that `permit` is still valid: it was issued with auth enabled, at the current auth
+    /// revision, or it is `Permit::MEMBER`. While auth is disabled, every permit is valid.
     pub fn admit(&self, permit: Permit) -> CheckResult {
         if !self.enabled || permit == Permit::MEMBER || permit == self.permit() {
             return Ok(());

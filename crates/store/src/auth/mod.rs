@@ -105,7 +105,7 @@ pub enum AuthError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Store {
     enabled: bool,
-    /// Starts at 1 and increases with every change to users or roles.
+    /// Starts at 1 and increases with every change to users or roles, and when auth is disabled.
     revision: u64,
     /// The auth revision at which auth was last disabled. Older tokens are invalid.
     disabled_at: u64,
@@ -149,7 +149,8 @@ impl Eq for Role {}
 #[derive(Clone, Debug, Default)]
 pub struct User {
     record: authpb::User,
-    /// The auth revision at which the password was set. Older tokens are invalid.
+    /// The auth revision at which the password was set. Older tokens are invalid. It is not
+    /// persisted, so a user that is loaded from a checkpoint gets the checkpoint's auth revision.
     since: u64,
     /// The union of the permissions of the user's roles, computed lazily. When one of the roles
     /// changes, the whole [`User`] is replaced, which clears this cache.
@@ -213,7 +214,8 @@ impl Store {
         revision >= self.disabled_at && self.user(user).is_some_and(|user| user.since <= revision)
     }
 
-    /// Whether applying `change` would revoke access from any caller.
+    /// Whether applying `change` may revoke access from a caller. Any change to the type of a
+    /// permission counts, even one that grants more.
     pub fn is_access_revoked_by(&self, change: &Auth) -> bool {
         if change.enabled && !self.enabled {
             return true;
@@ -312,7 +314,8 @@ impl Store {
         }
     }
 
-    /// The redo record that turns this store into `new`.
+    /// The redo record that turns this store into `new`. It contains all users and roles of `new`,
+    /// changed or not, and deletes the others.
     pub fn diff_to(&self, new: &Store) -> Auth {
         let mut change = new.record();
         let deleted = self.users.keys().filter(|name| !new.users.contains_key(*name));

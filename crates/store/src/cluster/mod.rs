@@ -19,9 +19,9 @@ use crate::redo::Configuration;
 pub struct Members {
     pub cluster_id: u64,
     pub own_id: u64,
-    /// This member's directory ID.
+    /// This member's directory ID, or 0 if none has been chosen yet.
     pub directory_id: u64,
-    /// All members, including this one.
+    /// All members, including this one unless it has been removed.
     pub configuration: Configuration,
 }
 

@@ -78,7 +78,8 @@ impl Store {
     /// Rolls back all versions above `through`.
     ///
     /// # Panics
-    /// If `through` is below the collection bound, where versions are missing.
+    /// If `through` is below the collection bound, where versions are missing, or below the
+    /// revision of the frozen layer or the checkpoint, which are immutable.
     pub fn drop_above(&mut self, through: Revision) {
         assert!(through >= self.collected.upto, "{through:?} is already garbage collected");
         assert!(through >= self.floor(), "{through:?} is below the frozen layer or the checkpoint");
@@ -89,7 +90,8 @@ impl Store {
         self.check_invariants();
     }
 
-    /// Removes up to `versions_max` garbage versions of one key.
+    /// Removes up to `versions_max` garbage versions of one key from the active layer. Frees `slot`
+    /// if no version remains.
     pub(super) fn prune(&mut self, slot: SlotId, versions_max: usize) -> PruneOutcome {
         let upto = self.collected.upto;
         let versions = &self.active.slots.get(slot).versions;

@@ -20,7 +20,9 @@ use crate::work::{BYTES_PER_KEY, Meter};
 impl Store {
     /// The number of keys in `range` that are live at `at` (`None` means latest).
     ///
-    /// O(log n + versions above `at`) or O(keys in the range), whichever is less.
+    /// An in-memory layer costs O(log n + versions above `at`) or O(keys in the range), whichever
+    /// is less. The checkpoint costs O(log n), plus O(blocks in the range + their versions above
+    /// `at`) if it is newer than `at`.
     pub fn count(&self, range: &KeyRange, at: Option<Revision>) -> usize {
         let at = at.unwrap_or(Revision::MAX);
         let mut steps = usize::MAX;
@@ -65,7 +67,7 @@ impl Store {
 
     /// Like [`Store::count`], but charges its steps to `meter`. If the budget for this turn is too
     /// small, it counts only the first keys, and also returns the part of the range that remains to
-    /// be counted.
+    /// be counted. Returns `(0, None)` without counting if `meter` has exceeded its overall limit.
     pub fn count_metered(
         &self,
         range: &KeyRange,

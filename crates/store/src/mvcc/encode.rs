@@ -49,7 +49,8 @@ impl VersionRef<'_> {
         self.put_after(FieldBuffer::default(), out);
     }
 
-    /// Writes the message, whose length is `len`, as field `tag` of an enclosing message.
+    /// Writes the message, whose length is `len`, as a field of an enclosing message. `tag` is the
+    /// encoded field number and wire type.
     #[inline]
     pub fn put_field(&self, tag: u8, len: usize, out: &mut impl BufMut) {
         let mut fields = FieldBuffer::default();

@@ -24,7 +24,7 @@ pub struct ReplacedLayers {
     /// The layer that this store froze.
     pub layer: Arc<Layer>,
     /// The frozen layers that this store was reading. After a range move, they include layers that
-    /// other stores froze.
+    /// other stores froze. Empty after a partial swap, because the store still reads them.
     pub referenced: Vec<Arc<Layer>>,
     pub checkpoint: Option<Arc<Checkpoint>>,
 }
@@ -116,8 +116,8 @@ impl Store {
         self.tallies.awaits_hand_over = has_changed;
     }
 
-    /// Visits every key whose latest version in the checkpoint has a lease. Reads only blocks that
-    /// contain such keys.
+    /// Visits every owned key whose latest version in the checkpoint has a lease. Reads only blocks
+    /// that contain such keys.
     pub fn leased(&self, visit: &mut dyn FnMut(&[u8], LeaseId)) {
         self.checkpoint.leased(visit);
     }

@@ -1,4 +1,5 @@
-//! The HashKV digest, which matches etcd's for the same history. It covers these bytes:
+//! The HashKV digest, which matches etcd's for the same history, and a stronger digest of the same
+//! records that members compare with each other. HashKV covers these bytes:
 //!
 //! ```text
 //! bytes                      when
@@ -55,6 +56,7 @@ impl Digest {
         }
     }
 
+    /// The CRC, or the low 32 bits of the XXH3 hash.
     pub fn value(self) -> u32 {
         match self {
             Digest::Crc32c(crc) => crc,

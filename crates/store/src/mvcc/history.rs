@@ -39,8 +39,10 @@ impl Store {
     }
 
     /// Like [`Store::history`], but can start in the middle of a revision, and bounds its work: it
-    /// stops once it has skipped `skipped_max` versions of keys outside `range` in one layer.
-    /// Returns the version ID to resume from, or `None` when done.
+    /// stops once it has skipped `skipped_max` versions of keys outside `range` in the active or
+    /// the frozen layer. Returns the version ID to resume from, or `None` when done. If `each`
+    /// returned false, that is the ID of the version it was given, so resuming visits that version
+    /// again.
     pub fn history_some(
         &self,
         range: &KeyRange,

@@ -45,7 +45,7 @@ impl KeySetRevision {
     }
 }
 
-/// Counts of ranges that the store owns, oldest first.
+/// Counts of ranges that the store owns, in the order in which they were remembered.
 #[derive(Default)]
 pub(super) struct KnownCounts(Vec<KnownCount>);
 
@@ -118,7 +118,7 @@ impl Store {
     /// Finds the remembered range at `at` that ends where `range` starts, and extends it by `range`
     /// and its `count`. Does nothing if there is no such range.
     ///
-    /// A range that is too expensive to count in one step is counted in slices. The shard first
+    /// A range that is too expensive to count in one call is counted in slices. The shard first
     /// remembers an empty range at the start key, and then calls this for each slice of the
     /// counting pass (the engine's `SliceOutput::Length`). The count of the whole range thus
     /// accumulates.

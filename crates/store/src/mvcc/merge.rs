@@ -85,7 +85,7 @@ impl<'a> LayerMerge<'a> {
     }
 
     /// Consumes the next key and returns its version visible at `at`. Returns `Some(None)` if the
-    /// key is not live there, and `None` at the end.
+    /// key is not live at `at`, and `None` at the end.
     pub(super) fn next(&mut self, at: Revision) -> Option<Option<VersionRef<'a>>> {
         self.compared_bytes = 0;
         let active = self.active.peek();

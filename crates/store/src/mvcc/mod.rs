@@ -130,7 +130,9 @@ pub struct Store {
     collected: GcProgress,
     counts: KnownCounts,
     key_set: KeySetRevision,
+    /// The live keys and their bytes under each prefix that has a tenant limit.
     tallies: Tallies,
+    /// The stored values that the running operation holds or lacks; see `value_reads`.
     attempt: Attempt,
     put_bytes: u64,
     grown_bytes: u64,
@@ -295,7 +297,8 @@ impl Store {
     /// them.
     ///
     /// The scan pauses when `meter` has used up its budget for this turn. It then returns the part
-    /// of the range that remains to be scanned.
+    /// of the range that remains to be scanned. It returns `None` without scanning if `meter` has
+    /// exceeded its overall limit.
     pub fn scan_metered<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -324,7 +327,8 @@ impl Store {
     }
 
     /// Like [`Store::scan`], but examines at most `keys_max` keys, live or not. Returns the key to
-    /// resume from, or `None` at the end of the range.
+    /// resume from, or `None` at the end of the range. If `each` returned false for a key, the scan
+    /// resumes after that key.
     pub fn scan_some<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -369,7 +373,8 @@ impl Store {
         self.put_bytes
     }
 
-    /// Approximate total memory of all versions ever added. Never decreases.
+    /// Approximate total memory of all versions ever added, except those imported in a range move.
+    /// Never decreases.
     pub fn grown_bytes(&self) -> u64 {
         self.grown_bytes
     }

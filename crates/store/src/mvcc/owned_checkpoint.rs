@@ -129,7 +129,8 @@ impl OwnedCheckpoint {
     }
 
     /// Visits versions in version ID order until `each` returns false. Returns the ID of the
-    /// version at which that happened, or `None` if all were visited.
+    /// version at which that happened, or `None` if all were visited. Omits a partial checkpoint's
+    /// versions above its revision, because the caller reads those from the frozen layer.
     pub(super) fn history(
         &self,
         range: &KeyRange,
@@ -147,7 +148,8 @@ impl OwnedCheckpoint {
         None
     }
 
-    /// Iterates over all owned versions in version ID order, resuming from `paused` if given.
+    /// Iterates over all owned versions in version ID order, up to the checkpoint's revision at
+    /// most. If `paused` is given, resumes it and ignores `from` and `through`.
     pub(super) fn walk(
         &self,
         paused: Option<HistoryMerge>,
@@ -203,8 +205,8 @@ impl OwnedCheckpoint {
         self.owned.iter().filter_map(|owned| owned.intersect(range)).collect()
     }
 
-    /// Recomputes the sizes. Garbage up to `collected` no longer counts as in use, although it
-    /// stays until the next checkpoint. O(blocks).
+    /// Recomputes the sizes. Garbage up to the collection bound `collected` no longer counts as in
+    /// use, although it stays until the next checkpoint. O(blocks).
     pub(super) fn measure(&mut self, collected: Revision) {
         let Some(checkpoint) = &self.checkpoint else { return };
         let mut sizes = OwnedSizes::default();

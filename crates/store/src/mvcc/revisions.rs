@@ -115,8 +115,9 @@ impl Revisions {
 
     /// The index's memory usage, assuming full chunks.
     pub(super) fn bytes(&self) -> usize {
-        // The 60 bytes are the chunk's entry in the map: its key and `Vec` take 40 bytes, and the
-        // map's nodes are only about two thirds full.
+        // The 16 bytes are an estimate of the allocator's overhead. The 60 bytes are the chunk's
+        // entry in the map: its key and `Vec` take 40 bytes, and the map's nodes are only about two
+        // thirds full.
         let per_chunk = CHUNK_MAX * size_of::<RevisionEntry>() + 16 + 60;
         self.chunks.len() * per_chunk
     }

@@ -183,8 +183,8 @@ impl Store {
         }
     }
 
-    /// Counts up to `keys_max` keys under `prefix`, from `start` on. Also returns the key to resume
-    /// from, or `None` at the end of the prefix.
+    /// Counts the live keys under `prefix` from `start` on, examining at most `keys_max` keys, live
+    /// or not. Also returns the key to resume from, or `None` at the end of the prefix.
     fn count_from(
         &self,
         prefix: &[u8],

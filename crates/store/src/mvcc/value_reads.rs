@@ -58,7 +58,8 @@ impl HeldValues {
 pub struct MissingValues {
     /// The disk reads that fetch the missing values. Never empty.
     pub reads: Vec<ValueRead>,
-    /// The values that the attempt did find.
+    /// The values that the attempt held: those from `Store::hold`, and those that `Store::load`
+    /// found in the cache.
     pub held: HeldValues,
     /// Whether the attempt began with values that were read for an earlier one.
     pub is_retry: bool,
@@ -215,9 +216,9 @@ impl Store {
         self.attempt.is_used.set(true);
     }
 
-    /// Ends the attempt: the store stops holding its values. If any were missing, returns the disk
-    /// reads for them. Must be called after every operation that loads values, before the
-    /// checkpoint changes.
+    /// Ends the attempt, and releases the values that the store held for it. If any value was
+    /// missing, returns the disk reads to run, together with the released values. Must be called
+    /// after every operation that loads values, before the checkpoint changes.
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
         if !self.attempt.is_used.get() {

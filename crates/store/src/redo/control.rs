@@ -66,8 +66,10 @@ pub enum Control {
     Version(ClusterVersion),
     /// Starts an epoch. It is the only record in its entry.
     Epoch(Epoch),
-    /// Has no effect. A leader logs it in every lane after a membership change, because committing
-    /// it proves that the lane has a quorum under the new membership (R14).
+    /// Has no effect. After a membership change, a leader logs one in every lane, because the
+    /// commit proves that the lane has a quorum under the new membership (R14). One is also logged
+    /// in lane 0 for an auth request that changes nothing or is rejected, if the response must wait
+    /// for earlier control records.
     NoOp,
 }
 

@@ -10,7 +10,8 @@ use super::{
 use crate::format_version::{RECORDS, Release};
 use crate::types::{LeaseId, Position, Revision};
 
-/// A decoded record. The common kinds borrow from the input.
+/// A decoded record. `Write` is the form of `Record::Write` that borrows from the input; `ends` is
+/// the lease that the record revokes. `Other` holds a control record or a membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RecordRef<'a> {
     Write { at: Position, ends: Option<LeaseId>, writes: Writes<'a> },

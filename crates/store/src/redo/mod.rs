@@ -4,6 +4,10 @@
 //! A record holds a request's result rather than the request itself: "at revision 41, key `a` got
 //! this value". A Raft entry is the concatenation of one turn's records. Integers are LEB128
 //! varints, and byte strings are length-prefixed.
+//!
+//! This file defines and encodes the records, and `decode` decodes them. Both use `fields` for the
+//! individual values. `control` defines the control records, `standby` encodes those of a standby,
+//! and `chunks` splits a large revision into parts. `text` and `list` format records for display.
 
 mod chunks;
 mod control;
@@ -62,7 +66,7 @@ pub enum Record {
         writes: Vec<Write>,
     },
     /// A change that takes a position but no revision. It is logged in lane 0 (R13), except for
-    /// [`Control::NoOp`], which is logged in every lane.
+    /// [`Control::NoOp`], which can be in any lane.
     Control { at: Position, control: Control },
     /// A new membership (lane 0). It has no position: it takes effect as soon as it is committed,
     /// and no epoch voids it (R14).
@@ -103,9 +107,9 @@ pub struct Configuration {
     pub joining: Vec<u64>,
     /// The known directory IDs, by member ID. Each data directory has its own random ID.
     pub directory_ids: BTreeMap<u64, u64>,
-    /// The incarnation ID, which distinguishes clusters created with the same flags. The first
-    /// member that records directory IDs in a membership sets it to its own directory ID. Until
-    /// then it is 0, and `directory_ids` is unused.
+    /// The incarnation ID, which distinguishes clusters created with the same flags. It is the
+    /// directory ID of the first member to record directory IDs in a membership. Until one does,
+    /// this field is 0 and `directory_ids` is unused.
     pub incarnation: u64,
 }
 

@@ -52,9 +52,10 @@ pub(super) fn from_old_record(control: &Control) -> Option<StandbyChange> {
     }
 }
 
-/// Encodes `source` as a member with ID 0. The name holds the cluster ID, the time, the progress
-/// and its reason. Each of the two URL lists has one entry per member of the source, with that
-/// member's URLs separated by spaces.
+/// Encodes `source` as a member with ID 0. The name holds the cluster ID, `caught_up_ms`, the
+/// progress and its reason. Each of the two URL lists has one entry per member of the source, with
+/// that member's URLs separated by spaces. The peer URL list may have a further entry, with the
+/// member IDs.
 fn to_member(source: &SourceRecord) -> pb::Member {
     let SourceRecord { cluster_id, caught_up_ms, progress, members } = source;
     let progress = match progress {

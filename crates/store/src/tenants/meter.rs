@@ -91,7 +91,8 @@ impl Meter {
     }
 
     /// Charges `amount` to a rate of `per_second`, and returns how many nanoseconds the request
-    /// must wait. If that would exceed `wait_ns_max`, charges nothing and returns `None`.
+    /// must wait. If the wait would exceed `wait_ns_max`, or the rate is 0, charges nothing and
+    /// returns `None`.
     ///
     /// The wait depends only on earlier requests, and not on `amount`. A single request may
     /// therefore be larger than `per_second`; it delays the requests that follow.

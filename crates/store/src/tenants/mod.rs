@@ -115,7 +115,8 @@ impl Table {
         self.defaults().is_some()
     }
 
-    /// The changes that turn this table into one with exactly `limits`. Empty if nothing differs.
+    /// The changes that turn this table into one with exactly `limits`: the removals, and then all
+    /// of `limits`, even the unchanged ones. Empty if nothing differs.
     pub fn changes_to(&self, limits: &[Limit]) -> Vec<Limit> {
         let mut wanted = Table::default();
         wanted.apply(limits);

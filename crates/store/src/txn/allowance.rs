@@ -76,12 +76,13 @@ impl Allowance {
         self.is_small() || self.rows_bytes() < RESPONSE_BYTES_MAX
     }
 
-    /// Whether a write may store `bytes` of existing values again, with `ignore_value`.
+    /// Whether a write may store `bytes` of existing values again, with `ignore_value`. Always true
+    /// unless `is_limited`; `KEPT_BYTES_MAX` is checked separately.
     pub fn may_keep(self, bytes: usize) -> bool {
         !self.is_limited() || bytes <= self.rows_bytes()
     }
 
-    /// The allowance for the retry of a request that has exceeded this one.
+    /// The allowance for retrying a request that has exceeded `self`. The result is never small.
     pub fn larger(self) -> Allowance {
         Allowance::of(RETRY_BYTES_MIN.max(RETRY_FACTOR * self.rows_bytes()))
     }

@@ -131,7 +131,7 @@ const KEPT_VALUES_MAX: usize = 16;
 /// Assumed size of a row whose value is unknown. Few values are larger.
 const UNKNOWN_ROW_BYTES: usize = 256 << 10;
 
-/// Assumed size of a range's rows inside a transaction.
+/// Assumed size of the rows of a range that a transaction reads, or that is deleted with `prev_kv`.
 const RANGE_BYTES: usize = 4 << 20;
 
 /// A write request up to this size reserves no memory for its own copies. Only the number of such
@@ -162,8 +162,8 @@ pub fn write_reservation(request_bytes: usize) -> usize {
 }
 
 /// The bytes to reserve for the existing values that a write stores again, if it has this many
-/// `puts` with `ignore_value`. With an allowance, the result is an upper bound. Without one, it is
-/// an estimate.
+/// `puts` with `ignore_value`. The result is an upper bound if `allowance.is_limited()`, and
+/// otherwise an estimate.
 pub fn kept_bytes(puts: usize, allowance: Allowance) -> usize {
     if puts == 0 || allowance == Allowance::NONE {
         return puts.min(KEPT_VALUES_MAX) * KEPT_VALUE_BYTES;

@@ -61,6 +61,7 @@ pub struct GatheredState {
     /// Disjoint ranges that are deleted without reading their rows. Maps each start to its end
     /// (`None` if unbounded).
     pub listed_ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// Of the leases that the transaction's puts refer to, those that exist.
     pub leases: BTreeSet<LeaseId>,
     pub compacted: Revision,
     /// The latest revision that a client can have seen.

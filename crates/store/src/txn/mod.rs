@@ -5,12 +5,12 @@
 //! transaction, and validates their operations. It also performs every read that execution will
 //! perform, in order to [meter](crate::work) the work and to [load](State::load) the values.
 //! [`execute`] then cannot fail. Both phases run on a [`State`]: a single shard, or rows gathered
-//! from several.
+//! from several. A *row* is a live key with its value and metadata, like etcd's `KeyValue`.
 //!
 //! ```text
 //! module          purpose                           module          purpose
-//! validation      the checks of `plan`              execution       builds the response, and writes
-//! compare         evaluates compares                select          sorts and limits a range's rows
+//! validation      the checks of `plan`              execution       writes, builds the response
+//! compare         evaluates compares                select          sorts and limits rows
 //! range_request   the options of a range request    write_set       the keys written so far
 //! duplicates      finds keys written twice          footprint       the keys and leases to latch
 //! reads           reads from several shards         gathered_state  the result of those reads
@@ -115,7 +115,8 @@ pub enum TxnError {
     /// The response would exceed [`RESPONSE_BYTES_MAX`], or its [`Allowance`].
     #[error("response is too large")]
     ResponseTooLarge,
-    /// The transaction reads too much; see [`Limits::txn_work_keys`].
+    /// The transaction reads more than [`Limits::txn_work_keys`] or a small `Allowance` permits.
+    /// `plan` also returns this if the reads do not fit in one turn.
     #[error("too many operations in txn request")]
     TooMuchWork,
     /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision
@@ -125,7 +126,8 @@ pub enum TxnError {
     /// The values preserved with `ignore_value` would exceed the quota.
     #[error("database space exceeded")]
     OverQuota,
-    /// The write would grow the prefix with this CRC-32C beyond its limit on keys or bytes.
+    /// The write would grow the prefix with this CRC-32C beyond a limit: the one on keys if
+    /// `of_keys` is set, and otherwise the one on bytes.
     #[error("the limit of a prefix is exceeded")]
     PrefixFull { crc: u32, of_keys: bool },
     /// The user would have more leases than its limit.

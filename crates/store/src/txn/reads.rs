@@ -38,7 +38,7 @@ use crate::work::Meter;
 const PREFETCHED_KEYS_MAX: usize = 2048;
 const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
-/// How many bytes of keys a request may always delete, given the limit
+/// How large a deletion may always be, as `TxnReads::listed_bytes` measures it, given the limit
 /// [`Limits::deleted_key_bytes`]. This holds even if the member's memory is full, so that a client
 /// can always free memory by deleting keys in several requests.
 pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
@@ -84,7 +84,8 @@ pub struct TxnReads {
     /// rejected if the sum of the two fields exceeds [`Limits::deleted_key_bytes`]. This field is
     /// capped, so that `listed_bytes` can always reach [`guaranteed_deletion_bytes`].
     half_index_bytes: usize,
-    /// The revisions and leases collected from the shards. `finish` adds the rows.
+    /// The caller adds each shard's revisions and leases before `visit_shard`. `finish` adds the
+    /// rows.
     pub state: GatheredState,
     pub growth: Growth,
 }

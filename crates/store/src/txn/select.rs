@@ -67,8 +67,8 @@ impl<'r, 'a> Selection<'r, 'a> {
         self.rows.len() < self.rows_max && self.bytes <= self.bytes_max
     }
 
-    /// Like [`Selection::add`], but returns `None` if the order depends on a value that must be read
-    /// from the disk first.
+    /// Like [`Selection::add`], but returns `None` if the order depends on a value that must be
+    /// read from the disk first.
     pub(super) fn load_and_add(
         &mut self,
         state: &'a impl State,
@@ -127,8 +127,9 @@ impl<'r, 'a> Selection<'r, 'a> {
     }
 }
 
-/// Sorts the response rows, applies the limit, and strips values for `keys_only`. The rows must be
-/// in key order, and there must be at least [`read_max`] of them unless the range has fewer.
+/// Sorts the response rows, applies the limit (setting `more` if it cuts rows off), and strips
+/// values for `keys_only`. The rows must be filtered already and in key order, and there must be at
+/// least [`read_max`] of them unless the range has fewer.
 pub fn sort_and_limit(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let kvs = &mut response.kvs;
     kvs.truncate(read_max(request));

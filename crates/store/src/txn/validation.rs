@@ -1,4 +1,4 @@
-//! Validates the operations on a transaction's chosen branches, before anything is modified. It also
+//! Validates the operations on a transaction's chosen branches, before anything is modified. Also
 //! measures the response and loads its values, so that execution cannot fail.
 
 use std::cell::LazyCell;
@@ -18,7 +18,9 @@ use crate::mvcc::VersionRef;
 use crate::types::{KeyRange, LeaseId, Revision};
 use crate::work::Meter;
 
-/// Validates the operations on the chosen branches.
+/// Validates the operations on the chosen branches, and checks the size of their response and the
+/// work of building it. Also loads the values that execution needs. If one was not in memory, even
+/// `Ok` must be discarded (see `State::load`).
 pub fn check(
     state: &impl State,
     txn: &pb::TxnRequest,
@@ -48,7 +50,8 @@ pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), TxnErro
     Ok(())
 }
 
-/// Validates all operations against the state before the transaction.
+/// Validates the operations on the chosen branches against the state before the transaction. Also
+/// loads the values that `ignore_value` keeps, and checks their total size.
 fn check_operations(
     state: &impl State,
     txn: &pb::TxnRequest,
@@ -230,7 +233,7 @@ struct ResponseSize {
 }
 
 impl ResponseSize {
-    /// Counts `row` and loads its value. Returns false, and loads nothing, once the limit is exceeded.
+    /// Counts `row` and loads its value. Beyond `bytes_max`, loads nothing and returns false.
     fn add_and_load(&mut self, state: &impl State, row: VersionRef<'_>) -> bool {
         self.bytes += row_bytes(&row);
         if self.bytes > self.bytes_max {

@@ -1,4 +1,4 @@
-//! Basic types shared by all modules: revisions, positions, key ranges, and lease, lane and core IDs.
+//! Basic types for all modules: revisions, positions, key ranges, and lease, lane and core IDs.
 
 pub mod intervals;
 pub mod set;
@@ -57,13 +57,13 @@ impl Position {
     pub const START: Position = Position { revision: Revision::FIRST, others: 0 };
     pub const MAX: Position = Position { revision: Revision::MAX, others: u64::MAX };
 
-    /// The position of a write that follows this one.
+    /// The position of a write that follows this position.
     pub fn next_write(self) -> Position {
         Position { revision: self.revision.next(), ..self }
     }
 
-    /// The position of a control record that follows this position. No position lies between `self`
-    /// and the result.
+    /// The position of a control record that follows this position. It is also the lowest
+    /// `Position` that compares greater than `self`.
     pub fn next_control(self) -> Position {
         Position { others: self.others + 1, ..self }
     }
@@ -209,7 +209,8 @@ impl KeyRange {
     }
 }
 
-/// The `range_end` that selects all keys starting with `prefix`.
+/// The `range_end` that selects all keys starting with `prefix`. It is `\0`, which means unbounded,
+/// if `prefix` is empty or has only 0xff bytes.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
     let Some(last) = kept else { return vec![0] };

@@ -1,4 +1,4 @@
-//! A set of keys, built from ranges. It holds the keys that a user may read or write.
+//! A set of keys, built from ranges: for example, the keys that a user may read or write.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -42,7 +42,8 @@ impl RoundRobin {
         watchers.push_back(watcher);
     }
 
-    /// Dequeues a watcher of the next client that `is_ready`. Skipped clients move to the back.
+    /// Dequeues a watcher of the next client that `is_ready`. Skipped clients move to the back. May
+    /// return `None` although a client is ready, because the search is bounded by `EXAMINED_MAX`.
     pub(super) fn next(&mut self, is_ready: impl Fn(u64) -> bool) -> Option<u64> {
         let mut examined = 0;
         for _ in 0..self.owners.len() {

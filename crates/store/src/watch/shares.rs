@@ -99,8 +99,8 @@ impl Shares {
         }
     }
 
-    /// Whether a client may have `more` additional unread bytes. Always true while no memory is in
-    /// use, so that even a response larger than the client's share is eventually sent.
+    /// Whether a client's unread bytes may grow by `more`. Always true while no memory is in use,
+    /// so that even a response larger than the client's share is eventually sent.
     #[inline]
     pub(super) fn has_room(&self, account: &ClientAccount, more: usize) -> bool {
         let size = self.unread_bytes.size();

@@ -20,8 +20,9 @@ pub(super) struct WatchOptions {
 }
 
 impl WatchOptions {
-    /// Whether the event passes the watcher's filters. A placeholder always does, because the
-    /// revision that it stands for may contain both puts and deletions.
+    /// Whether the event passes the watcher's filters. A placeholder, which stands for all events
+    /// of a large revision (R12), always does, because that revision may contain both puts and
+    /// deletions.
     pub(super) fn accepts(self, event: &Event) -> bool {
         if event.is_placeholder() {
             return true;
@@ -42,7 +43,8 @@ pub(super) enum Phase {
     /// Waiting to read history. The read starts once the core may start another one, and the client
     /// is within its share of the response memory.
     Queued,
-    /// Its stream has too many unread bytes. Resumes when the client has read some.
+    /// Its stream has too many unread bytes. Resumes when they are down to half of
+    /// `HubConfig::waiting_bytes_max`.
     Stalled,
     /// Reading history. Registers with the shards once it has caught up to revision `until`.
     Reading { until: Revision },
@@ -121,6 +123,7 @@ pub(super) struct Stream {
     pub(super) quota: Option<WatcherQuota>,
     /// Watcher indexes by watch ID.
     pub(super) watchers: BTreeMap<i64, usize>,
+    /// Where the search for a free watch ID starts, if a create request does not choose one.
     pub(super) next_id: i64,
     /// The stream's *unread* bytes: responses that the client has not received yet.
     pub(super) waiting_bytes: usize,

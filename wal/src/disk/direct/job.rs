@@ -174,8 +174,8 @@ impl RunningJob {
         }
     }
 
-    /// Removes the segment file `from`. It is first renamed to `to`, a name that startup deletes,
-    /// so that a partly freed file is never taken for a segment or a spare after a crash.
+    /// Removes the segment or spare file `from`. It is first renamed to `to`, a name that startup
+    /// deletes, so that a partly freed file is never taken for a segment or a spare after a crash.
     pub(super) fn remove(
         segment: u64,
         bytes: u64,

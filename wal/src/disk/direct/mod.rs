@@ -90,7 +90,7 @@ pub struct DirectDisk {
     job_steps: u64,
     /// Removed files whose blocks are freed when no other job is queued.
     deferred: VecDeque<RunningJob>,
-    /// Free blocks immediately, because the disk is full or the log is closing.
+    /// Set if the disk is full or the log is closing. Jobs then free blocks in one step, unpaced.
     releases_now: bool,
     /// Set when creating a segment failed for lack of space or descriptors. The deferred files hold
     /// both, so they are freed and closed immediately, and then the creation is retried.
@@ -322,7 +322,7 @@ impl DirectDisk {
 
     /// Reads up to `bytes` of a segment, from `offset_bytes`, into the memory at `start`. Calls
     /// `arrived` with the length of the contiguous prefix read so far whenever that prefix grows.
-    /// Stops if `arrived` returns `false`. Keeps several reads in flight to keep the device busy.
+    /// Stops if `arrived` returns `false`. Returns that length. Keeps several reads in flight.
     ///
     /// # Safety
     /// The memory must be valid for writes. Until this returns, the caller may access only the

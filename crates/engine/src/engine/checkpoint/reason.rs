@@ -1,4 +1,4 @@
-//! Every reason for which a checkpoint starts.
+//! Every reason for which a checkpoint starts. `Reason::text` describes each one.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {

@@ -33,8 +33,9 @@ pub fn freeze(core: &mut Core, at: Position, epoch: &Epoch, fx: &mut Effects) {
 /// decides which older entries the lanes may now evict. If the checkpoint is partial, only the
 /// shards switch: it is not durable, so the log and the entries are still needed.
 ///
-/// `is_early` is set if the checkpoint was taken before any limit required it. `copied_bytes_max`
-/// limits the entries kept in memory after such a checkpoint, or while a peer is copying one.
+/// `is_early` is set if the checkpoint was taken before any limit required it. After an early
+/// checkpoint, or while a peer is copying any checkpoint, the lanes keep older entries for their
+/// peers, unless the entries in memory exceed `copied_bytes_max`.
 pub fn swap(
     core: &mut Core,
     from: CoreId,
@@ -86,7 +87,7 @@ pub fn share_leased_keys(core: &mut Core) {
 ///
 /// An entry is evicted only if it is at or below its lane's cut, so that this member can always
 /// offer a checkpoint that contains the entry (R16). In a cluster, the entry must also be on all
-/// members, or be so old that the second-latest checkpoint contains it.
+/// members, be so old that the second-latest checkpoint contains it, or precede a downgrade.
 pub fn evict_entries(core: &mut Core) {
     let at = core.position();
     let is_held = core.order.holds_cuts();

@@ -8,7 +8,8 @@ use crate::engine::core::Core;
 use crate::engine::message::checkpoint::Message;
 use crate::engine::turn::{Decision, Effects, LogEvent};
 
-/// A core runs one range deletion at a time, plus one for each multiple of this much free memory.
+/// A core runs one large or cross-shard range deletion at a time, plus one for each multiple of
+/// this much free memory.
 const ROOM_PER_DELETION_BYTES: u64 = 64 << 20;
 
 /// If the free memory allows this many additional deletions, their number is not limited at all.
@@ -50,10 +51,11 @@ impl Throttle {
     }
 }
 
-/// How many range deletions a core may run concurrently. The write limit does not restrain them,
-/// because a small request can delete many keys. The result is 0 while memory is short and
-/// uncheckpointed versions use at least twice the checkpoint threshold. After a failed build,
-/// deletions are allowed even then: the disk may be full, and deleting is the way to free it.
+/// How many large or cross-shard range deletions a core may run concurrently. The write limit does
+/// not restrain them, because a small request can delete many keys. The result is 0 while memory is
+/// short and uncheckpointed versions use at least twice the checkpoint threshold, which pauses all
+/// range deletions and lease revocations. After a failed build, deletions are allowed even then:
+/// the disk may be full, and deleting is the way to free it.
 fn deletions_max(policy: &Policy, stage: &Stage) -> usize {
     let has_failed = matches!(stage, Stage::Building { retry_at_ms: Some(_), .. });
     let is_overdue = policy.pending_memory_bytes() / 2 >= policy.thresholds().memory_bytes;

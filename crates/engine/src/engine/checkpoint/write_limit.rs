@@ -16,10 +16,10 @@ const HEADROOM_MS: u64 = 2_000;
 
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory
 /// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. Returns `None` while
-/// `grown` is below half of its maximum in both memory and log space.
+/// `grown` is below half of the growth allowed during this build, in both memory and log space.
 ///
 /// `due` is the growth that triggers a checkpoint, `frozen` is what the current build will replace,
-/// and `grown` is the usage since it started.
+/// and `grown` is the usage since that build's freeze.
 pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Option<u64> {
     let Growth { log_bytes, memory_bytes } = grown;
     // Frozen and new versions together may use 3 × `due`, and the new ones alone 1.5 × `due`.

@@ -16,8 +16,8 @@ pub struct GarbageCollection {
     /// Whether some garbage was kept because pinned reads still need it.
     is_pinned: bool,
     /// The value last passed to `Pins::set_behind`: whether this core keeps garbage for pinned
-    /// reads. It is cleared only on the tick after that garbage is gone, when the quota's count of
-    /// the bytes in use has dropped too.
+    /// reads, in which case the store may exceed its quota. The flag is cleared only on the tick
+    /// after that garbage is gone, when the quota's count of the bytes in use has dropped too.
     is_behind: bool,
     /// The number of versions removed since startup.
     pub collected: u64,

@@ -16,7 +16,7 @@ use crate::engine::reads::all_shards::ShardsOperation;
 use crate::engine::{core::Core, message::Origin};
 use crate::request::{Error, ReplyBody, TimeToLiveReply};
 
-/// Maximum number of leases in one remaining-TTL record.
+/// Maximum number of leases whose remaining TTL `log_remaining` logs in one tick.
 const REMAINING_MAX: usize = 1000;
 
 /// The default limit on the leases of a user who may write no key. Such a user cannot attach keys
@@ -93,7 +93,8 @@ impl Leases {
         core.control.leases.owners_bytes() + uncounted.sum::<usize>()
     }
 
-    /// Updates the leader's lease clock for a control record that has taken effect.
+    /// Updates the leader's expiry times, and its pending grants and revocations, for a control
+    /// record that has taken effect.
     pub fn applied(&mut self, core: &mut Core, control: &Control) {
         match control {
             Control::Grant { lease, ttl_s } => {
@@ -186,7 +187,8 @@ impl Leases {
     }
 
     /// Called on the leader at shutdown. Logs every remaining TTL that has changed since it was
-    /// last logged, so that the next leader resumes from those values.
+    /// last logged, so that the next leader resumes from those values. Logs nothing while lease
+    /// expiry is suspended.
     pub fn log_all_remaining(&mut self, core: &mut Core) {
         let remaining = self.ends.clock.all_remaining(core.now_ms());
         if !remaining.is_empty() && !core.control.suspends_lease_expiry() {

@@ -11,7 +11,7 @@
 //! ```text
 //! module            purpose
 //! records           tracks the records whose response waits until all cores have applied them
-//! proposed_state    changes alarms, users, limits and published member attributes
+//! proposed_state    changes alarms, users, limits, standby state and published member attributes
 //! leases            grants and renews leases
 //! revocation        revokes leases and deletes their keys (R9)
 //! compaction        validates and logs compactions

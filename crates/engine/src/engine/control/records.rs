@@ -1,7 +1,8 @@
-//! Control records that restrict writes: alarms, users, compactions and the cluster version (R13).
+//! Control records that restrict writes: alarms, users, limits, compactions and the cluster version
+//! (R13). A standby's promotion is tracked here too.
 //!
-//! A core checks a write against the control state, and takes its position a moment later. A
-//! control record that forbids the write can be logged in between, and the write then follows the
+//! A core checks a write against the control state, and takes the write's position a moment later.
+//! A control record that forbids the write can be logged in between, and the write then follows the
 //! record. The response to such a record therefore waits until every core has applied the record,
 //! and then until all writes logged so far are in effect. After the response, no forbidden write
 //! can appear.

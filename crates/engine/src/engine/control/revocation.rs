@@ -71,7 +71,8 @@ pub struct LeaseRevocations {
     /// The queue for the next operations. Each lease has its revoking client, or `None` if it
     /// expired.
     waiting: VecDeque<(LeaseId, Option<Revoker>)>,
-    /// Whether an operation has been requested. It may still be queued behind a range move.
+    /// Whether an operation has been requested and has not finished. The operation may still be
+    /// queued behind a range move.
     is_under_way: bool,
     operation: Option<RevokeOperation>,
     /// The number of leases that have expired since startup.
@@ -246,7 +247,8 @@ impl LeaseRevocations {
         self.next_claim(core, fx);
     }
 
-    /// Issues the next claim, or starts the next round once all claims of this one are granted.
+    /// Issues the next claim, which is a request to one shard for latches or keys. Once all claims
+    /// of a round are granted, starts the next round, or logs the revocations after the last one.
     fn next_claim(&mut self, core: &mut Core, fx: &mut Effects) {
         let operation = self.operation.as_mut().expect("a running operation");
         if operation.claims.claim_next(core, fx) {
@@ -398,7 +400,8 @@ fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
 }
 
 /// Logs the revocations, once the leases and their keys are latched in all shards. Leases that may
-/// have more keys are requeued in `waiting`.
+/// have more keys are requeued in `waiting`. Returns the deletions, which the shards must still
+/// apply.
 fn log_revocations(
     leases: Vec<PendingRevocation>,
     waiting: &mut VecDeque<(LeaseId, Option<Revoker>)>,

@@ -14,8 +14,9 @@ const COUNTED_KEYS_MAX: usize = 1024;
 impl Core {
     /// Rebuilds this core's tenants from the control state. A *tenant* is a user or a key prefix
     /// with limits. Must be called at startup, and whenever the limits change, with those changes
-    /// in `changes`. If there are default limits, which users inherit, it must also be called
-    /// whenever the users change.
+    /// in `changes`: their rate meters are reset, so that use under an old limit delays no request.
+    /// If there are default limits, which users without the root role inherit, this must also be
+    /// called whenever the users change.
     pub fn update_tenants(&mut self, changes: &[Limit]) {
         let users =
             self.control.auth.users().filter(|user| !user.roles.iter().any(|role| role == ROOT));

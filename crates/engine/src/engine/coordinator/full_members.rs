@@ -10,9 +10,9 @@
 //! any member's memory is full         the leader raises an alarm for that member
 //! ```
 //!
-//! An alarm rejects the writes that need space, and the leader clears it once its cause is gone.
-//! Deletions are still allowed. Every member must apply them, so the member with the least memory
-//! determines how large a deletion may be.
+//! An alarm rejects the writes that need space, and the leader clears it once a quorum has disk
+//! space and the member no longer reports full memory. Deletions are still allowed. Every member
+//! must apply them, so the member with the least memory determines how large a deletion may be.
 //!
 //! Disk and memory are treated differently because of how a member recovers. A member whose disk
 //! stays full keeps logging into its reserved space. Once that is used up, a log write fails and
@@ -194,8 +194,9 @@ impl Coordinator {
         }
     }
 
-    /// Applies the policy in the module documentation. Called on every tick, and when a member's
-    /// state changes.
+    /// Updates this member's own report, and tries to free its disk if that is full. A follower
+    /// then sends the report, and the leader applies the policy in the module documentation. Called
+    /// on every tick, and when a member's state changes.
     pub fn check_space(&mut self, core: &mut Core, fx: &mut Effects) {
         if self.own.space.is_disk_full {
             self.checkpoint.disk_full(core, false, fx);

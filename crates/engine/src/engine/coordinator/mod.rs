@@ -1,5 +1,7 @@
 //! The coordinator: the state that exists only on lane 0's core, for work that involves all cores
-//! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols.
+//! (leases, compactions, checkpoints, range moves, epochs). This file connects those protocols. The
+//! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), and a
+//! standby's imports (`import`).
 //!
 //! A range move never runs together with an operation over all shards, such as a lease revocation
 //! or `HashKV`. A move's hand-over of keys never runs while a checkpoint freezes or swaps the
@@ -241,14 +243,15 @@ impl Coordinator {
     }
 
     /// Starts an operation over all shards. Queues it instead if it must wait for other operations
-    /// of its kind, for a range move, or for a large revision to be applied.
+    /// of its kind, or for a range move. Listing a lease's keys also waits until a large revision
+    /// is applied.
     fn begin_operation(&mut self, core: &mut Core, operation: ShardsOperation, fx: &mut Effects) {
         if self.operations.is_at_capacity(&operation) {
             return self.operations.waiting.push_back(operation);
         }
         // A planned move starts only once no operation is running. New operations therefore queue
-        // behind the move, or it might never start. They need not queue while a digest (`HashKV`)
-        // is running, because a digest can take long, and blocks the move anyway.
+        // behind the move, which might otherwise never start. They need not queue while a digest
+        // (`HashKV`) is running, because a digest can take long, and blocks the move anyway.
         let can_move = self.moves.has_move() && !self.operations.has_digest();
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
         let is_costly = reads_above_watermark && self.await_large_revision(core);
@@ -382,7 +385,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts the balancer's next move, if one is due.
+    /// Starts the balancer's next move, if one is due. If very many versions are not in a
+    /// checkpoint yet, may start a checkpoint instead, so that a later move need not send them.
     pub(super) fn balance(&mut self, core: &mut Core, fx: &mut Effects) {
         match self.moves.balance(core, self.checkpoint.policy().is_due_before_move()) {
             Balance::Nothing => {}

@@ -112,7 +112,7 @@ impl LaneState {
         self.silent_ticks.clear();
     }
 
-    /// Tracks the write just appended to the batch; see [`Proposals::add`].
+    /// Tracks the write just appended to this turn's batch of records; see [`Proposals::add`].
     pub fn add_write(&mut self, at: Position, is_applied: bool) {
         self.proposals.add(&mut self.group, at.before_write(), at, is_applied);
     }

@@ -1,5 +1,5 @@
 //! How lane 0's leader wins the other lanes (R5). It first fetches any entries that it is missing
-//! from the other voters. Once its log is as up to date as a quorum's, it campaigns in the term
+//! from the other members. Once its log is as up to date as a quorum's, it campaigns in the term
 //! that it won in lane 0.
 
 use std::collections::BTreeSet;
@@ -23,9 +23,10 @@ pub struct LaneElection {
 struct ElectionAttempt {
     term: u64,
     retry_at_ms: u64,
-    /// Voters whose logs are not ahead of this member's.
+    /// The members that have responded in this round, and whose logs are not ahead of this
+    /// member's.
     not_ahead: BTreeSet<u64>,
-    /// Whether this member has campaigned since it last queried the voters.
+    /// Whether this member has campaigned since it last queried the others.
     has_campaigned: bool,
 }
 
@@ -96,8 +97,9 @@ impl LaneElection {
         quorum == 1
     }
 
-    /// Appends the entries from a voter's response to [`PeerMessage::FetchEntries`]. `previous` is
-    /// the entry before them, and `theirs` is the last entry of the voter's log.
+    /// Appends the entries from a peer's response to [`PeerMessage::FetchEntries`]. `previous` is
+    /// the entry before them, and `theirs` is the last entry of the peer's log. If this member's
+    /// log is then as up to date as the peer's, the peer counts toward the quorum for campaigning.
     pub fn receive_entries(
         &mut self,
         group: &mut Group,
@@ -121,7 +123,8 @@ impl LaneElection {
 }
 
 /// Builds the response to [`PeerMessage::FetchEntries`]. `commit` and `theirs` are the requester's
-/// commit index and last entry.
+/// commit index and last entry. The response is `NeedsCheckpoint` if this member has evicted
+/// entries that the requester lacks.
 pub fn entries_for(
     group: &Group,
     term: u64,

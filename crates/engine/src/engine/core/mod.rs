@@ -308,7 +308,7 @@ impl Core {
     }
 
     /// Records the members that lag far behind in the lanes of `core`. Returns whether the set
-    /// changed.
+    /// changed, or is that core's first.
     pub(super) fn note_behind(&mut self, core: CoreId, members: &BTreeSet<u64>) -> bool {
         self.lagging.update(core, members)
     }
@@ -502,7 +502,8 @@ impl Core {
     }
 
     /// Takes the next position for a control record, and logs it in one of this core's lanes.
-    /// Unlike `log_control`, this does not append the record to the feed, so no core applies it.
+    /// Unlike `log_control`, this does not append the record to the feed, so the leader's cores do
+    /// not apply it. That suffices for the no-ops after a membership change (R14).
     pub(super) fn log_in(&mut self, lane: LaneId, control: &Control) -> Position {
         let at = self.order.take_control(self.id);
         let release = self.release();

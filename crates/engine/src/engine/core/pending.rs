@@ -1,5 +1,5 @@
-//! The per-core side of leadership confirmation (R4). Numbers requests in arrival order, and holds
-//! each reply until a quorum has confirmed that this member led when the request arrived.
+//! The per-core side of leadership confirmation (R4). It numbers requests in arrival order, and
+//! holds each reply until a quorum has confirmed that this member led when the request arrived.
 //!
 //! A request that took a position needs no confirmation. Its reply waits for the watermark (R1), so
 //! a quorum has accepted its record from this leader, after the request arrived.
@@ -33,7 +33,9 @@ pub struct PendingConfirmations {
 
 impl PendingConfirmations {
     /// Registers a request that has just arrived. It gets a sequence number unless this member
-    /// serves it from local data without a confirmation.
+    /// serves it from local data without a confirmation. A `Responder::ThisSlowly` request is not
+    /// tracked at all: it can take minutes, and a leadership transfer waits for all tracked
+    /// requests.
     pub fn add(&mut self, id: RequestId, request: &Request) {
         match request.responder() {
             Responder::ThisSlowly => return,
@@ -109,6 +111,7 @@ impl PendingConfirmations {
 /// only costs an unnecessary confirmation.
 fn took_position(body: &ReplyBody) -> bool {
     match body {
+        // `Ttl` is the reply to a lease grant.
         ReplyBody::Put(_) | ReplyBody::Ttl(_) => true,
         ReplyBody::DeleteRange(delete) => delete.deleted > 0,
         ReplyBody::Txn(txn) => txn::has_written(txn),

@@ -139,12 +139,12 @@ impl Proposals {
         (last.index == index).then_some(last.at)
     }
 
-    /// Turns the batch into one entry, and proposes as many queued entries as
-    /// `Limits::parts_window_bytes` allows.
+    /// Turns the batch into one entry, and proposes the queued entries in order. Stops at a part of
+    /// a large revision if the bytes in flight have reached `Limits::parts_window_bytes`.
     ///
-    /// # Panics
-    /// If this member does not lead the lane, because the batch's positions would leave a gap (R3).
-    /// `Engine::check_leadership` runs before a turn's batches are proposed.
+    /// # Panics If this member does not lead the lane, because the batch's positions would leave a
+    /// gap (R3). `Engine::check_leadership` prevents that: it detects a lost lane before a turn's
+    /// batches are proposed.
     pub fn propose(&mut self, group: &mut Group) {
         self.enqueue_batch(group);
         while let Some(QueuedEntry { index, mut data, part }) = self.queue.pop_front_if(|next| {
@@ -215,7 +215,8 @@ impl Proposals {
         }
     }
 
-    /// Finishes the positions that are committed and applied in all shards (R2).
+    /// Finishes positions in order, stopping at the first that is not yet both committed and
+    /// applied in all shards (R2).
     pub fn retire(&mut self) {
         while let Some(flight) = self.flights.front()
             && flight.index <= self.committed

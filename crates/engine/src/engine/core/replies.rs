@@ -3,8 +3,9 @@
 //! ```text
 //! stage          what happens
 //! gate           the reply waits until the watermark reaches a position (R1)
-//! confirmation   unless the member is alone, the reply waits until a quorum confirms that this
-//!                member was the leader when the request arrived (R4)
+//! confirmation   the reply waits until a quorum confirms that this member was the leader when the
+//!                request arrived (R4). Skipped if the member is alone, or if the request took a
+//!                position or needs only local data
 //! delivery       the reply goes to the client, or to the member that forwarded the request
 //! ```
 
@@ -135,7 +136,8 @@ impl Replies {
         }
     }
 
-    /// Registers a forwarded request. Returns its local ID, or `None` if too many are pending.
+    /// Registers a forwarded request. Returns its local ID, which is `number` with the `FORWARDED`
+    /// bit set, or `None` if the pending requests take too much memory.
     pub fn expect_forwarded(
         &mut self,
         from: u64,
@@ -185,8 +187,8 @@ impl Replies {
         drained
     }
 
-    /// Replies to one of this core's requests. In a multi-member cluster, the reply is held until a
-    /// quorum confirms that this member was the leader when the request arrived (R4).
+    /// Replies to one of this core's requests. If the request needs a confirmation, the reply is
+    /// held until a quorum confirms that this member was the leader when the request arrived (R4).
     pub fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
         match self.confirming.close(id, &reply) {
             Some(arrived) => self.confirming.hold(arrived, id, reply),
@@ -233,8 +235,8 @@ impl Replies {
         Some(waiting.request.clone())
     }
 
-    /// Fails the requests forwarded to members that match `is_lost`. They cannot be retried, since
-    /// they may have been executed.
+    /// Fails the requests forwarded to members that match `is_lost`. The requests cannot be
+    /// retried, since they may have been executed.
     pub fn fail_sent(&mut self, is_lost: impl Fn(u64) -> bool, fx: &mut Effects) {
         let lost = self.as_follower.extract_if(.., |_, request| match request.stage {
             RequestStage::Sent(member) => is_lost(member),

@@ -8,7 +8,7 @@ use cored_store::types::Revision;
 /// - A request for another turn stands until that turn begins.
 pub struct TurnState {
     now_ms: u64,
-    /// The watermark at the start of this turn.
+    /// The watermark's revision at the start of this turn. Watchers get events up to it (R11).
     watermark: Revision,
     wants_another: bool,
 }

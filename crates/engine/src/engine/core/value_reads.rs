@@ -29,7 +29,8 @@ use crate::engine::turn::{Effects, ValueReadId};
 use crate::request::Request;
 use crate::route::ClaimId;
 
-/// An operation is large if one attempt needs more reads or bytes than this.
+/// An operation is large if one attempt needs more reads or bytes than this. A large operation that
+/// starts over stays large.
 const SMALL_READS_MAX: usize = 8;
 const SMALL_BYTES_MAX: u64 = 256 << 10;
 
@@ -98,7 +99,7 @@ pub struct ValueReads {
     /// The bytes of the large operations whose reads have begun.
     large_bytes: u64,
     /// Whether the operation that `next_ready` returned last was large. If that operation lacks
-    /// values again, `park` reads its previous class from this field.
+    /// values again, `park` learns from this field whether it was large.
     was_large: bool,
     next_id: u64,
 }

@@ -1,7 +1,7 @@
 //! A core's one queue of work, and the meter that limits how much of it a turn does.
 //!
-//! *Work* is a request, a shard's read, or a step of a latching operation. It comes from this
-//! core's clients, other cores, followers, and released latches. Its cost is measured in *key
+//! *Work* is a request, a shard's read, or a message of a latching operation (R9). It comes from
+//! this core's clients, other cores, followers, and released latches. Its cost is measured in *key
 //! visits*, the time to visit one key, as in [`cored_store::work`].
 //!
 //! Running one item of work is a *step*, which starts only while the turn has budget left. A turn
@@ -97,13 +97,14 @@ impl TurnMeter {
         self.begin_timed_step();
     }
 
-    /// Returns the cost of the step, in keys.
+    /// Returns the cost of the step, in key visits.
     pub fn end_step(&mut self) -> usize {
         self.spend_step();
         self.spent_keys - self.step_from.take().expect("a step is running")
     }
 
-    /// Begins a step that the drive loop limits by the clock, and that needs no budget.
+    /// Begins a step that needs no budget, because something else limits it: usually the drive
+    /// loop, by the clock.
     #[inline]
     pub fn begin_timed_step(&mut self) {
         debug_assert!(self.step_from.is_none(), "steps are not nested");

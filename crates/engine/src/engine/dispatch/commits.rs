@@ -48,7 +48,8 @@ impl Engine {
         }
     }
 
-    /// Runs all actions that were waiting for this core's position or an earlier one.
+    /// Runs all actions that were waiting for this core's position or an earlier one. On the
+    /// coordinator, also requests the leader's role if this member's epoch record is now applied.
     pub(crate) fn release(&mut self, fx: &mut Effects) {
         while let Some(action) = self.core.waiting.next(self.core.position()) {
             match action {
@@ -91,7 +92,9 @@ impl Engine {
         queued.is_none_or(|at| at > watermark)
     }
 
-    /// Switches all lanes of this core to a committed configuration.
+    /// Switches all lanes of this core to a committed configuration (a version of the membership),
+    /// if it is newer than the current one. A leader then logs the no-ops that complete the change,
+    /// or steps down if it has lost its vote.
     pub(super) fn configure(&mut self, configuration: Arc<Configuration>, fx: &mut Effects) {
         let core = &mut self.core;
         if !configuration.replaces(&core.members.configuration) {

@@ -82,8 +82,8 @@ impl Engine {
             // Run a turn to reject a queued membership change whose caller is no longer authorized.
             Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
             Control::Member(_) => members::publish_members(core, fx),
-            // The fence, the alarm that a standby raises here to take over, has been cleared. It
-            // blocked lease renewals, so give clients time to renew.
+            // The *fence* has been cleared: the alarm that a standby raises in this cluster to take
+            // over from it. The fence blocked lease renewals, so give clients time to renew.
             Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
                 coordinator.leases.ends.clock.restart(core.now_ms());
             }

@@ -1,4 +1,5 @@
-//! The per-core steps of following, of winning the lanes' elections, and of a leadership transfer.
+//! The per-core steps of becoming ready after startup, of following, of winning the lanes'
+//! elections, and of a leadership transfer.
 
 use cored_store::types::{CoreId, LaneId};
 
@@ -8,8 +9,9 @@ use crate::engine::message::transfer;
 use crate::engine::{Engine, turn::Effects};
 
 impl Engine {
-    /// After startup, marks this core as open or restored (see `Lifecycle`) once its position is
-    /// high enough, and starts the requests that were waiting for that.
+    /// After startup, marks this core as restored or open once its position is high enough, and
+    /// starts the requests that were waiting for that. A *restored* core has applied everything
+    /// that the logs prove to be committed. An *open* core also serves clients.
     pub(crate) fn check_readiness(&mut self, fx: &mut Effects) {
         if !self.core.is_open() && self.applier.can_serve(&self.core) {
             self.watches.open(&mut self.core, &mut self.reads, fx);

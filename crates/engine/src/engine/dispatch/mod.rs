@@ -114,8 +114,8 @@ fn on_operations(engine: &mut Engine, message: operations::Message, fx: &mut Eff
         Message::CrossShard { .. } | Message::Claim { .. } | Message::Claimed { .. } => {
             engine.submit(Work::Operation(message), fx);
         }
-        // Applying bypasses the work queue, because the watermark cannot advance until it is done.
-        // Its cost was already charged to the step that logged the records.
+        // `Apply` bypasses the work queue, because the watermark cannot pass the records until they
+        // are applied. The cost was already charged to the step that logged the records.
         Message::Apply { op, lane, records } => {
             for record in &records {
                 core.apply(lane, record);

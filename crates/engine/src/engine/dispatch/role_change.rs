@@ -3,7 +3,7 @@
 //! ```text
 //! step         what happens
 //! request      a core has lost a lane, or core 0 is ready to lead. That core wakes all others
-//! last turn    each core sees the request, proposes nothing more, and fails its pending requests
+//! last turn    each core sees that request, and stops proposing. A leader fails its client calls
 //! ─ barrier ─  no core is in a turn: W is fixed, and every message is in its receiver's queue
 //! leave_role   each core takes its messages, and removes what belongs to the old role
 //! ─ barrier ─  no message of the old role is left
@@ -144,8 +144,9 @@ impl Engine {
         }
     }
 
-    /// Called when a leader steps down. Drops its work in progress and all records above W. They
-    /// were never acknowledged, and the next epoch may void them.
+    /// Called when a leader steps down. Drops its work in progress and undoes the effects of all
+    /// records above W. Those records stay in the logs, but were never acknowledged, and the next
+    /// epoch may void them.
     fn roll_back(&mut self) {
         let at = self.core.revision();
         let core = &mut self.core;

@@ -75,9 +75,10 @@ impl Engine {
         }
     }
 
-    /// Routes a request to the local shard or core that can serve it. Each route checks the permit
-    /// where the request takes effect (R13): a shard when it evaluates the request, this core in
-    /// `serve_here`, and the coordinator in `Coordinator::command`.
+    /// Routes a request to the local shard or core that can serve it. Each route checks the
+    /// *permit* (the auth revision at which the caller was authorized) where the request takes
+    /// effect (R13): a shard when it evaluates the request, this core in `serve_here`, and the
+    /// coordinator in `Coordinator::command`.
     pub(super) fn dispatch(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
         self.reports.requests += 1;
         if let Some(key) = request.sole_key() {
@@ -114,8 +115,8 @@ impl Engine {
         let mut lanes = Vec::new();
         let map = &core.control.map;
         if let Request::Slice(slice) = &mut request {
-            // A slice is read from a single shard, so limit it to the keys up to the next shard
-            // boundary.
+            // A slice (one portion of a large range) is read from a single shard, so limit it to
+            // the keys up to the next shard boundary.
             slice.keys = map.first_subrange(&slice.keys);
         }
         for range in ranges_of(&request) {

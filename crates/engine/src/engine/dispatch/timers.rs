@@ -24,7 +24,7 @@ pub struct Timers {
     raft_tick_due_ms: u64,
     /// When the lanes with nothing to replicate get their next Raft tick.
     quiet_tick_due_ms: u64,
-    /// Whether some lane needs the next Raft tick.
+    /// Whether some lane needs every Raft tick, and not only one in `QUIET_TICKS`.
     has_busy_lane: bool,
     pub late_heartbeats: u64,
 }

@@ -9,7 +9,8 @@ use crate::request::{Error, ReadLimits};
 use crate::route::Claim;
 
 impl Engine {
-    /// Reruns the operations whose values have arrived, within the turn's budget.
+    /// Reruns the operations whose values have arrived, within the turn's budget. Fails those for
+    /// which a disk read has failed.
     pub(super) fn resume_with_values(&mut self, fx: &mut Effects) {
         let Engine { core, queries, .. } = self;
         while core.meter.has_budget()

@@ -43,7 +43,8 @@ impl Engine {
         }
     }
 
-    /// Does queued work until the turn's budget is spent.
+    /// Resumes the operations whose values have arrived from the disk, and then does queued work,
+    /// until the turn's budget is spent.
     pub(crate) fn drain_work(&mut self, fx: &mut Effects) {
         self.resume_with_values(fx);
         while self.core.meter.has_budget()

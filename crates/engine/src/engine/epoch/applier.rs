@@ -1,5 +1,5 @@
 //! Each core's side of following (R8): applies the records that the [coordinator](super::follower)
-//! sends to it. A core without records does not hold W back, and is not woken.
+//! sends to the core. A core without records does not hold back the watermark W, and is not woken.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,8 @@ pub struct Applier {
 
 impl Applier {
     pub fn new(core: &mut Core, recovered: CommittedState) -> Applier {
-        // Run a turn once W reaches `proven`, so that this core notices that it is restored.
+        // Run a turn once W reaches `proven`, so that this core notices that it is *restored*: it
+        // has applied everything that the logs prove to be committed.
         core.waiting.push(recovered.proven, WaitAction::Turn);
         Applier { batches: VecDeque::new(), applied: None, opens_at: None, recovered }
     }

@@ -338,7 +338,8 @@ pub fn resend_committed(core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
     }
 }
 
-/// Sends a lane's newly committed entries to a follower's coordinator.
+/// While this member is following, sends a lane's newly committed entries to its coordinator. If
+/// this member has won the lane and the entries include the barrier, reports that first.
 pub fn send_committed(
     core: &mut Core,
     lane_index: usize,

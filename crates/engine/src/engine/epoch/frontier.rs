@@ -1,5 +1,6 @@
 //! Sends followers the *frontier*: the leader's watermark W and each lane's commit index, which
-//! tell them how far they may apply entries (R8). Runs on the leader's coordinator.
+//! tell them how far they may apply entries (R8). The frontier also says how far each lane is
+//! replicated to all followers. Runs on the leader's coordinator.
 
 use cored_store::types::Position;
 

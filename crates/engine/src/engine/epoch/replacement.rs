@@ -101,7 +101,7 @@ impl LeaderReplacement {
         }
         let is_ahead = core.lanes[0].group.is_ahead_of_candidate(message);
         if (has_resigned || is_ahead) && can_campaign(core) {
-            // If the leader has stepped down, wait one more tick, so that it can win again.
+            // Give a leader that has stepped down one extra tick to win again.
             let wait_ticks = usize::from(has_resigned) + steps_to_wait(core, Some(message.from));
             if self.planned.as_ref().is_none_or(|planned| planned.attempts_left == 0) {
                 self.planned =
@@ -137,9 +137,10 @@ fn can_campaign(core: &Core) -> bool {
 }
 
 /// The number of steps that this member waits before it campaigns: 2^n - 1 if n voters rank before
-/// it, but at most 255. Voters rank by descending priority, then by member ID. `without` is a voter
-/// that is not counted: the former leader, or a candidate whose log is behind. A step is a Raft
-/// tick or `Timeouts::stagger_ms`, depending on the caller.
+/// it, but at most 255. Voters rank by descending priority, then by member ID. If this member
+/// should not be elected (`campaigns_late`), the number of voters is added to n. `without` is a
+/// voter that is not counted: the former leader, or a candidate whose log is behind. A step is a
+/// Raft tick or `Timeouts::stagger_ms`, depending on the caller.
 fn steps_to_wait(core: &Core, without: Option<u64>) -> usize {
     let voters = &core.members.voters.voters;
     let rank = |voter: u64| (Reverse(core.lanes[0].group.priority(voter)), voter);

@@ -3,14 +3,17 @@
 //! Reads are served locally. A linearizable read first waits until this member has reached a
 //! position confirmed by the leader. A request for such a position is a *read index*. All other
 //! requests are forwarded to the leader, and executed at most once. Their replies are held until
-//! this member has applied everything up to the reply's position.
+//! this member has applied everything up to the reply's position, with a few exceptions; see
+//! `Forwarding::receive_reply`.
 //!
 //! Without a leader, a request waits for a few seconds. If the leader is lost after a request was
 //! forwarded, the outcome is unknown, and the client gets an error saying so. A leader that was
 //! merely replaced still responds: it has either executed the request or rejects it, and a rejected
 //! request goes to the new leader.
 //!
-//! A member notifies the others before it shuts down; see [`stop_notices`].
+//! This module also accepts the requests that other members forward, and decides when a restarted
+//! member serves without a leader (R15). [`stop_notices`] tells the other members that this one is
+//! shutting down, and `digests` requests the hashes of their stores.
 
 pub mod digests;
 pub mod stop_notices;
@@ -114,8 +117,8 @@ impl Forwarding {
         if self.has_rejected { None } else { self.leader() }
     }
 
-    /// Starts a request that is waiting for a leader, if possible. Returns the request if it can be
-    /// read locally right away.
+    /// Starts a request that is waiting for a leader, if possible: forwards it, or queues it for
+    /// the next read index. Returns the request if it can be read locally right away.
     pub fn start(&mut self, core: &mut Core, id: RequestId, fx: &mut Effects) -> Option<Request> {
         let is_open = core.is_open();
         let serves_here = is_open || self.serves_alone;
@@ -407,12 +410,13 @@ impl Forwarding {
         waiting.map(|(id, FollowerRequest { request, .. })| (id, request)).collect()
     }
 
-    /// Starts serving serializable reads without a leader, if none has been known for a while and
-    /// this member has recovered everything that clients saw before its restart (`is_all_proven`).
-    /// Returns true on that transition; the caller must then start all waiting requests.
+    /// Starts serving serializable reads without a leader, if no leader has been known for
+    /// `Timeouts::serve_alone_ms` and this member has recovered everything that clients saw before
+    /// its restart (`is_all_proven`). Returns true on that transition; the caller must then start
+    /// all waiting requests.
     ///
-    /// Also sets `has_waited_alone`, after a longer wait, or after the same wait if so many peers
-    /// have exited that no quorum is left.
+    /// Also sets `has_waited_alone`, after `Timeouts::authorize_alone_ms`, or already after
+    /// `serve_alone_ms` if so many peers have exited that no quorum is left.
     pub fn start_serving_alone(&mut self, core: &Core, is_all_proven: bool) -> bool {
         if core.is_open() || core.order.leader().id().is_some() {
             self.alone_since_ms = None;
@@ -441,7 +445,9 @@ impl Forwarding {
     }
 
     /// Fails the requests that have timed out. The timeouts restart whenever this member receives
-    /// or applies a part of a large revision, because all later revisions wait for it.
+    /// or applies a part of a large revision, because all later revisions wait for that one. While
+    /// the disk is stalled, requests that wait for the watermark fail after
+    /// `STALLED_DISK_TIMEOUT_MS`.
     ///
     /// Returns true if the leader has rejected requests since the last tick. The caller must then
     /// restart the waiting requests.
@@ -463,7 +469,8 @@ impl Forwarding {
         let mut timed_out = Vec::new();
         for (&id, waiting) in &core.replies.as_follower {
             if now_ms < waiting.since_ms.max(last_part_ms) + wait_ms {
-                // Request IDs ascend in arrival order, so all further requests are younger.
+                // The IDs of client requests ascend in arrival order, so all further ones are
+                // younger. Requests from peers sort last, and wait for a tick that gets that far.
                 break;
             }
             // A request from a peer is always for a digest, and so has a longer timeout.
@@ -487,9 +494,10 @@ impl Forwarding {
         std::mem::take(&mut self.has_rejected)
     }
 
-    /// Accepts a request forwarded by another member and returns its local ID. Rejects it if this
-    /// member is not the leader or is about to step down, or if too many are pending. Followers
-    /// accept only digest requests.
+    /// Accepts a request forwarded by another member and returns its local ID. Rejects it and
+    /// returns `None` if this member is stopping or transferring leadership, or if too many are
+    /// pending. A follower rejects all but digest requests. A stop notice is passed to all cores,
+    /// and also yields `None`.
     pub fn receive_request(
         &mut self,
         core: &mut Core,

@@ -6,7 +6,8 @@
 //! has forwarded. Once all acknowledgements are in, the stopping member has therefore received and
 //! rejected every forwarded request.
 //!
-//! A stop notice is a forwarded request whose ID has the [`STOP_NOTICE`] bit set.
+//! A stop notice is a forwarded request whose ID has the [`STOP_NOTICE`] bit set. The request
+//! itself, a `ReadIndex`, is only a placeholder.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
 //! Cluster membership and membership changes (R14). A *configuration* is one version of the
-//! membership.
+//! membership. W is the watermark. The leader also makes changes by itself, to match the *roster*,
+//! the members that the cluster should have (R18; see `roster`).
 //!
 //! ```text
 //! who         steps of a change
@@ -172,8 +173,8 @@ impl MemberChanges {
         self.log(core, changed);
     }
 
-    /// Takes the next step toward the roster, unless a change is in progress. Called on the
-    /// leader's ticks.
+    /// Sends invitations to the URLs of silent and absent members, and takes the next step toward
+    /// the roster. Does nothing while a change is in progress. Called on the leader's ticks.
     pub fn follow_roster(&mut self, core: &mut Core, fx: &mut Effects) {
         if core.now_ms() < self.roster_due_ms || self.pending_lanes > 0 {
             return;
@@ -203,7 +204,8 @@ impl MemberChanges {
     }
 
     /// Admits an applicant, a process without data, at the peer URLs to which it was invited (R18).
-    /// Does nothing if a member now responds there, or the membership has changed since.
+    /// Does nothing if a member now responds there, the membership has changed since the
+    /// invitation, or a change is in progress.
     pub fn admit(&mut self, core: &mut Core, application: Application) {
         let Application { member: new, directory_id, version } = application;
         let current = Arc::clone(&core.members.configuration);
@@ -319,7 +321,8 @@ impl MemberChanges {
     }
 
     /// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
-    /// recorded ID never changes. A single-member cluster records no IDs.
+    /// recorded ID never changes. If `list` has no incarnation ID yet, this member's directory ID
+    /// becomes it. A single-member cluster records no IDs.
     pub fn add_directory_ids(&self, core: &Core, list: &mut Configuration) -> bool {
         let Some(own) = self.directory_ids.get(&core.members.id) else { return false };
         if list.members.len() <= 1 {
@@ -521,8 +524,9 @@ pub fn share_with_silent_peers(core: &Core, fx: &mut Effects) {
     }
 }
 
-/// Handles a peer's configuration. A removed member exits only when a peer says so, because its own
-/// log does not show whether the others still need its vote.
+/// Adopts a peer's configuration if it is newer, unless this member leads. A removed member exits
+/// only when a peer says so, because its own log does not show whether the others still need its
+/// vote.
 pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Effects) {
     let own = &core.members.configuration;
     if theirs.incarnation != own.incarnation && theirs.incarnation != 0 && own.incarnation != 0 {

@@ -113,7 +113,8 @@ pub fn next_step(core: &Core) -> Option<Step> {
 
 /// The new roster to log together with `change`, which must be valid, or `None` if the roster stays
 /// as it is. While a roster is pending, a request to add, remove or update a member also edits the
-/// roster. Otherwise the leader would undo those changes to match the roster.
+/// roster. Otherwise the leader would undo those changes to match the roster. A replacement always
+/// yields a roster, which keeps the old member's name for the new one.
 pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
     if !core.release().has_roster() {
         return None;

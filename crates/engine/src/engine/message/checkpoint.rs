@@ -1,5 +1,5 @@
-//! Messages between cores for creating a checkpoint (see `engine::checkpoint`). They are delivered
-//! even if the role changes.
+//! Messages between cores for creating a checkpoint, throttling writes, and starting to copy a
+//! peer's checkpoint (see `engine::checkpoint`). They are delivered even if the role changes.
 
 use std::sync::Arc;
 

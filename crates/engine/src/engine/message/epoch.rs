@@ -1,5 +1,5 @@
 //! Messages between cores for starting an epoch and for applying entries as a follower (see
-//! `engine::epoch`).
+//! `engine::epoch`). They are delivered even if the role changes. W is the watermark.
 
 use std::fmt;
 use std::ops::Range;
@@ -20,8 +20,8 @@ pub enum Message {
     /// To a follower's coordinator: one of the sender's lanes has committed these entries.
     Committed { lane: LaneId, chunk: Vec<CommittedEntry> },
     /// Passes on what a frontier says about one of the receiver's lanes. `commit` has the lane's
-    /// commit index and the term of the leader that reported it. `replicated` is the lane's element
-    /// of `Frontier::replicated`.
+    /// commit index and the term of the leader that reported it. `replicated` is the index up to
+    /// which the followers have the lane's entries; see `Frontier::replicated`.
     Commit { lane: LaneId, commit: Cut, replicated: u64 },
     /// The receiver applies these records (R8). This and the earlier messages together contain all
     /// records for its shards up to position `upto`.

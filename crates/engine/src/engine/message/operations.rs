@@ -15,7 +15,8 @@ use crate::route::{Claim, ClaimId};
 
 #[derive(Debug)]
 pub enum Message {
-    /// A cross-shard transaction, sent to the core whose lane logs it.
+    /// A transaction or range deletion that needs latches, sent to the core whose lane logs it. It
+    /// spans several shards, or cannot run in one turn (see `Core::evaluate`).
     CrossShard { origin: Origin, request: Request },
     /// Claims latches on the shard of `lane`.
     Claim {
@@ -46,8 +47,8 @@ pub enum Message {
 pub enum Want {
     /// Only the latches.
     Latches,
-    /// What a transaction has read so far. The shard adds the reads of its own keys, and returns
-    /// the result.
+    /// A transaction's reads. The field holds what it has read so far. The shard adds the reads of
+    /// its own keys, and returns the result.
     Reads(Arc<TxnReads>),
     /// The keys attached to each of these leases, in the order of the leases.
     KeysOf(Arc<[LeaseId]>, KeyLimit),

@@ -1,4 +1,5 @@
-//! Messages between shards and watch hubs. They are delivered even if the role changes.
+//! Messages between shards and watch *hubs*, each of which serves one core's watch streams. The
+//! messages are delivered even if the role changes.
 
 use cored_store::watch::{MatchedEvent, WatcherId};
 

@@ -33,7 +33,8 @@ pub struct RangeMoves {
     balancer: Balancer,
     /// Whether the load or the range map has changed since the last balancing decision.
     is_due: bool,
-    /// Whether `balance` has already requested a checkpoint for the current series of moves.
+    /// Whether `balance` has already requested a checkpoint for the current series of moves. A
+    /// series lasts until the balancer finds nothing more to move.
     has_requested_checkpoint: bool,
 }
 
@@ -95,7 +96,7 @@ impl RangeMoves {
     }
 
     /// Once per second, passes the measured load to the balancer. A follower sends it to the leader
-    /// instead.
+    /// instead. Also publishes which core, if any, owns all keys.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
         // The core that owns all keys, or `usize::MAX` if the range map has several ranges.

@@ -14,6 +14,9 @@
 //!
 //! The *hand-over*, from `HandOver` to `Arrived`, needs no quorum, and continues even if the role
 //! changes.
+//!
+//! `director` has core 0's steps, `steps` has those of the two owners, and `loads` collects the
+//! load reports for the balancer.
 
 pub mod director;
 pub mod loads;

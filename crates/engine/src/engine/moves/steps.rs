@@ -35,7 +35,7 @@ impl Core {
     }
 
     /// Imports a chunk of a range. After the last one, returns the messages that were waiting for
-    /// it.
+    /// the range, each with its sender. The caller must handle them.
     pub fn receive_chunk(
         &mut self,
         to: LaneId,

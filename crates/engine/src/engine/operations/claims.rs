@@ -161,8 +161,8 @@ impl Claims {
         }
         let Some(next) = unapplied.pop_front() else {
             // Finish the revision one turn after its last part was applied. The revision is already
-            // committed, so in the same turn the watermark would pass it before the shards'
-            // notifications to the watchers are sent (R11).
+            // committed, so finishing it in the same turn would let the watermark pass it before
+            // the shards' notifications to the watchers are sent (R11).
             core.lane(lane).proposals.applied(first, last);
             return true;
         };

@@ -163,8 +163,8 @@ impl Core {
         );
     }
 
-    /// Tells the operation's core that a shard has applied its records. The message follows this
-    /// turn's watch events, because it lets the watermark pass their revisions (R11).
+    /// Tells the operation's core that a shard has applied its records. The message lets the
+    /// watermark pass those records, so it is sent only after this turn's watch events (R11).
     pub fn report_applied(&mut self, op: ClaimId) {
         self.send_after_events(op.core, Message::Applied { op });
     }

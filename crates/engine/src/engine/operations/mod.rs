@@ -1,5 +1,7 @@
 //! Operations that write to several shards: transactions and lease revocations (R9). The *directing
 //! core* runs the operation. It sends each shard a *claim*, a request to latch (lock) some keys.
+//! The table shows a transaction. Revocations (`control::revocation`) and a standby's imports
+//! (`coordinator::import`) use `claims` too, imports without latching.
 //!
 //! ```text
 //! who              step

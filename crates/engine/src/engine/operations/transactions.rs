@@ -185,7 +185,8 @@ impl CrossShardTransactions {
         self.query_next(core, op, fx);
     }
 
-    /// Advances large reads and deletions by one step.
+    /// Advances large reads and deletions by one step, and starts a waiting deletion if the limit
+    /// allows it.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some(op) = self.paused.pop_front() {
             let running = self.running.get_mut(&op).expect("a running operation");
@@ -314,9 +315,9 @@ impl CrossShardTransactions {
     }
 }
 
-/// Splits a footprint into non-overlapping claims in ascending key order, each with its lane.
-/// Consecutive ranges in one lane share a claim. The first claim also latches the leases to which
-/// the transaction may attach keys.
+/// Splits a footprint (the key ranges and leases that a transaction may touch) into non-overlapping
+/// claims in ascending key order, each with its lane. Consecutive ranges in one lane share a claim.
+/// The first claim also latches the leases to which the transaction may attach keys.
 fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
     let mut parts: Vec<(LaneId, Claim)> = Vec::new();
     for range in &footprint.ranges {

@@ -53,7 +53,8 @@ pub enum PeerMessage {
     /// From the leader: followers may apply everything up to this frontier (R8).
     Frontier(Frontier),
     /// A request that the receiver serves for the sender. Usually it is a client request or a read
-    /// index, sent to the leader. Digest requests and stop notices also go to followers.
+    /// index, sent to the leader. Requests for a digest (`HashKV`) and notices that the sender is
+    /// stopping (see `forwarding::stop_notices`) also go to followers.
     Forward {
         requester: RemoteOrigin,
         request: Request,
@@ -96,14 +97,15 @@ pub enum PeerMessage {
     /// An auth token of etcd's `simple` kind, issued by the sender. Handled outside the engine.
     Token(IssuedToken),
     /// Requests a [`PeerMessage::Pong`] with the same number, to measure the round-trip time. The
-    /// number is the sender's time. Both are handled outside the engine.
+    /// number is the sender's time. Both messages are handled outside the engine.
     Ping(u64),
     Pong(u64),
 }
 
 impl PeerMessage {
     /// Whether this is a small message that must not wait behind entries or large requests:
-    /// heartbeats, votes, acknowledgements, frontiers, read confirmations and lease renewals.
+    /// heartbeats, votes, acknowledgements, frontiers, read confirmations, lease renewals,
+    /// priorities and auth tokens.
     pub fn is_urgent(&self) -> bool {
         use MessageType::{MsgAppend, MsgTimeoutNow};
         match self {

@@ -123,7 +123,8 @@ fn check_raft(lane: LaneId, lanes: u16, message: &RaftMessage) -> Result<(), Inv
         check_cut(Cut { index, term: log_term })?;
     }
     // A heartbeat's `index` is the last entry that the receiver has acknowledged, or 0 if there is
-    // none. Its commit index must not exceed that entry.
+    // none or the leader no longer knows its term. Unless `index` is 0, the heartbeat's commit
+    // index must not exceed it.
     if msg_type == MsgHeartbeat && index > 0 && commit > index {
         return Err(InvalidMessage::Commit { commit, matched: index });
     }

@@ -63,7 +63,7 @@ pub struct ShardsOperations {
     pub running: usize,
     /// Operations waiting for a move, or for others of their kind, to finish.
     pub waiting: VecDeque<ShardsOperation>,
-    /// The running read-only operations.
+    /// The running read-only operations, by operation ID.
     reads: BTreeMap<u64, ShardsRead>,
 }
 
@@ -84,7 +84,8 @@ struct ShardsRead {
     /// For each core, the version ID before which all its records have arrived.
     reached: Vec<VersionId>,
     digest: Digest,
-    /// Whether any key is live at the digest's revision.
+    /// Whether any key is live at the digest's revision. The cores report this only if there was a
+    /// compaction below that revision.
     live: bool,
     corrupt: bool,
     /// Whether a core has found too many keys to list.
@@ -272,7 +273,9 @@ impl ShardsOperations {
         }
     }
 
-    /// Continues the digest or responds to the client, once all queried cores have replied.
+    /// Called once all queried cores have replied. Hashes their records, and then requests more or
+    /// responds to the client. After a compaction or a move, queues the digest to start over
+    /// instead, and returns `Ended` for this attempt.
     fn continue_digest(
         &mut self,
         core: &mut Core,
@@ -333,7 +336,8 @@ impl ShardsOperations {
         OperationProgress::Ended
     }
 
-    /// Responds to the client, once all cores have replied.
+    /// Responds to the client, once all cores have replied. A listing of a lease's keys starts over
+    /// instead if its revision has been compacted meanwhile.
     fn end_read(&mut self, core: &mut Core, op: u64, fx: &mut Effects) -> OperationProgress {
         let mut read = self.reads.remove(&op).expect("a read in progress");
         match read.operation {

@@ -15,7 +15,7 @@ use crate::shard::{HistoryReply, Rows, encode_kvs};
 /// The merged result of a watcher's read.
 pub enum WatcherRead {
     /// The next events of the history, and the version ID at which to continue. No event before
-    /// that ID is missing.
+    /// that ID is missing. Shards that have read further also contribute events at or after it.
     History(Vec<Event>, VersionId),
     /// The watcher is now registered with all shards in its range. Contains the events that
     /// preceded the registration.
@@ -56,8 +56,8 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
     WatcherRead::History(events, next)
 }
 
-/// Joins the shards' rows, which must be in key order, into one reply. `count` is the number of
-/// keys in the whole range.
+/// Joins the shards' rows, which must be in key order, into one reply with the request's sort order
+/// and limit. `count` is the number of keys in the whole range.
 pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) -> RangeReply {
     if request.count_only {
         return RangeReply { count, ..RangeReply::default() };

@@ -272,6 +272,8 @@ impl RangeRead {
         left
     }
 
+    /// Checks the caller's permit and merges the parts' rows. If a part was too large, returns a
+    /// pinned `LargeRange` instead, which the client's core then reads in slices.
     fn finish(self, core: &Core) -> Result<Reply, Error> {
         core.control.auth.admit(self.id.permit)?;
         let count: Option<i64> = self.parts.iter().map(Part::count).sum();

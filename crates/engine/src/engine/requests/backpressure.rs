@@ -1,15 +1,16 @@
 //! Write backpressure. During a checkpoint build, memory use and the log keep growing. The closer
-//! either gets to its limit, the more writes are throttled, but they are never stopped. The
-//! coordinator sets the *write limit*, a per-core rate in bytes per second, and each core delays
-//! the writes that exceed it. Reads and deletions are not counted.
+//! either gets to its limit, the more writes are throttled, but they are never stopped. While
+//! memory is short, writes are throttled even without a build. The coordinator sets the *write
+//! limit*, a per-core rate in bytes per second, and each core delays the writes that exceed it.
+//! Reads and deletions are not counted.
 //!
 //! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
 //! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
 //! members proceeds without this follower.
 //!
-//! A follower also has a second, permanent limit on the rate of entries. After lagging, it could
-//! otherwise receive several checkpoints' worth within milliseconds, before its memory use is
-//! measured again.
+//! A follower also has a second limit on the rate of entries, which applies at all times. After
+//! lagging, the follower could otherwise receive several checkpoints' worth within milliseconds,
+//! before its memory use is measured again.
 
 use std::collections::VecDeque;
 
@@ -125,8 +126,9 @@ impl Backpressure {
         !self.take(message.version_bytes(), core.now_ms())
     }
 
-    /// The rate limit on a follower's entries, low enough that its spare memory lasts until it is
-    /// measured again. It is not divided between the cores, because one core often has all keys.
+    /// The rate limit on a follower's entries, low enough that its spare memory lasts until the
+    /// next measurement. The rate is not divided between the cores, because one core often has all
+    /// keys.
     fn entry_bytes_per_s(&self, core: &Core) -> u64 {
         let usage = core.order.usage();
         let for_room = match self.bytes_per_s {

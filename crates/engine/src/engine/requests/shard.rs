@@ -29,13 +29,14 @@ const REGISTER_BYTES_MAX: usize = 1 << 20;
 pub enum Arrival {
     First,
     /// The request has run before, but lacked values, which have now been read from the disk. It
-    /// waits only for latches that are held, and does not queue behind other waiters again. A
-    /// queued request loses its values. Two writes could otherwise alternate forever, each queuing
-    /// behind the other and then having to read its values again.
+    /// waits only for latches that are held, and does not queue behind other waiters again. If it
+    /// did, it would lose its values. Two writes could then alternate forever, each queuing behind
+    /// the other and then having to read its values again.
     WithValues,
 }
 
-/// Executes a request on the shard of `lane`, unless it must wait for keys, latches or values.
+/// Executes a request on the shard of `lane`, unless it must wait for keys, latches or values. If
+/// the keys have moved to another shard, sends the request back to the client's core.
 pub fn process(
     core: &mut Core,
     origin: Origin,
@@ -199,7 +200,8 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
     }
 }
 
-/// Charges the cost of a range read, using an estimate if the range was too large.
+/// Charges the cost of a range read, using an estimate if the range was too large: a whole turn's
+/// budget if even counting its keys hit the limit, and otherwise a quarter.
 fn spend_range(meter: &mut TurnMeter, rows: &Result<Rows, RangeTooLarge>) {
     match rows {
         Ok(rows) => meter.spend(rows.rows + rows.count_steps, rows.kvs.len()),

@@ -79,8 +79,9 @@ impl Core {
     ///
     /// - A deletion of too many keys for one turn (R12).
     /// - Any range deletion while `deletions_max` is 0, because it must wait for memory.
-    /// - A transaction with too much work for one turn. If its allowance is marked as small, it
-    ///   fails instead, and the client's member retries it with a larger allowance.
+    /// - A transaction with too much work for one turn. If its `Allowance` (the limits for this
+    ///   attempt) permits only small scans, it fails instead, and the client's member retries it
+    ///   with a larger allowance.
     pub fn evaluate(&mut self, index: usize, origin: Origin, request: Request, fx: &mut Effects) {
         if !self.lanes[index].proposals.has_capacity() {
             return self.respond(origin, Err(Error::TooManyRequests), fx);
@@ -144,8 +145,9 @@ impl Core {
 
     /// Parks a write until its values are read from the disk. A parked write has no latches, so it
     /// needs all its values in memory at the same time. If their size reaches
-    /// `Limits::held_value_bytes`, the write becomes a latched operation instead, which can read
-    /// them in batches.
+    /// `Limits::held_value_bytes`, the write becomes a `CrossShard` operation instead, which
+    /// latches its keys and can read the values in batches. A put is always parked, because it
+    /// needs only one value.
     #[cold]
     fn await_values(
         &mut self,

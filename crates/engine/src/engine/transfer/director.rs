@@ -35,7 +35,8 @@ impl LeaderTransfer {
 
     /// Handles a core's report, made in `term`, that the local disk has stalled or is much slower
     /// than the disks of the `faster` voters. Transfers leadership to one of those voters:
-    /// immediately if the disk has stalled, and otherwise after draining.
+    /// immediately if the disk has stalled, and otherwise after draining. A disk that is only slow
+    /// is ignored during another transfer, and until this member has led for `MIN_TENURE_MS`.
     pub fn disk_behind(
         &mut self,
         core: &mut Core,
@@ -84,8 +85,8 @@ impl LeaderTransfer {
         if let Some(to) = core.order.leader().take_successor()
             && core.is_leading()
             && self.is_idle()
-            // Ignore the request if its target is silent. A transfer cannot be cancelled once it
-            // has started, so it would end with some other voter as the leader.
+            // Ignore the request if its target has stopped responding. A transfer cannot be
+            // cancelled once it has started, so it would end with some other voter as the leader.
             && to.is_none_or(|to| !core.lanes[0].is_silent(to))
             && successor(core, is_full, to, false).is_some()
         {

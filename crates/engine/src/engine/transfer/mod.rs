@@ -19,6 +19,9 @@
 //!
 //! If a disk write or a core (see `stall_detector`) has stalled, requests cannot complete, so core
 //! 0 steps down immediately without draining.
+//!
+//! `director` carries out a transfer. `disk_comparison`, `priority` and `stall_detector` each
+//! detect one reason for a transfer.
 
 pub mod director;
 pub mod disk_comparison;
@@ -39,7 +42,8 @@ pub fn tie_breaker(member: u64, term: u64) -> u64 {
     (member ^ term).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Reports lagging members to the coordinator. Called on each of the leader's Raft ticks.
+/// Tells the coordinator which members lag in any of this core's lanes, if that has changed. Called
+/// on each of the leader's Raft ticks.
 pub fn report_lagging(core: &mut Core, fx: &mut Effects) {
     let is_far_behind =
         |member: &u64| !core.lanes.iter().all(|state| state.group.has_caught_up(*member));

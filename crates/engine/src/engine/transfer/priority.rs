@@ -1,8 +1,8 @@
 //! Moves the leadership to the healthy voter with the highest `--leader-priority`.
 //!
-//! Members report their priorities to each other. Nothing is logged, and no vote or commit depends
-//! on a priority, so a stale priority costs at most an election. A cluster in which all members
-//! have the default sends no reports.
+//! Members report their priorities to each other. Priorities are not in the Raft log, and no vote
+//! or commit depends on a priority, so a stale priority costs at most an election. A cluster in
+//! which all members have the default sends no reports.
 //!
 //! - In an election, or a transfer without a given target, voters with higher priorities go first.
 //! - A leader transfers to a voter with a higher priority once that voter has been *ready* (caught
@@ -197,6 +197,8 @@ impl Priorities {
             && !core.order.is_stalled(core.now_ms())
     }
 
+    /// Restarts the wait of each voter that is not ready. Requests a transfer to the best ready
+    /// voter once its wait is over, unless an operator has chosen this member.
     fn transfer_to_best(&mut self, core: &mut Core, fx: &mut Effects) {
         let now_ms = core.now_ms();
         for (&member, report) in &mut self.reports {

@@ -55,7 +55,7 @@ pub struct EngineSettings {
     pub session: u64,
     /// The initial membership, used unless the log or checkpoint has a newer one.
     pub members: Configuration,
-    /// The revision counter and watermark, shared by all cores.
+    /// The counter of positions, the watermark, and the other state that all cores share.
     pub order: Arc<Order>,
     /// The next checkpoint is due when the logs have grown by this many bytes.
     pub checkpoint_bytes: u64,
@@ -152,7 +152,8 @@ pub enum Input {
         to: LaneId,
     },
     /// To the coordinator: the result of [`BackgroundWork::Build`]. Contains the checkpoint that
-    /// was built, or `None` if the build failed.
+    /// was built, or `None` if the build failed. The checkpoint is partial if the build has further
+    /// steps.
     Built(Option<Arc<Checkpoint>>),
     /// To the coordinator: the disk is full, or has space again.
     Full(bool),
@@ -221,8 +222,8 @@ pub enum Effect {
     /// From the coordinator: the new membership, which may not include this member.
     Members(Arc<Configuration>),
     /// From the coordinator: send this invitation together with the current membership, and pass
-    /// any response to [`Input::Application`]. Delivery may fail, because the coordinator repeats
-    /// it.
+    /// any response to [`Input::Application`]. A failed delivery needs no retry, because the
+    /// coordinator repeats the invitation.
     Invite(Box<Invitation>),
     /// From the coordinator: the cluster has removed this member, so the process must exit.
     Removed,

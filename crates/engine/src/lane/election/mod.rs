@@ -58,7 +58,8 @@ pub(super) struct Election {
 }
 
 impl Group {
-    /// Advances the election timer, or the leader's heartbeat timer, by one tick.
+    /// Advances the election timer, or the leader's heartbeat timer, by one tick. This may start a
+    /// campaign, or make a leader without a quorum step down.
     pub fn tick(&mut self) {
         let has_heard = self.leader().is_some() && self.node.raft.election_elapsed == 0;
         if has_heard || self.is_leader() {

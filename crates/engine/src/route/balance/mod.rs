@@ -41,6 +41,7 @@ const GATHER_MARGIN: f64 = 1.25;
 
 /// For how many seconds the load must be lower before ranges are gathered. The delay doubles, up to
 /// the maximum, whenever the ranges spread again within [`RECURRENCE_SECONDS`] of being gathered.
+/// If they spread later than that, it returns to the minimum.
 const GATHER_DELAY_MIN: usize = 8;
 const GATHER_DELAY_MAX: usize = 256;
 const RECURRENCE_SECONDS: u64 = 120;
@@ -218,7 +219,7 @@ impl Balancer {
 
     /// How many cores to use when a member's cores are busy for `busy_us` per second in total. With
     /// the server's limits, a busy time just above 0.5 s gives 2 cores, 1 s (one saturated core)
-    /// gives 8, and 2 s gives 64.
+    /// gives 8, and 2 s gives 64. The result never exceeds `self.cores`.
     ///
     /// The number grows much faster than the load, because a saturated core hides how much more
     /// work is waiting. Too many cores cost some CPU time, whereas too few cost throughput.

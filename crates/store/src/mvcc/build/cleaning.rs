@@ -85,6 +85,7 @@ impl FileUse {
         (u128::from(self.live_bytes) << 32) / u128::from(self.bytes | 1)
     }
 
+    /// Whether defragmenting should empty this file.
     fn is_fragmented(&self) -> bool {
         self.garbage_bytes() > self.bytes / GARBAGE_DIVISOR || self.is_outdated
     }
@@ -168,7 +169,8 @@ impl Checkpoint {
         chosen.files
     }
 
-    /// Chooses the block files that are mostly garbage, fragmented or too numerous.
+    /// Chooses the block files that are mostly garbage or must be defragmented, and the smallest
+    /// ones beyond `SMALL_FILES_MAX`.
     fn choose_block_files(&self, chosen: &mut Selection, cleaning: Cleaning) {
         let blocks = self.block_files();
         for file in &blocks {

@@ -1,9 +1,10 @@
-//! Builds a checkpoint's blocks, either from sorted keys or from the frozen layers and the old
-//! checkpoint.
+//! Builds a checkpoint's blocks and segments, either from sorted keys (`bulk`) or from the frozen
+//! layers and the old checkpoint (`merge`). Both write blocks with the `Builder` in this file, and
+//! values with `segments`. `cleaning` chooses the old files to empty.
 //!
-//! The builder chooses block boundaries, drops garbage, and reuses unchanged blocks of the old
-//! checkpoint. Its input is immutable, so a build may take arbitrarily long. The caller writes the
-//! files.
+//! A build chooses block boundaries, drops garbage, and reuses unchanged blocks of the old
+//! checkpoint. Its input is immutable, so it may take arbitrarily long. The caller's `Sink` writes
+//! the files; `memory` has a sink for tests.
 
 mod bulk;
 mod cleaning;
@@ -80,6 +81,7 @@ pub(super) struct Builder<'s, S> {
 struct OpenBlock {
     keys: Vec<OpenKey>,
     versions: Vec<VersionPlace>,
+    /// The encoded keys, each followed by its versions. `versions` holds offsets into it.
     heap: Vec<u8>,
     /// Encoded size of all buffered keys, in bytes.
     size: usize,
@@ -90,11 +92,13 @@ struct OpenKey {
     first: usize,
     /// Encoded size of the key and its versions, in bytes.
     size: usize,
+    /// Whether the key's last buffered version is not a tombstone.
     is_live: bool,
     stats: BlockStats,
 }
 
-/// Whether a block's only key has older versions in the previous block, or newer ones in the next.
+/// Whether a block's only key has older versions in the previous block (`continues`), and newer
+/// ones in the next (`has_next_part`).
 #[derive(Clone, Copy, Default)]
 struct Continuation {
     continues: bool,

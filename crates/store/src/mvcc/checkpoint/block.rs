@@ -55,8 +55,8 @@ const GROUP: usize = 32;
 /// - the lease (i64), if flag 4 is set,
 /// - the value, or with flag 8 its [`Place`](crate::mvcc::Place), up to the end of the entry.
 ///
-/// A key with one version therefore has an overhead of 29 bytes and one bit. A lookup incurs five
-/// cache misses: the archive root, `tops`, `hints`, `places` and the entry.
+/// A key that was never updated and has no lease therefore has an overhead of 29 bytes and one bit.
+/// A lookup incurs five cache misses: the archive root, `tops`, `hints`, `places` and the entry.
 #[derive(Archive, Serialize)]
 pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) heap: Vec<u8>,
@@ -71,7 +71,8 @@ pub(in crate::mvcc) struct Block {
     pub(in crate::mvcc) continues: bool,
 }
 
-/// The ID of a version, and the offset of its entry.
+/// The ID of a version, and the offset of its entry. Unrelated to `Place`, which locates a value in
+/// a segment.
 #[derive(Archive, Serialize, Clone, Copy)]
 pub(in crate::mvcc) struct VersionPlace {
     pub(in crate::mvcc) modified: i64,
@@ -152,7 +153,8 @@ pub(super) struct ValidArchive(Bytes);
 
 impl ValidArchive {
     /// Verifies the checksum, the archive, all offsets, the order of keys and versions, and that
-    /// the contents match the descriptor `row`. All revisions must be at most `at`.
+    /// the contents match the descriptor `row`. All revisions must be at most `at`. Also returns
+    /// the count and size of the block's values in each segment.
     pub(super) fn check(
         bytes: Bytes,
         row: &BlockRef,

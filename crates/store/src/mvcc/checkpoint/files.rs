@@ -1,5 +1,5 @@
 //! The files of a checkpoint, as far as the store knows them: their names, an interface for reading
-//! them, and the errors of such reads.
+//! them, and the errors of such reads. Also defines the layout and the descriptor of a segment.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -160,7 +160,8 @@ pub enum CorruptionKind {
     /// The checksum matches, but keys, versions or offsets are invalid.
     #[error("keys or versions out of order or out of bounds")]
     Content,
-    /// The block is valid, but does not match its descriptor or refers to an unknown segment.
+    /// The block is valid in itself, but does not match its descriptor (its manifest row), overlaps
+    /// the next block, is newer than the checkpoint, or refers to an unknown segment.
     #[error("the block's contents do not match the manifest")]
     Row,
     #[error("the disk cannot read it")]

@@ -1,5 +1,6 @@
 //! Reads a checkpoint's blocks into memory and verifies them, once. A block that the previous
-//! checkpoint already has is shared with it.
+//! checkpoint already has is shared by both. Also defines the loader's inputs, `Contents` and
+//! `ValueSettings`.
 
 use std::collections::{BTreeMap, HashMap, btree_map};
 use std::io;
@@ -14,7 +15,7 @@ use super::values::{Faults, Segment};
 use super::{BlockRef, Checkpoint, FirstKeys};
 use crate::types::Revision;
 
-/// The contents of a checkpoint's files.
+/// The descriptors of a checkpoint's blocks and segments, as its manifest lists them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
     /// In key order.
@@ -61,7 +62,8 @@ pub struct ValueSettings {
     /// bytes. Moving so small a value to a segment would save nothing, because its place and its
     /// cache entry would take about as much memory.
     pub inline_bytes: usize,
-    /// The target size of a segment. It is closed after the value that brings it to this size.
+    /// The target size of a segment. It is closed after the value that brings it to this size, or
+    /// earlier if it has `SEGMENT_VALUES_MAX` values.
     pub segment_bytes: u32,
     /// The target size of a block on disk.
     pub block_bytes: usize,

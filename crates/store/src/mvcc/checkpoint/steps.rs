@@ -67,9 +67,11 @@ impl Checkpoint {
 }
 
 impl CheckpointLoader<'_> {
-    /// Loads about [`step_bytes`](super::ValueSettings::step_bytes) of blocks. If more remain,
-    /// returns a partial checkpoint, which the caller passes as `previous` to the next step's
-    /// loader. Calls `pause` after each block, with the overall progress in percent.
+    /// Loads about [`step_bytes`](super::ValueSettings::step_bytes) of blocks, and continues to the
+    /// next `Boundary`. There it returns a partial checkpoint, which the caller passes as
+    /// `previous` to the next step's loader. If no boundary follows, it loads all blocks and
+    /// returns the complete checkpoint. Calls `pause` after each block, with the overall progress
+    /// in percent.
     ///
     /// If a key spans several blocks, one step loads all of them. That exceeds `step_bytes` only
     /// slightly, because a build rewrites only a few of a key's blocks.
@@ -78,6 +80,8 @@ impl CheckpointLoader<'_> {
         let step_bytes = self.settings.step_bytes.max(index_bytes / STEPS_MAX);
         let mut loaded_bytes = 0;
         for number in self.unloaded() {
+            // Finding a boundary needs this block's first key, so the block is loaded first. If the
+            // step stops here, the block is dropped, and the next step loads it again.
             let block_bytes = self.load(number)?;
             if loaded_bytes >= step_bytes
                 && let Some(boundary) = self.boundary_before(number)

@@ -1,4 +1,4 @@
-//! Reads a checkpoint's stored values from its files, and tracks which of those are corrupt.
+//! Reads a checkpoint's stored values from its files, and tracks which files are corrupt.
 //!
 //! A file never changes, not even to repair it. A file with any corruption is marked *faulty*, and
 //! the next checkpoint moves everything out of it. If a value is *lost* (unreadable on disk), that
@@ -166,8 +166,9 @@ struct Window {
 }
 
 impl ValueReader<'_> {
-    /// Returns a verified value. If it is corrupt, that becomes the checkpoint's
-    /// [fault](Checkpoint::fault).
+    /// Returns a verified value from the cache or the disk, without adding it to the cache. If the
+    /// value is corrupt on disk, returns the copy that a peer has supplied. Without one, fails and
+    /// marks the file as faulty; see also [fault](Checkpoint::fault).
     pub fn read(&mut self, value: &StoredValue) -> Result<Bytes, ReadError> {
         if let Some(cached) = self.checkpoint.cache().peek(value) {
             return Ok(Bytes::from_owner(cached));
@@ -257,7 +258,7 @@ impl Checkpoint {
         &self.settings.cache
     }
 
-    /// The file and the byte range of a value.
+    /// The file and the byte range of a value, excluding its tag.
     pub fn locate(&self, place: Place) -> (FileId, Range<u64>) {
         let Segment { file, part, .. } = &self.segments[&place.segment];
         (*file, part.start.saturating_add(place.offset)..part.start.saturating_add(place.end()))

@@ -110,7 +110,8 @@ impl Index {
         self.sum
     }
 
-    /// The tree's memory usage. Inner nodes are few, so they are simply counted as leaves.
+    /// The tree's memory usage. Inner nodes are few, so they are simply counted as leaves. The 16
+    /// bytes are an estimate of the allocator's overhead per node.
     pub(super) fn bytes(&self) -> usize {
         self.nodes * (size_of::<Leaf>() + 16)
     }

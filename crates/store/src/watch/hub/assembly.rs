@@ -17,6 +17,7 @@ const GUARANTEED_BYTES: usize = 2 << 20;
 /// A partially encoded revision. Its watcher always has a read in flight.
 #[derive(Debug)]
 pub(super) struct Assembly {
+    /// The number of the watcher for which the revision is assembled.
     number: u64,
     response: LargeResponse,
 }
@@ -24,7 +25,8 @@ pub(super) struct Assembly {
 impl Hub {
     /// Handles a history read that ended in the middle of the revision it started in, before
     /// sub-revision `next_sub`. Buffers the events and requests the rest. If another watcher's
-    /// revision is being assembled, this watcher waits and starts over later.
+    /// revision is being assembled, this watcher waits and starts over later. The watcher is
+    /// canceled if the response becomes too large for a message or for the spare memory.
     ///
     /// `resumed` is this watcher's assembly from its previous read, if any. The caller took it out
     /// of `self.assembly` with `end_read`. If `self.assembly` is still set, it therefore belongs to

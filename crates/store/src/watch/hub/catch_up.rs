@@ -10,8 +10,8 @@ use crate::types::Revision;
 use crate::watch::watcher::{Phase, Watcher};
 use crate::watch::{Event, StreamId, WatcherId};
 
-/// Limit on concurrent reads that may return many events. Together with `HubConfig::history_bytes`,
-/// it bounds the memory used for history.
+/// Limit on the history reads in flight, plus the registrations that follow them (`Hub::reads`).
+/// Together with `HubConfig::history_bytes`, it bounds the memory used for history.
 const READS_MAX: usize = 16;
 
 /// The most watchers that share the events of one history read. The limit keeps a turn short,
@@ -128,6 +128,9 @@ impl Hub {
     /// Its *companions* get them too: these are the stream's next queued watchers that need the
     /// same events. Such watchers often fall behind together. With a separate read for each, the
     /// core that owns their keys would do the same work repeatedly.
+    ///
+    /// Each of these watchers then registers with the shards, if `first` has caught up and
+    /// `READS_MAX` allows it. Otherwise the watcher is queued for another read.
     fn send_history(
         &mut self,
         first: usize,
@@ -166,7 +169,8 @@ impl Hub {
     }
 
     /// Dequeues the client's next queued watcher if it is a companion of `reader`: it has the same
-    /// stream, range and `prev_kv` option, and its next revision is within `read`.
+    /// stream, range and `prev_kv` option, and its next revision is within `read`. Returns the
+    /// companion's index. Dequeues nothing if the stream or the client has too many unread bytes.
     fn dequeue_companion(
         &mut self,
         reader: usize,
@@ -313,7 +317,8 @@ impl Hub {
         });
     }
 
-    /// Buffers an event until the watcher is registered.
+    /// Buffers an event until the watcher is registered. If the buffer is full, or the event lacks
+    /// data that the watcher needs, the watcher reads the history instead.
     pub(super) fn hold(&mut self, index: usize, event: &Event, out: &mut Vec<Action>) {
         let watcher = self.watchers.get_mut(index);
         let is_incomplete = watcher.wants.needs_history(event);

@@ -9,6 +9,11 @@
 //! new event. If its client has too many *unread* bytes (responses not yet received), the watcher
 //! *stalls*: it is [unregistered](Action::Unregister), and later resumes from the history after its
 //! last event. The engine executes the hub's [actions](Action).
+//!
+//! This file handles the streams' inputs. `release` sends live events and progress notifications,
+//! `catch_up` reads history and registers watchers, and `assembly` builds the response for a large
+//! revision. `pins` protects needed history from compaction, and `suspension` moves a stream to
+//! another core.
 
 mod assembly;
 mod catch_up;
@@ -88,7 +93,7 @@ impl Default for HubConfig {
     }
 }
 
-/// The current time and revisions, passed to each hub call.
+/// The current time and revisions, which the hub cannot read by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
     /// For [`Hub::advance`], this must be the watermark as loaded before this core's queues were
@@ -142,7 +147,7 @@ pub enum Action {
 pub struct Counts {
     pub streams: usize,
     pub watchers: usize,
-    /// Watchers that are not live yet.
+    /// Watchers that are catching up or waiting to, including those that were live before.
     pub slow: usize,
     /// Events waiting for the watermark.
     pub pending: usize,
@@ -182,7 +187,8 @@ pub struct Hub {
     /// [`Hub::advance`] makes them catch up from the history.
     overflowed: Vec<u64>,
     read_budget: ReadBudget,
-    /// Each client's share of the response memory, and the queue of watchers in phase `Queued`.
+    /// Each client's share of the response memory, and the queue for history reads. A watcher in
+    /// phase `Queued` waits there, in `awaiting_read` or in `awaiting_assembly`.
     shares: Shares,
     /// The numbers of the watchers with a request in flight that may return many events: a history
     /// read, or the registration that follows a catch-up.

@@ -4,7 +4,9 @@
 //! - An event lacks the `prev_kv` that a watcher wants, for example because it is on the disk.
 //!
 //! Such a watcher has not fallen behind, so a compaction, which often follows a large deletion,
-//! must not cancel it. The history therefore stays pinned until the watcher is live again.
+//! must not cancel it. The history therefore stays pinned until the watcher is live again, or for
+//! `PINNED_MS` at most. A watcher that moves to another core gets such a pin too (see
+//! `suspension`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -25,7 +25,7 @@ const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Limits how many watchers are checked per millisecond, on average, to serve progress requests. A
 /// pending request causes all watchers of its stream to be checked again and again until they are
-/// synced, and a stream can have any number of watchers.
+/// synced (see `Watcher::is_synced`), and a stream can have any number of watchers.
 const CHECKS_PER_MS: usize = 2048;
 
 /// Caches the events and encoded responses of the watcher that was served last. Many watchers watch
@@ -46,7 +46,9 @@ struct SharedBatch<'a> {
 
 impl Hub {
     /// Queues events that shards have matched to this core's watchers. They may arrive in any
-    /// order, and are sent when the watermark reaches them.
+    /// order, and are sent when the watermark reaches them. An `Event::overflow` is not queued: it
+    /// marks its watchers as *overflowed*, and the next `advance` makes them catch up from the
+    /// history.
     pub fn matched(&mut self, events: Vec<MatchedEvent>) {
         for MatchedEvent { event, watchers } in events {
             if event.is_overflow() {
@@ -80,15 +82,16 @@ impl Hub {
         }
     }
 
-    /// Sends all events up to `now.watermark`, and any progress notifications that are due. The
-    /// caller must already have passed all of those events to [`Hub::matched`].
+    /// Sends all events up to `now.watermark`, and any progress notifications that are due. Also
+    /// starts the history reads of watchers that are catching up. The caller must already have
+    /// passed all events up to the watermark to [`Hub::matched`].
     ///
     /// The order of these steps matters:
     /// - The read budget is renewed before any step that can start a history read.
     /// - Overflowed watchers are restarted before `release`. They have missed events, and `release`
     ///   would otherwise send them later ones.
-    /// - The pins of incomplete events are dropped after `release`, in which the watchers that must
-    ///   read those events from the history acquire them.
+    /// - The pins of incomplete events (see `pins`) are dropped after `release`, because `release`
+    ///   hands those pins to the watchers that must read the events from the history.
     /// - Progress is reported last, because it tells a client that it has been sent all events up
     ///   to the watermark.
     pub fn advance(&mut self, now: Now, out: &mut Vec<Action>) {
@@ -122,7 +125,8 @@ impl Hub {
         self.progress_due.first().map_or(u64::MAX, |(due_ms, _)| *due_ms)
     }
 
-    /// The lowest watermark at which the hub has something to send.
+    /// The lowest watermark at which the hub has work: an event to send, a progress request to
+    /// serve, or a watcher in phase `Ahead` to resume.
     pub fn awaits(&self) -> Option<Revision> {
         let event = self.first_pending_revision();
         let progress = match self.progress_at {
@@ -156,8 +160,8 @@ impl Hub {
         }
     }
 
-    /// Distributes the pending events up to the watermark to their watchers' batches, and sends
-    /// the batches.
+    /// Distributes the pending events up to the watermark to their watchers' batches, and sends the
+    /// batches. The events of a watcher that is still registering are held for it instead.
     fn release(&mut self, out: &mut Vec<Action>) {
         let later = self.pending.split_off(&(self.watermark.next(), 0));
         let due = std::mem::replace(&mut self.pending, later);
@@ -275,7 +279,8 @@ impl Hub {
         });
     }
 
-    /// Sends progress notifications to the stream's idle watchers that requested them.
+    /// Sends progress notifications to the stream's idle, synced watchers that requested them, and
+    /// schedules the next round.
     fn progress_notify(&mut self, id: StreamId, now_ms: u64, out: &mut Vec<Action>) {
         let period_ms = self.progress_period_ms(id);
         let stream = self.streams.get_mut(&id).expect("closing a stream removes its due time");

@@ -2,8 +2,8 @@
 //! old hub *suspends* the stream, and the new hub *resumes* it.
 //!
 //! A suspended watcher keeps no events, only the revision from which it needs them. In the new hub,
-//! it catches up from the history. That history is pinned, because the watcher has not fallen
-//! behind and a compaction must not cancel it. The client notices nothing.
+//! it catches up from the history. Unless the watcher had already fallen behind, that history is
+//! pinned, so that a compaction does not cancel the watcher. The client notices nothing.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,8 @@ use crate::watch::{StreamId, WatchInput};
 /// that reaches the limit.
 const TURN_WATCHERS_MAX: usize = 2048;
 
-/// All that a hub knows about a stream, except for the responses that it has sent.
+/// The state of a stream that moves to the new hub. It includes neither the responses that were
+/// already sent nor the stream's quota (see `Hub::set_quota`).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SuspendedStream {
     pub principal: Option<Principal>,

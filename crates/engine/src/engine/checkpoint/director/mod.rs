@@ -49,7 +49,8 @@ pub struct CheckpointDirector {
     properties: Properties,
     /// Clients waiting for the current checkpoint.
     waiting: Vec<Origin>,
-    /// Clients that asked after the current checkpoint's position was chosen.
+    /// Clients that asked after the current checkpoint's position was chosen. That checkpoint may
+    /// lack their writes, so they wait for the next one.
     waiting_for_next: Vec<Origin>,
     defragmentation: Option<Defragmentation>,
     /// A defragmentation and its result, while the cores swap in its last checkpoint.
@@ -156,6 +157,7 @@ impl CheckpointDirector {
     }
 
     /// During a downgrade, whether this member still has data that the older release cannot read.
+    /// `releases` has the release that each member runs, by member ID.
     pub fn has_newer_formats(&self, core: &Core, releases: &BTreeMap<u64, Release>) -> bool {
         let is_rewritten = self.properties.has_older_formats && self.stage.is_idle();
         if core.control.version.downgrade == Downgrade::No || is_rewritten {
@@ -268,7 +270,8 @@ impl CheckpointDirector {
         self.stage = Stage::Building { build, retry_at_ms: None };
     }
 
-    /// Retries a failed build when that is due, or speeds up a build that is falling behind.
+    /// Retries a failed build when that is due, or speeds up a build that is falling behind. The
+    /// retry drops the history below `collectable`.
     fn tick_build(&mut self, now_ms: u64, collectable: Revision, fx: &mut Effects) {
         let Stage::Building { build, retry_at_ms } = &mut self.stage else { return };
         if retry_at_ms.is_some_and(|at_ms| now_ms >= at_ms) {

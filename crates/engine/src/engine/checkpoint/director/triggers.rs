@@ -1,5 +1,6 @@
-//! The events that can start a checkpoint: ticks, requests, a full disk and shutdown. This file
-//! gathers the facts on which the [policy](crate::engine::checkpoint::policy) decides.
+//! The events that can start a checkpoint: ticks, requests from clients and peers, range moves, a
+//! full disk and shutdown. This file gathers the facts on which the
+//! [policy](crate::engine::checkpoint::policy) decides.
 
 use std::collections::BTreeMap;
 
@@ -41,8 +42,8 @@ impl CheckpointDirector {
 
     /// Tells `Pins` whether a checkpoint keeps compacted versions for pinned reads. If the quota is
     /// reached or the memory pressure is high, also revokes the pins that keep garbage from being
-    /// collected. A write that reaches the quota revokes those pins too, but this member may be
-    /// receiving no writes from clients.
+    /// collected. A client's write that reaches the quota revokes those pins too, but that is not
+    /// enough: this member may be receiving no such writes.
     fn update_pins(&mut self, core: &Core) {
         let awaits_replacement = self.has_pinned_garbage && !self.stage.is_idle();
         let has_pinned_garbage = self.properties.keeps_pinned || awaits_replacement;
@@ -118,7 +119,8 @@ impl CheckpointDirector {
     }
 
     /// Records how much a core's log and memory usage have grown since its last report or its last
-    /// freeze, whichever is later. `last` marks the core's final report at shutdown.
+    /// freeze, whichever is later. `last` marks the core's final report at shutdown. After the
+    /// final reports of all cores, a leader may start a final checkpoint.
     pub fn grown(&mut self, core: &mut Core, growth: Growth, last: bool, fx: &mut Effects) {
         self.policy.add_growth(growth, core.now_ms());
         self.update_throttle(core, fx);
