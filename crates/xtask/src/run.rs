@@ -160,11 +160,6 @@ impl Runner<'_> {
                 command.env_remove(name);
             }
         }
-        if is_ci() {
-            // Nothing is built twice. Without incremental state and its 256 units per crate,
-            // `cored-store` compiles in 38 CPU-seconds instead of 54.
-            command.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "4");
-        }
         command.env("CACHED", self.tools);
         command
     }
