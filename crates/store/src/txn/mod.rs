@@ -1,11 +1,14 @@
 //! Evaluates transactions with etcd's semantics, including its operation order and errors.
 //!
-//! A transaction runs in two phases. [`plan`] modifies nothing, and does everything that can fail.
-//! It chooses the branches, evaluating all compares (nested ones too) against the state before the
-//! transaction, and validates their operations. It also performs every read that execution will
-//! perform, in order to [meter](crate::work) the work and to [load](State::load) the values.
-//! [`execute`] then cannot fail. Both phases run on a [`State`]: a single shard, or rows gathered
-//! from several. A *row* is a live key with its value and metadata, like etcd's `KeyValue`.
+//! A transaction runs in two phases. [`plan`] modifies nothing. It chooses the branches, evaluating
+//! all compares (nested ones too) against the state before the transaction, and validates their
+//! operations. It also performs every read that execution will perform, in order to
+//! [meter](crate::work) the work and to [load](State::load) the values. [`execute`] then cannot
+//! fail. Neither phase checks the quota or the prefix limits: the caller must call
+//! [`Growth::check`] between them.
+//!
+//! Both phases run on a [`State`]: a single shard, or rows gathered from several. A *row* is a live
+//! key with its value and metadata, like etcd's `KeyValue`.
 //!
 //! ```text
 //! module          purpose                           module          purpose

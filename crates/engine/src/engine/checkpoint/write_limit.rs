@@ -18,8 +18,8 @@ const HEADROOM_MS: u64 = 2_000;
 /// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. Returns `None` while
 /// `grown` is below half of the growth allowed during this build, in both memory and log space.
 ///
-/// `due` is the growth that triggers a checkpoint, `frozen` is what the current build will replace,
-/// and `grown` is the usage since that build's freeze.
+/// `due` is the growth that triggers a checkpoint. `frozen` is the growth up to the current build's
+/// freeze, which this checkpoint will cover, and `grown` is the growth since that freeze.
 pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Option<u64> {
     let Growth { log_bytes, memory_bytes } = grown;
     // Frozen and new versions together may use 3 × `due`, and the new ones alone 1.5 × `due`.

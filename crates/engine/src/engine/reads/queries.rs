@@ -105,9 +105,9 @@ impl ShardsQueries {
         core.send(from, Message::All { op, found }, fx);
     }
 
-    /// Returns the digest's next records, or `None` if the query must wait for values. The
-    /// coordinator hashes records in version order, so only the local shards whose walks are
-    /// furthest behind are read.
+    /// Returns the next encoded versions (*records*) for the digest, or `None` if the query must
+    /// wait for values. Each local shard has a [`HashWalk`], a cursor over its versions. The
+    /// coordinator hashes records in version order, so only the cursors furthest behind advance.
     fn next_records(
         &mut self,
         core: &mut Core,

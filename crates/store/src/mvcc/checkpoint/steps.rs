@@ -58,9 +58,10 @@ impl Checkpoint {
         self.partial.as_ref().map_or(&[], |partial| &partial.end)
     }
 
-    /// The descriptors of the last complete checkpoint, whose revision is [`Checkpoint::at`]. Size
-    /// statistics use these descriptors. A partial checkpoint's new blocks include versions that
-    /// are also in the frozen layers, and those would be counted twice.
+    /// The block descriptors of the last complete checkpoint, whose revision is [`Checkpoint::at`].
+    /// That is this checkpoint, unless it is partial. Logical sizes are computed from these,
+    /// because a partial checkpoint's new blocks include versions that are also in the frozen
+    /// layers, and would be counted twice.
     pub(in crate::mvcc) fn complete_blocks(&self) -> &[BlockRef] {
         self.partial.as_ref().map_or(self.blocks(), |partial| &partial.complete_blocks)
     }
