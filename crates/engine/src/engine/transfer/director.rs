@@ -11,8 +11,16 @@ const MIN_TENURE_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub struct LeaderTransfer {
+    /// A request whose target is silent.
+    deferred: Option<TransferRequest>,
     progress: Option<TransferProgress>,
     leads_since_ms: u64,
+}
+
+struct TransferRequest {
+    /// The target, or `None` for the best voter.
+    to: Option<u64>,
+    expires_ms: u64,
 }
 
 struct TransferProgress {
@@ -82,12 +90,7 @@ impl LeaderTransfer {
         is_full: &dyn Fn(u64) -> bool,
         fx: &mut Effects,
     ) -> bool {
-        if let Some(to) = core.order.leader().take_successor()
-            && core.is_leading()
-            && self.is_idle()
-            // Ignore the request if its target has stopped responding. A transfer cannot be
-            // cancelled once it has started, so it would end with some other voter as the leader.
-            && to.is_none_or(|to| !core.lanes[0].is_silent(to))
+        if let Some(TransferRequest { to, .. }) = self.take_request(core)
             && successor(core, is_full, to, false).is_some()
         {
             let deadline_ms = core.now_ms() + core.timeouts.drain_ms;
@@ -97,6 +100,29 @@ impl LeaderTransfer {
         }
         self.step_down_if_ready(core, is_full, fx);
         false
+    }
+
+    /// Returns the latest request if its transfer can start now.
+    ///
+    /// A transfer cannot be canceled, so one to a silent member would end with some other voter as
+    /// the leader. But that member may have just returned. As in etcd, it therefore gets an election
+    /// timeout to respond, and only then is the request dropped.
+    fn take_request(&mut self, core: &Core) -> Option<TransferRequest> {
+        let deferred = self.deferred.take();
+        let request = match core.order.leader().take_successor() {
+            Some(to) => {
+                TransferRequest { to, expires_ms: core.now_ms() + core.timeouts.election_ms }
+            }
+            None => deferred?,
+        };
+        if !core.is_leading() || !self.is_idle() || core.now_ms() > request.expires_ms {
+            return None;
+        }
+        if request.to.is_some_and(|to| core.lanes[0].is_silent(to)) {
+            self.deferred = Some(request);
+            return None;
+        }
+        Some(request)
     }
 
     /// Completes the transfer once all cores have drained and the successor has all entries of
