@@ -60,6 +60,8 @@ struct ArchiveEnd {
     next: i64,
     /// The last revision that is known to be restorable, or 0.
     restorable: i64,
+    /// The revision of the last snapshot, or 0 until it has been listed.
+    snapshot: i64,
     /// The latest users, once they have been read.
     users: Option<Users>,
     /// Whether it lacked a snapshot or the current users when the source was last found idle.
@@ -221,13 +223,17 @@ impl Sessions {
     async fn has_snapshot_and_users(&self, end: &mut ArchiveEnd) -> Result<bool, Failure> {
         let are_current =
             async |users: &Users| users.are_current(&self.client).await != Some(false);
+        let cache = Cache::create()?;
+        let names = Files::of(cache.path(), Vec::new());
+        if end.snapshot > 0 && !self.bucket.has(&names.snapshot(end.snapshot)).await? {
+            end.restorable = 0;
+        }
         if let Some(users) = &end.users
             && end.restorable + 1 >= end.next
             && are_current(users).await
         {
             return Ok(true);
         }
-        let cache = Cache::create()?;
         let objects = download::index(&self.bucket, cache.path()).await?;
         let Some(last) = objects.users.last() else { return Ok(false) };
         let Some(&snapshot) = objects.snapshots.last() else { return Ok(false) };
@@ -235,6 +241,7 @@ impl Sessions {
         {
             return Ok(false);
         }
+        end.snapshot = snapshot;
         end.restorable = objects.next_name()? - 1;
         let users = end.users.insert(UsersChange::read(&objects.users_file(*last))?.users);
         Ok(are_current(users).await)
