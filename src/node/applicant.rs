@@ -21,8 +21,8 @@ use super::conditions::set_startup_step;
 use super::failure::Failure;
 use super::{listen, signals};
 
-const ONLY_JOINS: &str = "it has --initial-cluster-state existing. If all members are empty, restore \
-    a backup; with the Helm chart's restore.url, delete their pods";
+const ONLY_JOINS: &str = "it has --initial-cluster-state existing. If all members are empty, stop \
+    them all and restore a backup; with the Helm chart's restore.url, delete all pods";
 
 /// Returns what is wrong with the data, if a new ID and a new copy would end `failure`.
 pub(super) fn reason_to_apply(config: &Config, failure: &Failure) -> Option<String> {

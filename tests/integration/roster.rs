@@ -1,6 +1,8 @@
 //! With `--membership auto`, members replace themselves, and `coredctl member apply` resizes the cluster.
 
 use std::fs;
+use std::net::TcpStream;
+use std::thread;
 
 use serde_json::{Value, json};
 
@@ -261,4 +263,19 @@ fn members_that_are_wiped_one_after_another_wait_for_their_restore() {
         Http::connect(cluster.ports()[2]).get("key").expect("a response"),
         Some("kept".into())
     );
+}
+
+#[test]
+fn nothing_is_restored_while_a_member_outside_the_flags_dials() {
+    let place = ServerSetup::new();
+    let url = format!("http://127.0.0.1:{}", place.peer);
+    let mut command = ctl::without_timeouts();
+    command.args(["snapshot", "restore", "unread", "--bootstrap", "--name=m0"]);
+    command.arg("--data-dir").arg(place.data());
+    command.arg(format!("--initial-cluster=m0={url}"));
+    command.arg(format!("--initial-advertise-peer-urls={url}"));
+    let restore = thread::spawn(move || ctl::output(&mut command));
+    wait_until("it listens", || TcpStream::connect(("127.0.0.1", place.peer)).is_ok());
+    let output = restore.join().expect("no panic").expect("it succeeds");
+    assert!(output.contains("127.0.0.1 has dialed this member"), "{output}");
 }

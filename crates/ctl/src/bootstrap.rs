@@ -3,11 +3,13 @@
 //!
 //! Only the first member restores, so the members cannot disagree on the end of a growing archive.
 //! It starts alone, with the others in its roster. Like an empty member, it must first hear from all
-//! of them that there is no cluster (R18). If there is one, it starts empty and waits to be admitted.
+//! of them that there is no cluster (R18), and must not be dialed by any other member. If there is a
+//! cluster, it starts empty and waits to be admitted.
 //!
 //! The members must have `--initial-cluster-state existing`. Otherwise they would bootstrap an empty
 //! cluster if they all lost their data between two runs of this command.
 
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -17,6 +19,7 @@ use cored_config::tls::Tls;
 use cored_disk::data_dir::LOCK;
 use cored_disk::restore::RestoredIds;
 use cored_disk::{Error, initial_cluster, retired};
+use cored_engine::timeouts::Timeouts;
 use cored_peer::Obstacle;
 use cored_proto::etcdserverpb::Member;
 
@@ -44,6 +47,7 @@ pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<Strin
         tls.trusted_ca_file = files.trusted_ca_file;
     }
     let mut shown = String::new();
+    let mut has_listened = false;
     loop {
         let obstacles = cored_peer::find_obstacles(&members, &tls);
         let mut texts = Vec::new();
@@ -54,14 +58,56 @@ pub fn reason_to_skip(config: &Config, context: &Context) -> Result<Option<Strin
             texts.push(text);
         }
         if texts.is_empty() {
-            return Ok(None);
+            if has_listened {
+                return Ok(None);
+            }
+            if let Some(reason) = listen_for_members(config)? {
+                return Ok(Some(reason));
+            }
+            // Ask again, because the others may have been dialed meanwhile.
+            has_listened = true;
+            continue;
         }
+        has_listened = false;
         if texts.join(", and ") != shown {
             shown = texts.join(", and ");
             eprintln!("Waiting: {shown}.");
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Listens at the peer ports for as long as a member does before it bootstraps, and describes the
+/// first connection. Members that were added later are not in the flags, but they dial this one. The
+/// others in the flags dial nobody while they are empty.
+fn listen_for_members(config: &Config) -> Result<Option<String>, Failure> {
+    let mut urls = config.advertise_peer_urls.clone();
+    urls.sort_by_key(|url| url.port);
+    urls.dedup_by_key(|url| url.port);
+    let mut listeners = Vec::new();
+    for url in urls {
+        // An advertised address need not be local. It is bound only if the port is shared with
+        // other members on this machine.
+        let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, url.port))
+            .or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, url.port)))
+            .or_else(|_| TcpListener::bind((url.host.as_str(), url.port)))
+            .map_err(|error| Failure::Rejected(format!("cannot listen at {url}: {error}")))?;
+        listener.set_nonblocking(true)?;
+        listeners.push(listener);
+    }
+    // The kernel queues the connections.
+    std::thread::sleep(Duration::from_millis(Timeouts::default().bootstrap_ms));
+    for listener in listeners {
+        match listener.accept() {
+            Ok((_, from)) => {
+                let from = from.ip().to_canonical();
+                return Ok(Some(format!("{from} has dialed this member, so a cluster may exist")));
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(None)
 }
 
 fn has_data(config: &Config) -> Result<bool, Failure> {
