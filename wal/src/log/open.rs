@@ -1,6 +1,8 @@
 //! The disk writes made while opening a log: creating the first segment of a new log, or making a
 //! recovered log safe to append to. All functions block.
 
+use std::io;
+
 use crate::buffer::Buffer;
 use crate::disk::{Completion, Disk, check_write_len};
 use crate::error::Error;
@@ -59,17 +61,29 @@ pub(super) fn retire_small_segments<D: Disk>(
     if ready.iter().all(|header| header.segment_bytes >= options.first_segment_bytes()) {
         return Ok(());
     }
-    for header in found.headers.drain(found.current + 1..).rev() {
-        let segment = header.segment;
-        let failed =
-            |source| Error::io("retire", segment::file_name(options.log, segment), 0, source);
-        disk.retire(segment).map_err(failed)?;
-        match disk.reap(true).map_err(failed)? {
-            Some(Completion::Retired { result, .. }) => result.map_err(failed)?,
-            other => unreachable!("only a retirement was requested, not {other:?}"),
-        }
+    for SegmentHeader { segment, .. } in found.headers.drain(found.current + 1..).rev() {
+        remove(disk, segment).map_err(|source| {
+            Error::io("retire", segment::file_name(options.log, segment), 0, source)
+        })?;
     }
     Ok(())
+}
+
+/// Removes a segment whose number will be used again, and all spares. Files are named after their
+/// segment, so if this one became a spare, its later removal could collide with the new segment.
+fn remove<D: Disk>(disk: &mut D, segment: u64) -> io::Result<()> {
+    disk.keep_spares(false)?;
+    disk.retire(segment)?;
+    // The removals of the spares complete first.
+    loop {
+        let Some(Completion::Retired { segment: removed, result }) = disk.reap(true)? else {
+            unreachable!("only removals were requested");
+        };
+        result?;
+        if removed == segment {
+            return disk.keep_spares(true);
+        }
+    }
 }
 
 fn overwrite<D: Disk>(disk: &mut D, options: &Options, void: &Void) -> Result<(), Error> {

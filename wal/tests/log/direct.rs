@@ -49,6 +49,7 @@ with_both_backends! {
     retired_segments_are_reused_and_few_are_kept
     retired_segments_beyond_the_spare_limit_are_removed
     spares_that_are_too_small_are_removed
+    a_segment_that_has_become_too_small_is_created_again
     a_log_that_has_become_idle_keeps_no_spares
     removed_files_free_their_blocks_in_small_chunks
     a_new_segment_does_not_wait_for_removed_files
@@ -247,6 +248,33 @@ fn spares_that_are_too_small_are_removed(way: IoBackend) {
         sizes = names(&directory).into_iter().map(lens).collect();
     }
     assert_eq!(sizes, BTreeSet::from([512]));
+    log.close().unwrap();
+}
+
+/// The removal of the old file must not overlap the creation of the new one, since both would use
+/// the same temporary name.
+fn a_segment_that_has_become_too_small_is_created_again(way: IoBackend) {
+    let scratch = scratch();
+    let directory = Directory::open(scratch.path().join("wal")).unwrap();
+    let (mut log, ..) = open(&directory, way, &small());
+    for _ in 0..3 {
+        log.append(0, 1, &[&[5; 7000]]);
+        log.flush().unwrap();
+    }
+    wait_until_idle(&mut log, || ());
+    log.close().unwrap();
+    let second = directory.path().join("00000-000000000002.wal");
+    assert_eq!(fs::metadata(&second).unwrap().len(), 64 << 10);
+    // The removal of another spare must not be mistaken for that of the segment.
+    fs::write(directory.path().join("00000-000000000090.spare"), vec![9; 64 << 10]).unwrap();
+
+    let larger = Options { segment_bytes: 128 << 10, ..small() };
+    let (mut log, ..) = open(&directory, way, &larger);
+    log.end_cycle().unwrap();
+    log.append(0, 1, &[b"more"]);
+    log.flush().unwrap();
+    wait_until_idle(&mut log, || ());
+    assert_eq!(fs::metadata(&second).unwrap().len(), 128 << 10);
     log.close().unwrap();
 }
 
