@@ -92,7 +92,8 @@ fn note_stats(metrics: &cored_metrics::CoreMetrics, stats: &CoreStats) {
     metrics.leases_expired.set(stats.leases_expired);
     metrics.is_disk_full.set(stats.is_disk_full.into());
     metrics.is_corrupt.set(stats.is_corrupt.into());
-    metrics.raft_committed.set(stats.raft_index);
+    // Both are the commit index.
+    metrics.raft_committed.set(stats.raft_applied);
     metrics.raft_applied.set(stats.raft_applied);
     metrics.late_heartbeats.set(stats.late_heartbeats);
     metrics.read_indexes_failed.set(stats.read_indexes_failed);
@@ -127,4 +128,17 @@ fn count_operations(metrics: &cored_metrics::CoreMetrics, txn: &pb::TxnResponse)
         1
     };
     txn.responses.iter().map(count).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_that_lack_a_quorum_do_not_count_as_committed() {
+        let metrics = cored_metrics::CoreMetrics::default();
+        let stats = CoreStats { raft_index: 12, raft_applied: 10, ..CoreStats::default() };
+        note_stats(&metrics, &stats);
+        assert_eq!(metrics.raft_committed.get(), 10);
+    }
 }
