@@ -66,6 +66,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid | sed 's/.*[@#]//')"
       - run: sudo apt-get install -y debian-archive-keyring && release/make target/release-files
+      - run: sudo apt-get install -y cpio crun man-db python3-yaml qemu-user-static rpm skopeo
+      - run: sudo -E env "PATH=$PATH" release/check target/release-files
       - uses: actions/upload-artifact@v4
         with: { name: release, path: target/release-files }
   mutants:
