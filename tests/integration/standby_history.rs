@@ -93,6 +93,24 @@ fn a_source_with_another_history_is_never_followed_until_the_standby_is_seeded_a
 }
 
 #[test]
+fn defrag_and_downgrade_concern_the_standby_and_not_its_source() {
+    let source = Server::start();
+    let standby = standby(&[source.port()], &[]);
+    let status_of = |server: &Server| server.call("/v3/maintenance/status", &json!({})).1;
+    wait_for_revision(standby.port(), source.put("key", "x"));
+
+    let from = standby.process.output.text().len();
+    ctl::run(&[standby.port()], &["defrag"]).expect("it is defragmented");
+    assert!(standby.process.output.wait_for("created a checkpoint", from));
+
+    wait_until("it has the latest version", || status_of(&standby)["coredClusterVersion"] == "0.5");
+    ctl::run(&[standby.port()], &["downgrade", "enable", "0.4"]).expect("it is enabled");
+    assert_eq!(status_of(&standby)["downgradeInfo"]["enabled"], true);
+    assert_ne!(status_of(&source)["downgradeInfo"]["enabled"], true);
+    wait_for_revision(standby.port(), source.put("key", "y"));
+}
+
+#[test]
 fn a_reseeding_needs_the_first_member_but_no_other() {
     let source = Server::start();
     let mut standby = start_standby(&source, 3, &[]);

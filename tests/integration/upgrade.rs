@@ -18,9 +18,7 @@ fn previous_release() -> PathBuf {
 /// Starts three members, and stores values that are large enough for segments.
 fn start(binary: &Path) -> Cluster {
     let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
-    wait_until("the cluster has the version of its members", || {
-        (0..3).all(|at| versions(&cluster, at) == ["0.4", "0.4"])
-    });
+    wait_for_version(&cluster, "0.4");
     write_large_values(&cluster, 0);
     cluster
 }
@@ -54,6 +52,12 @@ fn check_large_values(cluster: &Cluster, at: usize, last_round: usize) {
 fn versions(cluster: &Cluster, at: usize) -> [Value; 2] {
     let status = cluster.status(at);
     ["coredClusterVersion", "coredStorageVersion"].map(|name| status[name].clone())
+}
+
+fn wait_for_version(cluster: &Cluster, wanted: &str) {
+    wait_until(&format!("the cluster and all its directories have version {wanted}"), || {
+        (0..3).all(|at| versions(cluster, at) == [wanted, wanted])
+    });
 }
 
 /// Restarts a member with `binary`, and checks that it can write.
@@ -107,12 +111,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
         replace(&mut cluster, at, next.clone());
         rotate_leadership(&cluster, &writers);
     }
-    let all_have = |cluster: &Cluster, wanted: [&str; 2]| {
-        wait_until("all members have the version", || {
-            (0..3).all(|at| versions(cluster, at) == wanted)
-        });
-    };
-    all_have(&cluster, ["0.5", "0.5"]);
+    wait_for_version(&cluster, "0.5");
     write_large_values(&cluster, 1);
     writers.wait_for(200);
 
@@ -132,7 +131,7 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     assert_eq!((status, &response["version"]), (200, &json!("0.4")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
-    all_have(&cluster, ["0.4", "0.4"]);
+    wait_for_version(&cluster, "0.4");
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
         rotate_leadership(&cluster, &writers);
@@ -147,6 +146,33 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     assert_eq!(work.failures(), []);
     writers.end(&cluster, &[0, 1, 2]);
     work.end(&cluster);
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn a_standby_is_upgraded_and_downgraded_without_its_source() {
+    let source = start(&previous_release());
+    let follow = format!("--follow=http://127.0.0.1:{}", source.ports()[0]);
+    let mut standby = Cluster::start_three(&previous_release(), "http", |_| vec![follow.clone()]);
+    let write_and_wait = |standby: &Cluster, round| {
+        write_large_values(&source, round);
+        let revision = &source.status(0)["header"]["revision"];
+        wait_until("the standby has caught up", || {
+            (0..3).all(|at| standby.status(at)["header"]["revision"] == *revision)
+        });
+    };
+    write_and_wait(&standby, 1);
+
+    (0..3).for_each(|at| replace(&mut standby, at, binary()));
+    wait_for_version(&standby, "0.5");
+    write_and_wait(&standby, 2);
+
+    let (status, response) = downgrade(&standby, "ENABLE");
+    assert_eq!(status, 200, "{response}");
+    wait_for_version(&standby, "0.4");
+    (0..3).for_each(|at| replace(&mut standby, at, previous_release()));
+    write_and_wait(&standby, 3);
+    assert_ne!(source.status(0)["downgradeInfo"]["enabled"], true);
 }
 
 #[test]

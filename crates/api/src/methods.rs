@@ -214,12 +214,12 @@ table! {
 
     Alarm:                Checked Small Admin Source    unary!(alarm), "maintenance/alarm";
     Status:               User    Small Read  Local     unary!(status), "maintenance/status";
-    Defragment:           Root    Small Admin Source    unary!(defragment), "maintenance/defragment";
+    Defragment:           Root    Small Admin Local     unary!(defragment), "maintenance/defragment";
     Hash:                 Root    Small Admin Source    unary!(hash), "maintenance/hash";
     HashKV:               Root    Small Admin Source    unary!(hash_kv), "maintenance/hashkv";
     Snapshot:             Root    Small Admin Source    server_stream!(snapshot), "maintenance/snapshot";
     MoveLeader:           Root    Small Admin Local     unary!(move_leader), "maintenance/transfer-leadership";
-    Downgrade:            Root    Small Admin Source    unary!(downgrade), "maintenance/downgrade";
+    Downgrade:            Root    Small Admin Local     unary!(downgrade), "maintenance/downgrade";
 
     Authenticate:         Anyone  Small Write Source    waits!(authenticate), "auth/authenticate";
     AuthStatus:           Anyone  Small Read  Confirmed unary!(auth_status), "auth/status";

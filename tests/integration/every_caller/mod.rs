@@ -416,8 +416,8 @@ fn standby_routes() -> Vec<Route> {
     let of_members = [MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader];
     let of_roster = [RosterApply, RosterList, MemberReplace];
     let of_standby = [StandbyStatus, TakeOver, Reseed];
-    let own =
-        [&of_members[..], &of_roster, &of_standby, &[LimitSet, LimitList, ReportBackup]].concat();
+    let others = [Defragment, Downgrade, LimitSet, LimitList, ReportBackup];
+    let own = [&of_members[..], &of_roster, &of_standby, &others].concat();
     routes().into_iter().filter(|route| route.method.is_none_or(|it| own.contains(&it))).collect()
 }
 
