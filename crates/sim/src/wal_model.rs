@@ -145,6 +145,8 @@ impl WalModel {
             _ if message.reject => true,
             MessageType::MsgRequestVote => log.has_vote(message.term, Some(message.from)),
             MessageType::MsgRequestVoteResponse => log.has_vote(message.term, Some(message.to)),
+            // A copied checkpoint makes the term of its cut durable without a record.
+            MessageType::MsgHeartbeatResponse => log.term.max(log.cut.term) >= message.term,
             MessageType::MsgAppendResponse => {
                 log.term > message.term || log.last() >= message.index
             }
