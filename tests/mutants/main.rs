@@ -11,7 +11,7 @@
 //! ```text
 //! CORED_MUTANTS          'part of a name,part of another'; by default, all
 //! CORED_MUTANT_SAMPLE    if set, this many random mutants are generated and run instead
-//! CORED_MUTANT_SECONDS   the CPU-seconds after which a mutant counts as not found
+//! CORED_MUTANT_SECONDS   the budget in CPU-seconds; a mutant that must be found gets five
 //! CORED_MUTANT_SEED      the first seed, which also draws the sample; by default, 0
 //! CORED_MUTANT_PROFILE   cargo's profile; by default, `sim`. `dev` reuses the build of the tests
 //! CORED_MUTANTS_RECORD   if set, the results are written to target/tmp/mutants.md and docs/proof.md
@@ -39,6 +39,11 @@ mod windows;
 use table::Mutant;
 
 const BUDGET_S: u64 = 120;
+
+/// A mutant that must be found gets this many budgets. The time until the first failing seed is
+/// roughly exponential, and its mean is about a minute for several mutants. With a single budget,
+/// one of them would often survive by chance.
+const BUDGETS_BEFORE_FAILING: u64 = 5;
 
 struct Simulation {
     flags: &'static [&'static str],
@@ -89,6 +94,14 @@ struct Search {
     first_seed: u64,
     budget_s: u64,
     profile: String,
+}
+
+impl Search {
+    /// The CPU-seconds after which `mutant` counts as not found.
+    fn limit_s(&self, mutant: &Mutant) -> u64 {
+        let is_known_survivor = survivors::explanation(mutant.name).is_some();
+        if is_known_survivor { self.budget_s } else { BUDGETS_BEFORE_FAILING * self.budget_s }
+    }
 }
 
 struct Measurement {
@@ -198,10 +211,11 @@ fn measure(
 ) -> Vec<Measurement> {
     let all = SIMULATIONS.iter().flat_map(|it| it.mutants().map(move |mutant| (it, mutant)));
     let queue: Vec<_> = all.filter(|(_, mutant)| is_wanted(mutant)).collect();
-    let (seed, seconds) = (search.first_seed.to_string(), search.budget_s.to_string());
-    let batch = ["--seed", &seed, "--seconds", &seconds, "--threads", "1", "--failures", "1"];
+    let seed = search.first_seed.to_string();
     in_parallel(&queue, |&(simulation, mutant)| {
         let Mutant { name, rule, .. } = mutant;
+        let seconds = search.limit_s(mutant).to_string();
+        let batch = ["--seed", &seed, "--seconds", &seconds, "--threads", "1", "--failures", "1"];
         let found = simulate(binary, name, &[simulation.flags, &batch].concat());
         match &found {
             Some(Failure { seed, violation, cpu_s }) => {

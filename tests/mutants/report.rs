@@ -40,9 +40,9 @@ pub fn record(measured: &mut [Measurement], search: &Search) {
     measured.sort_by(|a, b| cpu_s(b).total_cmp(&cpu_s(a)));
     let cell = |it: &Measurement| match &it.found {
         Some(found) => format!("{:.1}", found.cpu_s),
-        None => format!("not found within {budget_s}"),
+        None => format!("not found within {}", search.limit_s(it.mutant)),
     };
-    let found = measured.iter().filter(|it| it.found.is_some()).count();
+    let found = measured.iter().filter(|it| cpu_s(it) <= *budget_s as f64).count();
     let mut page = format!(
         "# Mutants\n\nThe CPU-seconds of simulation until each mutant is \
          found, starting at seed {first_seed}, in the profile `{profile}`. {found} of {} are found \

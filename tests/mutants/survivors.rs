@@ -3,11 +3,6 @@
 
 pub const SURVIVORS: &[(&str, &str)] = &[
     (
-        "entries in the newer format are resent after a downgrade",
-        "The only record that 0.4 cannot read is a standby's, and this mutant runs in a cluster that is \
-         no standby.",
-    ),
-    (
         "a new member is removed by a membership from before it was added",
         "The transport is a second guard. A member rejects connections from a peer that it does not \
      know, and in the handshake only the side with the newer membership sends it, so an older one \
