@@ -71,8 +71,9 @@ impl LaneElection {
             return was_won && !group.is_leader();
         }
         let quorum = members.quorum();
-        // This member counts toward the quorum too.
-        let is_up_to_date = attempt.not_ahead.len() + 1 >= quorum;
+        // This member counts toward the quorum too, but a learner does not.
+        let voters = attempt.not_ahead.iter().filter(|member| members.is_voter(**member));
+        let is_up_to_date = voters.count() + 1 >= quorum;
         if is_up_to_date && !attempt.has_campaigned {
             attempt.has_campaigned = group.campaign_in(attempt.term);
             if attempt.has_campaigned {
@@ -99,7 +100,7 @@ impl LaneElection {
 
     /// Appends the entries from a peer's response to [`PeerMessage::FetchEntries`]. `previous` is
     /// the entry before them, and `theirs` is the last entry of the peer's log. If this member's
-    /// log is then as up to date as the peer's, the peer counts toward the quorum for campaigning.
+    /// log is then as up to date as a voter's, that voter counts toward the quorum for campaigning.
     pub fn receive_entries(
         &mut self,
         group: &mut Group,
@@ -162,5 +163,39 @@ pub fn entries_for(
             probe("a new leader needs evicted entries");
             PeerMessage::NeedsCheckpoint { lane, kept: group.evicted_index() }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cored_proto::etcdserverpb::Member;
+    use cored_store::redo::Configuration;
+    use cored_store::types::LaneId;
+
+    use super::*;
+    use crate::lane::RecoveredLane;
+
+    #[test]
+    fn a_learners_response_does_not_start_the_campaign() {
+        const LEARNER: u64 = 4;
+        const TERM: u64 = 1;
+        let member = |id| Member { id, is_learner: id == LEARNER, ..Member::default() };
+        let members = (1..=LEARNER).map(member).collect();
+        let members = Membership::new(1, Configuration { members, ..Default::default() }.into());
+        let log = RecoveredLane::default();
+        let mut group = Group::new(LaneId(1), 1, &members.voters, log, &Limits::SERVER);
+        let mut fx = Effects::default();
+        let mut election = LaneElection::default();
+        election.begin(&mut group, TERM);
+        election.proceed(&mut group, &members, 0, 100, &mut fx);
+
+        let mut campaigns_after_response_of = |from| {
+            let empty = Cut::default();
+            election.receive_entries(&mut group, from, TERM, empty, Vec::new(), empty);
+            election.proceed(&mut group, &members, 1, 100, &mut fx);
+            group.is_candidate()
+        };
+        assert!(!campaigns_after_response_of(LEARNER));
+        assert!(campaigns_after_response_of(2));
     }
 }
