@@ -453,8 +453,6 @@ impl Forwarding {
     /// restart the waiting requests.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let now_ms = core.now_ms();
-        let last_part_ms = core.order.last_part_ms();
-        let wait_ms = core.timeouts.request_ms;
         if core.order.is_stalled(now_ms) {
             let is_late = |id: &RequestId| {
                 let waiting = core.replies.as_follower.get(id);
@@ -466,20 +464,7 @@ impl Forwarding {
             }
         }
         self.digests.tick(now_ms, fx);
-        let mut timed_out = Vec::new();
-        for (&id, waiting) in &core.replies.as_follower {
-            if now_ms < waiting.since_ms.max(last_part_ms) + wait_ms {
-                // The IDs of client requests ascend in arrival order, so all further ones are
-                // younger. Requests from peers sort last, and wait for a tick that gets that far.
-                break;
-            }
-            // A request from a peer is always for a digest, and so has a longer timeout.
-            let has_more_time = is_forwarded(id) && now_ms < waiting.since_ms + DIGEST_TIMEOUT_MS;
-            if waiting.stage != RequestStage::Runs && !has_more_time {
-                timed_out.push(id);
-            }
-        }
-        for id in timed_out {
+        for id in timed_out(core) {
             core.replies.reply_as_follower(id, Err(Error::Timeout), fx);
         }
         if let Some(replaced_ms) = self.replaced_ms
@@ -531,6 +516,37 @@ impl Forwarding {
         }
         accepted
     }
+}
+
+/// The requests that have waited too long for the leader or for a revision.
+fn timed_out(core: &Core) -> Vec<RequestId> {
+    let now_ms = core.now_ms();
+    let last_part_ms = core.order.last_part_ms();
+    let is_due = |waiting: &FollowerRequest| {
+        now_ms >= waiting.since_ms.max(last_part_ms) + core.timeouts.request_ms
+    };
+    let requests = &core.replies.as_follower;
+    let mut timed_out = Vec::new();
+    // The IDs of client requests ascend in arrival order, so the oldest come first.
+    for (&id, waiting) in requests {
+        if is_forwarded(id) || !is_due(waiting) {
+            break;
+        }
+        if waiting.stage != RequestStage::Runs {
+            timed_out.push(id);
+        }
+    }
+    // Requests from peers sort last. They are always for a digest, and so have a longer timeout.
+    for (&id, waiting) in requests.iter().rev() {
+        if !is_forwarded(id) {
+            break;
+        }
+        let is_late = is_due(waiting) && now_ms >= waiting.since_ms + DIGEST_TIMEOUT_MS;
+        if is_late && waiting.stage != RequestStage::Runs {
+            timed_out.push(id);
+        }
+    }
+    timed_out
 }
 
 /// Whether the leader's reply is delivered immediately, even if this member has not applied the

@@ -632,6 +632,20 @@ fn a_follower_returns_its_digest_when_it_has_everything_up_to_the_revision() {
 }
 
 #[test]
+fn client_requests_do_not_postpone_the_timeout_of_a_peers_request() {
+    let mut node = following(None);
+    let requester = RemoteOrigin { session: 9, core: CoreId(0), id: RequestId::of_member(7) };
+    node.hear(3, PeerMessage::Forward { requester, request: Request::HashKv { revision: 0 } });
+    node.now_ms += 600_000;
+    node.send(0, Request::Range(everything()));
+    node.tick(1);
+    let is_timeout = |(to, message): &(u64, PeerMessage)| {
+        *to == 3 && matches!(message, PeerMessage::Reply { reply: Err(Error::Timeout), .. })
+    };
+    assert!(node.sent.iter().any(is_timeout));
+}
+
+#[test]
 fn a_peer_digest_request_completes_or_times_out() {
     let mut node = following(None);
     let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000, hashes_content: false };
