@@ -174,8 +174,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "the frontier omits the last committed entry",
         rule: "R8",
         file: "crates/engine/src/engine/epoch/frontier.rs",
-        replace: "let (commits, replicated) = core.order.commits();",
-        with: "let (commits, replicated) = core.order.commits();
+        replace: "let commits = core.order.lanes().committed();",
+        with: "let commits = core.order.lanes().committed();
         let commits = commits.iter().map(|index| index.saturating_sub(1)).collect();",
     },
     Mutant {

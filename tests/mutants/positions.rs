@@ -50,7 +50,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "cuts are not held for a checkpoint",
         rule: "R16",
         file: "crates/engine/src/engine/checkpoint/director/mod.rs",
-        replace: "core.order.hold_cuts(true);",
+        replace: "core.order.checkpoints().hold_cuts(true);",
         with: "",
     },
     Mutant {

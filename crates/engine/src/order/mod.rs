@@ -1,11 +1,16 @@
 //! What a member's cores share to keep one order across lanes: the counter of positions, the
 //! watermark, the feed of control records, and the role.
 //!
-//! Other member-wide state is here too: the current leader, the pinned revisions, the bytes in use,
-//! and the activity that the cores publish for other threads.
+//! Other member-wide state is here too: the progress of the lanes and of a large revision, the
+//! signals for checkpoints, the current leader, the pinned revisions, the bytes in use, and the
+//! activity that the cores publish for other threads.
 
 pub mod activity;
+mod cache_padded;
+pub mod checkpoint_signals;
 pub mod feed;
+pub mod lane_progress;
+pub mod large_revision;
 pub mod leader;
 mod packed;
 pub mod pins;

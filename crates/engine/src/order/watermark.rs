@@ -5,38 +5,27 @@
 //! watermark is committed, applied and queued for watchers, without gaps. See R1, R2 and R6 in
 //! `docs/design.md`.
 //!
-//! `Order` also holds the rest of what the cores share, such as the epoch, the lanes' commit
-//! indexes, and flags for checkpoints and stalled logs.
+//! `Order` also holds the epoch, and gives access to the other state that the cores share.
 
-use std::ops::Deref;
 use std::sync::atomic::{
-    AtomicBool, AtomicI64, AtomicU64,
+    AtomicI64, AtomicU64,
     Ordering::{Relaxed, SeqCst},
 };
 use std::sync::{Arc, Mutex};
 
-use cored_store::types::{CoreId, LaneId, Position, Revision};
+use cored_store::types::{CoreId, Position, Revision};
 
 use super::activity::Activity;
+use super::cache_padded::CachePadded;
+use super::checkpoint_signals::CheckpointSignals;
 use super::feed::Feed;
+use super::lane_progress::LaneProgress;
+use super::large_revision::LargeRevision;
 use super::leader::Leader;
 use super::packed::{self, NONE, Reference, pack};
 use super::pins::Pins;
 use super::role::RoleChanges;
 use super::usage::Usage;
-
-/// Pads a value to avoid false sharing. 128 bytes, because x86 fetches cache lines in pairs.
-#[repr(align(128))]
-#[derive(Debug)]
-struct CachePadded<T>(T);
-
-impl<T> Deref for CachePadded<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.0
-    }
-}
 
 /// The position that a core waits for, with revision `i64::MAX` if there is none. It is not packed
 /// into one word, because it can be far ahead of W, and only positions near W can be unpacked.
@@ -98,30 +87,13 @@ pub struct Order {
     awaited: Box<[CachePadded<AwaitedPosition>]>,
     /// Cursors at the start of the feed of control records. Each core takes one at startup.
     feeds: Mutex<Vec<Feed>>,
-    /// Set while a checkpoint is being frozen. The lanes' cuts then do not advance with W, because
-    /// the checkpoint needs the cuts at its own position.
-    holds_cuts: AtomicBool,
-    /// Leader only: for each lane, the commit index and the index that the followers have
-    /// replicated, as defined for `Frontier::replicated`.
-    committed: Box<[CachePadded<AtomicU64>]>,
-    replicated: Box<[CachePadded<AtomicU64>]>,
-    /// For each lane, the index up to which entries were evicted from memory.
-    evicted: Box<[CachePadded<AtomicU64>]>,
-    /// For each core, the size of its lanes' entries in memory, as of its last tick.
-    entry_bytes: Box<[AtomicU64]>,
-    /// Set when another member needs a newer checkpoint.
-    wants_checkpoint: AtomicBool,
-    /// Until this time, another member may be copying this member's checkpoint or restarting from
-    /// it.
-    copied_until_ms: AtomicU64,
     /// Until this time, one of this member's logs counts as stalled.
     stalled_until_ms: AtomicU64,
-    /// The large revision (R12) that is being applied part by part. It counts as being applied
-    /// until W reaches it, but at most until `applying_until_ms`.
-    applying_revision: AtomicI64,
-    applying_until_ms: AtomicU64,
-    /// When a follower last received or applied a part of a large revision.
-    last_part_ms: AtomicU64,
+
+    // Other shared state. Each has its own module.
+    lanes: LaneProgress,
+    checkpoints: CheckpointSignals,
+    large_revision: LargeRevision,
     usage: Arc<Usage>,
     activity: Activity,
     leader: Arc<Leader>,
@@ -131,28 +103,19 @@ pub struct Order {
 impl Order {
     /// The state of a member that starts as a follower at position `at`.
     pub fn new(lanes: u16, cores: u16, at: Position) -> Order {
-        let words = |n: u16, word| (0..n).map(|_| CachePadded(AtomicU64::new(word))).collect();
-        let indexes = || words(lanes, 0);
         Order {
-            committed: indexes(),
-            replicated: indexes(),
-            evicted: indexes(),
             counter: CachePadded(pack(at).into()),
             watermark: CachePadded(pack(at).into()),
-            bounds: words(cores, NONE),
+            bounds: (0..cores).map(|_| CachePadded(AtomicU64::new(NONE))).collect(),
             applying_cores: (0..cores).map(|_| CachePadded(CoreProgress::default())).collect(),
-            entry_bytes: (0..cores).map(|_| AtomicU64::new(0)).collect(),
-            last_part_ms: AtomicU64::new(0),
             reference: CachePadded(Reference::new(at)),
             epoch: CachePadded(AtomicU64::new(0)),
             awaited: (0..cores).map(|_| CachePadded(AwaitedPosition::none())).collect(),
             feeds: Mutex::new(vec![Feed::default(); usize::from(cores)]),
-            holds_cuts: AtomicBool::new(false),
-            wants_checkpoint: AtomicBool::new(false),
-            copied_until_ms: AtomicU64::new(0),
             stalled_until_ms: AtomicU64::new(0),
-            applying_revision: AtomicI64::new(0),
-            applying_until_ms: AtomicU64::new(0),
+            lanes: LaneProgress::new(lanes, cores),
+            checkpoints: CheckpointSignals::default(),
+            large_revision: LargeRevision::default(),
             usage: Arc::default(),
             activity: Activity::new(cores),
             leader: Arc::default(),
@@ -314,38 +277,6 @@ impl Order {
         self.feeds.lock().expect("nothing panics with the lock").pop().expect("one for each core")
     }
 
-    /// Stops all lanes' cuts from advancing, or lets them advance again.
-    ///
-    /// A core loads W, then checks this flag, and advances its cuts to that W only if the flag is
-    /// clear. A caller that first sets the flag and then loads W therefore knows that no cut is
-    /// beyond the W that it has loaded.
-    pub fn hold_cuts(&self, holds: bool) {
-        self.holds_cuts.store(holds, SeqCst);
-    }
-
-    pub fn holds_cuts(&self) -> bool {
-        self.holds_cuts.load(SeqCst)
-    }
-
-    /// Publishes the commit index of `lane`. Must be called before the watermark can reach any
-    /// position in the newly committed entries.
-    pub fn set_committed(&self, lane: LaneId, index: u64) {
-        self.committed[usize::from(lane.0)].store(index, SeqCst);
-    }
-
-    pub fn set_replicated(&self, lane: LaneId, index: u64) {
-        self.replicated[usize::from(lane.0)].store(index, SeqCst);
-    }
-
-    /// Returns each lane's commit index, and each lane's highest index that all followers have.
-    /// Unresponsive followers may be left out; see `Frontier::replicated`.
-    pub fn commits(&self) -> (Arc<[u64]>, Arc<[u64]>) {
-        let load = |indexes: &[CachePadded<AtomicU64>]| {
-            indexes.iter().map(|index| index.load(SeqCst)).collect()
-        };
-        (load(&self.committed), load(&self.replicated))
-    }
-
     /// Called when a leader steps down. Resets the counter to W, up to which all cores have applied
     /// everything, so that the member can continue from there as a follower.
     pub fn follow(&self) {
@@ -362,49 +293,6 @@ impl Order {
         self.epoch.store(epoch, SeqCst);
     }
 
-    pub fn set_evicted(&self, lane: LaneId, index: u64) {
-        let evicted = &self.evicted[usize::from(lane.0)];
-        // Called in every turn but rarely changes, so avoid the store.
-        if evicted.load(Relaxed) != index {
-            evicted.store(index, SeqCst);
-        }
-    }
-
-    /// Whether all entries after `cuts` (one index per lane) are still in memory, so that another
-    /// member can continue from a checkpoint with these cuts.
-    pub fn has_all_after(&self, cuts: impl IntoIterator<Item = u64>) -> bool {
-        self.evicted.iter().zip(cuts).all(|(evicted, cut)| evicted.load(SeqCst) <= cut)
-    }
-
-    pub fn set_entry_bytes(&self, core: CoreId, bytes: u64) {
-        self.entry_bytes[usize::from(core.0)].store(bytes, Relaxed);
-    }
-
-    /// The approximate size of all lanes' entries in memory.
-    pub fn entry_bytes(&self) -> u64 {
-        self.entry_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
-    }
-
-    pub fn request_checkpoint(&self) {
-        self.wants_checkpoint.store(true, SeqCst);
-    }
-
-    /// Whether a checkpoint was requested since the last call.
-    pub fn take_checkpoint_request(&self) -> bool {
-        self.wants_checkpoint.load(Relaxed) && self.wants_checkpoint.swap(false, SeqCst)
-    }
-
-    /// Asks all lanes to keep their entries after the checkpoint in memory until `until_ms`. A
-    /// member that is copying the checkpoint needs them once it has restarted (R16).
-    pub fn keep_for_copy(&self, until_ms: u64) {
-        self.copied_until_ms.fetch_max(until_ms, SeqCst);
-    }
-
-    /// Whether another member is copying a checkpoint or restarting from it.
-    pub fn is_copied(&self, now_ms: u64) -> bool {
-        now_ms < self.copied_until_ms.load(Relaxed)
-    }
-
     /// Reports a stalled log write. The core must repeat this on every tick.
     pub fn note_stall(&self, now_ms: u64) {
         self.stalled_until_ms.fetch_max(now_ms + STALL_REPORT_MS, SeqCst);
@@ -414,28 +302,21 @@ impl Order {
         now_ms < self.stalled_until_ms.load(Relaxed)
     }
 
-    /// Records that a core has applied a part of the large revision `at`. [`Order::applying`] then
-    /// returns `at` until W reaches it, but at most until `until_ms`.
-    pub fn note_applying(&self, at: Revision, until_ms: u64) {
-        self.applying_revision.store(at.0, SeqCst);
-        self.applying_until_ms.fetch_max(until_ms, SeqCst);
+    pub fn lanes(&self) -> &LaneProgress {
+        &self.lanes
     }
 
-    /// Records that a follower has received or applied a part of a large revision.
-    pub fn note_part(&self, now_ms: u64) {
-        self.last_part_ms.fetch_max(now_ms, Relaxed);
+    pub fn checkpoints(&self) -> &CheckpointSignals {
+        &self.checkpoints
     }
 
-    /// When a large revision last made progress on a follower, or 0 if never.
-    pub fn last_part_ms(&self) -> u64 {
-        self.last_part_ms.load(Relaxed)
+    pub fn large_revision(&self) -> &LargeRevision {
+        &self.large_revision
     }
 
-    /// The partly applied large revision, if any.
+    /// The large revision that is partly applied, if any.
     pub fn applying(&self, now_ms: u64) -> Option<Revision> {
-        let at = Revision(self.applying_revision.load(SeqCst));
-        let until_ms = self.applying_until_ms.load(SeqCst);
-        if now_ms < until_ms && self.watermark() < at { Some(at) } else { None }
+        self.large_revision.applying(self.watermark(), now_ms)
     }
 
     pub fn usage(&self) -> &Arc<Usage> {

@@ -189,7 +189,7 @@ impl World {
             }
             Fault::ChangeMembers => self.change_members(),
             Fault::RequestCheckpoint => {
-                self.members[member].order.request_checkpoint();
+                self.members[member].order.checkpoints().request();
                 self.members[member].cores[0].woken = true;
             }
             Fault::MoveRange => self.move_a_range(),

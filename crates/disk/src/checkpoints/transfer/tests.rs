@@ -64,15 +64,15 @@ fn a_checkpoint_is_sent_only_if_it_is_useful() {
     };
     assert!(!sends(Purpose::Join { must_lead: true }));
     let further = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
-    assert!(!sends(further) && !order.take_checkpoint_request());
+    assert!(!sends(further) && !order.checkpoints().take_request());
     let _other = hurry.await_checkpoint();
     assert!(!sends(further));
-    assert!(order.take_checkpoint_request(), "a newer one is requested for a waiting peer");
-    order.set_evicted(LaneId(1), u64::MAX);
+    assert!(order.checkpoints().take_request(), "a newer one is requested for a waiting peer");
+    order.lanes().set_evicted(LaneId(1), u64::MAX);
     assert!(!sends(JOIN), "the entries after it are gone");
-    order.set_evicted(LaneId(1), 0);
+    order.lanes().set_evicted(LaneId(1), 0);
     assert!(sends(JOIN));
-    assert!(order.is_copied(0), "these entries are kept");
+    assert!(order.checkpoints().is_copied(0), "these entries are kept");
 }
 
 #[test]

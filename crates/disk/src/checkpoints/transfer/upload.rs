@@ -117,7 +117,7 @@ impl Upload {
         match &mut self.stage {
             Stage::Waiting { until_ms, .. } => {
                 let until_ms = *until_ms;
-                order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
+                order.checkpoints().keep_for_copy(now_ms + ENTRY_RETENTION_MS);
                 Ok(self.choose(now_ms, until_ms))
             }
             Stage::Declining => {
@@ -132,7 +132,7 @@ impl Upload {
                     // The peer asks again, and keeps the segments that it has received.
                     return Err(io::Error::other("memory is too short to keep an outdated index"));
                 }
-                order.keep_for_copy(now_ms + ENTRY_RETENTION_MS);
+                order.checkpoints().keep_for_copy(now_ms + ENTRY_RETENTION_MS);
                 Ok(parts.next_chunk()?.map_or(UploadStep::Done, UploadStep::Send))
             }
             Stage::SendingValues(checkpoint, sent) => {
@@ -173,7 +173,7 @@ impl Upload {
                 (Stage::Sending(PartStream::new(found.checkpoint, is_wanted), sent), bytes.concat())
             }
             None if now_ms < until_ms => {
-                order.request_checkpoint();
+                order.checkpoints().request();
                 return UploadStep::Wait { until_ms };
             }
             None => (Stage::Done, vec![NO_CHECKPOINT]),
@@ -181,7 +181,7 @@ impl Upload {
         self.stage = stage;
         if !hurry.is_awaited() {
             // No peer is waiting any more, so withdraw the request for another checkpoint.
-            let _ = order.take_checkpoint_request();
+            let _ = order.checkpoints().take_request();
         }
         UploadStep::Send(bytes.into())
     }
@@ -194,6 +194,6 @@ impl Upload {
         }
         self.request.is_met_by(manifest)
             && manifest.release() <= self.release
-            && self.sender.order.has_all_after(manifest.cuts.iter().map(|cut| cut.index))
+            && self.sender.order.lanes().has_all_after(manifest.cuts.iter().map(|cut| cut.index))
     }
 }

@@ -52,8 +52,8 @@ pub fn swap(
     if checkpoint.is_partial() {
         return core.send(from, Message::Swapped { dropped }, fx);
     }
-    let is_copied = core.order.is_copied(core.now_ms());
-    let has_too_many = core.order.entry_bytes() > copied_bytes_max;
+    let is_copied = core.order.checkpoints().is_copied(core.now_ms());
+    let has_too_many = core.order.lanes().entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
@@ -90,7 +90,7 @@ pub fn share_leased_keys(core: &mut Core) {
 /// members, be so old that the second-latest checkpoint contains it, or precede a downgrade.
 pub fn evict_entries(core: &mut Core) {
     let at = core.position();
-    let is_held = core.order.holds_cuts();
+    let is_held = core.order.checkpoints().holds_cuts();
     for state in core.lanes.active_mut() {
         // While a checkpoint is being frozen, the cuts are held so that they do not pass its
         // position.
@@ -105,7 +105,7 @@ pub fn evict_entries(core: &mut Core) {
             upto = upto.min(unneeded.max(state.newer_formats_index));
         }
         state.group.evict(upto);
-        core.order.set_evicted(state.lane(), state.group.evicted_index());
+        core.order.lanes().set_evicted(state.lane(), state.group.evicted_index());
     }
 }
 

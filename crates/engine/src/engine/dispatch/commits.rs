@@ -34,7 +34,7 @@ impl Engine {
         for entry in &progress.committed {
             state.cuts.committed(entry, state.proposals.last_in(entry.index));
         }
-        core.order.set_committed(lane, index);
+        core.order.lanes().set_committed(lane, index);
         if lane == LaneId(0)
             && let Some(configuration) = members::latest_configuration(&progress.committed)
         {

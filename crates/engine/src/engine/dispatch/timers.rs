@@ -81,7 +81,7 @@ impl Engine {
     }
 
     fn raft_tick(&mut self, fx: &mut Effects) {
-        self.core.order.set_entry_bytes(self.core.id, self.entry_bytes());
+        self.core.order.lanes().set_entry_bytes(self.core.id, self.entry_bytes());
         let core = &mut self.core;
         let timers = &mut self.timers;
         let now_ms = core.now_ms();
@@ -96,14 +96,14 @@ impl Engine {
         if ticks_all {
             timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
         }
-        let entry_bytes_max = if core.order.is_copied(now_ms) {
+        let entry_bytes_max = if core.order.checkpoints().is_copied(now_ms) {
             self.copied_bytes_max
         } else if core.order.usage().is_short_of_memory() {
             self.kept_bytes_max / SHORT_OF_MEMORY_DIVISOR
         } else {
             self.kept_bytes_max
         };
-        let keeps_all = core.order.entry_bytes() <= entry_bytes_max;
+        let keeps_all = core.order.lanes().entry_bytes() <= entry_bytes_max;
         let is_leading = core.is_leading();
         for index in 0..core.lanes.len() {
             let state = &core.lanes[index];
@@ -115,7 +115,7 @@ impl Engine {
             state.group.tick();
             if is_leading {
                 state.update_replicated(keeps_all);
-                core.order.set_replicated(state.lane(), state.replicated_index);
+                core.order.lanes().set_replicated(state.lane(), state.replicated_index);
             }
         }
         timers.has_busy_lane = core.lanes.iter().any(LaneState::needs_ticks);

@@ -108,7 +108,7 @@ fn apply_writes(core: &mut Core, at: Revision, writes: Writes<'_>) {
                 state.shard.finish_large(at, outgoing);
             }
         }
-        core.order.note_part(core.now_ms());
-        core.order.note_applying(at, core.now_ms() + core.limits.applying_ms);
+        core.order.large_revision().note_part(core.now_ms());
+        core.order.large_revision().note_applying(at, core.now_ms() + core.limits.applying_ms);
     }
 }

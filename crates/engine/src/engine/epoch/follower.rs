@@ -107,7 +107,7 @@ impl Follower {
             return;
         }
         if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
-            core.order.note_part(core.now_ms());
+            core.order.large_revision().note_part(core.now_ms());
         }
         self.has_new_entries = true;
         let known = self.merge.last_epoch().number;

@@ -40,7 +40,8 @@ impl FrontierSender {
             return;
         }
         *self = FrontierSender { at, must_resend: false };
-        let (commits, replicated) = core.order.commits();
+        let commits = core.order.lanes().committed();
+        let replicated = core.order.lanes().replicated();
         let frontier = Frontier { epoch: core.epoch(), at, commits, replicated };
         for to in core.members.others() {
             fx.peers.push((to, PeerMessage::Frontier(frontier.clone())));

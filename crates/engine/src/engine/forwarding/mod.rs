@@ -521,7 +521,7 @@ impl Forwarding {
 /// The requests that have waited too long for the leader or for a revision.
 fn timed_out(core: &Core) -> Vec<RequestId> {
     let now_ms = core.now_ms();
-    let last_part_ms = core.order.last_part_ms();
+    let last_part_ms = core.order.large_revision().last_part_ms();
     let is_due = |waiting: &FollowerRequest| {
         now_ms >= waiting.since_ms.max(last_part_ms) + core.timeouts.request_ms
     };

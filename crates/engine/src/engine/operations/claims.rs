@@ -166,7 +166,9 @@ impl Claims {
             core.lane(lane).proposals.applied(first, last);
             return true;
         };
-        core.order.note_applying(last.revision, core.now_ms() + core.limits.applying_ms);
+        core.order
+            .large_revision()
+            .note_applying(last.revision, core.now_ms() + core.limits.applying_ms);
         self.send(core, vec![next.decode()], fx);
         false
     }

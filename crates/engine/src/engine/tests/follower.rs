@@ -490,7 +490,7 @@ fn no_core_collects_garbage_that_a_new_checkpoint_still_needs() {
 
     // Core 0 starts a checkpoint at the second revision, but its message has not reached core 1
     // yet.
-    node.order.request_checkpoint();
+    node.order.checkpoints().request();
     node.turn(0, Vec::new());
     let freeze = node.mesh[1].pop_back().expect("a message");
     node.turn(0, vec![Input::Peer(LEADER, frontier(third))]);

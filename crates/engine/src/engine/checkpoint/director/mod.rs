@@ -190,7 +190,7 @@ impl CheckpointDirector {
         fx.log_events.push(LogEvent::Decision(decision));
         self.properties.is_early = reason.is_early();
         self.stage = Stage::Wanted;
-        core.order.hold_cuts(true);
+        core.order.checkpoints().hold_cuts(true);
         core.want_turn();
     }
 
@@ -257,7 +257,7 @@ impl CheckpointDirector {
         let configuration = (*core.members.configuration).clone();
         redo::encode(&mut members, &Record::Members(configuration), *release);
         build.control = [&members, &build.control[..]].concat().into();
-        core.order.hold_cuts(false);
+        core.order.checkpoints().hold_cuts(false);
         // A range move may be waiting for this stage to end; see `excludes_hand_overs`.
         core.want_turn();
         let build = build.clone();

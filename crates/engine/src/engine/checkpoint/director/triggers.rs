@@ -169,7 +169,7 @@ impl CheckpointDirector {
     /// because that peer cannot catch up in the meantime.
     pub fn begin_if_requested(&mut self, core: &mut Core, fx: &mut Effects) {
         let can_begin = self.stage.is_idle() && !core.is_stopping();
-        if can_begin && core.order.take_checkpoint_request() {
+        if can_begin && core.order.checkpoints().take_request() {
             self.begin(Reason::Peer, core, fx);
         }
     }
