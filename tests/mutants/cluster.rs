@@ -189,7 +189,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a follower publishes a revision before its events are queued",
         rule: "R11",
         file: "crates/engine/src/engine/epoch/applier.rs",
-        replace: "core.outgoing.events.iter().all(|(to, _)| *to == core.id)",
+        replace: "core.turn.outgoing.events.iter().all(|(to, _)| *to == core.id)",
         with: "true",
     },
     Mutant {

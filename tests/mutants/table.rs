@@ -237,7 +237,7 @@ pub const MUTANTS: &[Mutant] = &[
         name: "a new watcher misses the events before its registration",
         rule: "R11",
         file: "crates/engine/src/engine/requests/shard.rs",
-        replace: "core.meter.spend(history.events.len(), 0);",
+        replace: "core.turn.meter.spend(history.events.len(), 0);",
         with: "let mut history = history;
                 history.events.clear();",
     },

@@ -136,8 +136,8 @@ pub const CLUSTER: &[Mutant] = &[
         replace: "while self.pending_lanes == 0
 ",
         with: "if self.pending_lanes == 0 {
-            core.configured_at = Default::default();
-        } else if core.configured_at > core.position() {
+            core.leadership.configured_at = Default::default();
+        } else if core.leadership.configured_at > core.position() {
             let configuration = Arc::clone(&core.members.configuration);
             for Requester { origin, .. } in self.requesters.extract_if(.., |it| it.promoted.is_none()) {
                 let members = core.control.known_members(&configuration).members;

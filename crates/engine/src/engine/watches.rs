@@ -258,7 +258,7 @@ impl Watches {
     /// Sends the events of applied writes to the cores whose clients watch the keys.
     pub(super) fn send_events(&mut self, core: &mut Core, fx: &mut Effects) {
         let mut per_core: Vec<Vec<MatchedEvent>> = Vec::new();
-        for (to, matched) in core.outgoing.events.drain(..) {
+        for (to, matched) in core.turn.outgoing.events.drain(..) {
             let index = usize::from(to.0);
             if per_core.len() <= index {
                 per_core.resize_with(index + 1, Vec::new);

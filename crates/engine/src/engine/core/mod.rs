@@ -9,10 +9,10 @@
 //! lane_election   how lane 0's leader wins another lane
 //! cursor          the core's position, and its place in the feed of control records
 //! membership      voters and learners
-//! lagging         members that are far behind
 //! role            following or leading
+//! leadership      what a core knows only while it leads
 //! lifecycle       startup and shutdown
-//! turn_state      the turn's time and watermark
+//! turn_state      the turn's time, watermark, budget and events
 //! work            queued work, and its budget per turn
 //! value_reads     operations that wait for values from the disk
 //! wait_queue      actions that wait for the watermark
@@ -22,10 +22,10 @@
 //! ```
 
 mod cursor;
-mod lagging;
 pub mod lane;
 pub mod lane_election;
 mod lanes;
+mod leadership;
 mod lifecycle;
 mod mailbox;
 pub mod membership;
@@ -38,7 +38,6 @@ pub mod value_reads;
 pub mod wait_queue;
 pub mod work;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cored_store::cluster::MemberLabel;
@@ -58,11 +57,11 @@ use crate::engine::{
 use crate::lane::ELECTION_TICKS;
 use crate::order::{Order, Role, RoleRequests};
 use crate::request::{Error, Reply, ReplyBody, RequestId};
-use crate::shard::{Context, OutgoingEvents};
+use crate::shard::Context;
 use crate::timeouts::Timeouts;
 use cursor::Cursor;
-use lagging::LaggingMembers;
 use lanes::Lanes;
+use leadership::Leadership;
 use lifecycle::Lifecycle;
 use mailbox::Mailbox;
 use replies::Replies;
@@ -70,7 +69,6 @@ use role::RoleState;
 use turn_state::TurnState;
 use value_reads::ValueReads;
 use wait_queue::WaitQueue;
-use work::TurnMeter;
 
 pub(super) use lane::LaneState;
 pub use membership::Membership;
@@ -105,14 +103,10 @@ pub(super) struct Core {
     /// The number of records that this core has merged or applied as a follower.
     pub(super) decoded: u64,
 
-    // What the member is doing. A role change resets `lagging` and `configured_at`.
+    // What the member is doing.
     pub(super) lifecycle: Lifecycle,
     role: RoleState,
-    lagging: LaggingMembers,
-    /// Leader only: the position counter after this core logged the no-ops that follow a membership
-    /// change. A member that reaches this position knows the new membership, so linearizable reads
-    /// wait for it (R14).
-    pub(super) configured_at: Position,
+    pub(super) leadership: Leadership,
 
     // The requests and operations in progress.
     pub(super) replies: Replies,
@@ -124,11 +118,8 @@ pub(super) struct Core {
     next_operation: u64,
 
     // The current turn.
-    turn: TurnState,
-    pub(super) meter: TurnMeter,
+    pub(super) turn: TurnState,
     mailbox: Mailbox,
-    /// This turn's events, for the cores whose clients watch the keys.
-    pub(super) outgoing: OutgoingEvents,
 }
 
 impl Core {
@@ -163,17 +154,14 @@ impl Core {
             decoded: 0,
             lifecycle: Lifecycle::default(),
             role: RoleState::default(),
-            lagging: LaggingMembers::default(),
-            configured_at: Position::default(),
+            leadership: Leadership::default(),
             replies: Replies::new(),
             waiting: WaitQueue::default(),
             value_reads: ValueReads::default(),
             deletions_max: usize::MAX,
             next_operation: 1,
-            turn: TurnState::INITIAL,
-            meter: TurnMeter::new(&settings.limits),
+            turn: TurnState::new(&settings.limits),
             mailbox: Mailbox::default(),
-            outgoing: OutgoingEvents::default(),
         }
     }
 
@@ -235,8 +223,6 @@ impl Core {
     pub(super) fn begin_turn(&mut self) {
         assert!(!self.role.is_changing(), "no turn runs during a role change");
         self.turn.begin(self.order.watermark());
-        self.meter.begin_turn();
-        self.outgoing.begin_turn();
     }
 
     /// The watermark at the start of this turn. Watchers receive events up to it (R11).
@@ -307,16 +293,10 @@ impl Core {
         self.role.step_down_reason.take()
     }
 
-    /// Records the members that lag far behind in the lanes of `core`. Returns whether the set
-    /// changed, or is that core's first.
-    pub(super) fn note_behind(&mut self, core: CoreId, members: &BTreeSet<u64>) -> bool {
-        self.lagging.update(core, members)
-    }
-
     /// Whether a member has nearly all entries of all lanes. Valid only on the leader's
     /// coordinator.
     pub(super) fn has_caught_up(&self, member: u64) -> bool {
-        self.lanes[0].group.has_caught_up(member) && !self.lagging.contains(member)
+        self.lanes[0].group.has_caught_up(member) && !self.leadership.is_behind(member)
     }
 
     pub(super) fn role(&self) -> Role {
@@ -338,8 +318,7 @@ impl Core {
 
     pub(super) fn set_role(&mut self, requests: RoleRequests) {
         self.role.finish_change(requests);
-        self.lagging = LaggingMembers::default();
-        self.configured_at = Position::default();
+        self.leadership = Leadership::default();
         self.want_turn();
     }
 

@@ -1,6 +1,11 @@
-//! The current turn's time and watermark, and whether another turn must follow.
+//! The state of the current turn: its time, watermark, budget and events, and whether another turn
+//! must follow.
 
+use cored_store::limits::Limits;
 use cored_store::types::Revision;
+
+use super::work::TurnMeter;
+use crate::shard::OutgoingEvents;
 
 /// Invariants:
 /// - The time and the watermark never decrease.
@@ -10,17 +15,29 @@ pub struct TurnState {
     now_ms: u64,
     /// The watermark's revision at the start of this turn. Watchers get events up to it (R11).
     watermark: Revision,
+    pub meter: TurnMeter,
+    /// This turn's events, for the cores whose clients watch the keys.
+    pub outgoing: OutgoingEvents,
     wants_another: bool,
 }
 
 impl TurnState {
     /// The state before the first turn, which is due without any input.
-    pub const INITIAL: TurnState =
-        TurnState { now_ms: 0, watermark: Revision::ZERO, wants_another: true };
+    pub fn new(limits: &Limits) -> TurnState {
+        TurnState {
+            now_ms: 0,
+            watermark: Revision::ZERO,
+            meter: TurnMeter::new(limits),
+            outgoing: OutgoingEvents::default(),
+            wants_another: true,
+        }
+    }
 
     pub fn begin(&mut self, watermark: Revision) {
         debug_assert!(watermark >= self.watermark, "the watermark has decreased");
         self.watermark = watermark;
+        self.meter.begin_turn();
+        self.outgoing.begin_turn();
         self.wants_another = false;
     }
 

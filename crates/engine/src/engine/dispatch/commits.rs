@@ -141,6 +141,6 @@ impl Engine {
             let at = core.log_in(lane, &Control::NoOp);
             core.notify_coordinator_at(at, message::members::Message::Configured { version });
         }
-        core.configured_at = core.order.counter();
+        core.leadership.configured_at = core.order.counter();
     }
 }

@@ -235,7 +235,7 @@ fn on_transfer(engine: &mut Engine, message: transfer::Message, fx: &mut Effects
             })
         }
         Message::Behind { core, members } => {
-            engine.core.note_behind(core, &members);
+            engine.core.leadership.note_behind(core, &members);
         }
     }
 }

@@ -166,9 +166,9 @@ impl Engine {
             // A linearizable read must see the latest membership change (R14). Reply with the
             // position of that change's no-ops, which no member can reach without knowing the new
             // membership.
-            LocalRequest::ReadIndex if core.configured_at > core.position() => {
+            LocalRequest::ReadIndex if core.leadership.configured_at > core.position() => {
                 let origin = Origin { core: core.id, id };
-                core.reply_at(core.configured_at, origin, Ok(ReplyBody::Done));
+                core.reply_at(core.leadership.configured_at, origin, Ok(ReplyBody::Done));
             }
             LocalRequest::ReadIndex | LocalRequest::Watermark | LocalRequest::ConfirmPermit => {
                 let revision = core.revision();

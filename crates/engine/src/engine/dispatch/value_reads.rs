@@ -13,14 +13,14 @@ impl Engine {
     /// which a disk read has failed.
     pub(super) fn resume_with_values(&mut self, fx: &mut Effects) {
         let Engine { core, queries, .. } = self;
-        while core.meter.has_budget()
+        while core.turn.meter.has_budget()
             && let Some(ParkedOperation { lane, waiter, held, .. }) = core.value_reads.next_ready()
         {
             let Some(held) = held else {
                 fail(core, waiter, fx);
                 continue;
             };
-            core.meter.begin_step();
+            core.turn.meter.begin_step();
             core.lane(lane).shard.hold(held);
             match waiter {
                 ValueWaiter::Request(origin, request) => {
@@ -31,14 +31,14 @@ impl Engine {
                 ValueWaiter::Claim(op, want) => core.grant(op, lane, &Claim::default(), want, fx),
                 ValueWaiter::Digest(from, op, query) => {
                     // Reading a batch of digest records is not metered, so charge a fixed cost.
-                    core.meter.spend(ReadLimits::RANGE.keys / 4, 0);
+                    core.turn.meter.spend(ReadLimits::RANGE.keys / 4, 0);
                     queries.reply(core, from, op, query, fx);
                 }
             }
             // Drop the values that the shard holds, in case the operation was deferred or sent
             // elsewhere before it read them.
             core.lane(lane).shard.end_attempt();
-            core.meter.end_step();
+            core.turn.meter.end_step();
         }
     }
 }

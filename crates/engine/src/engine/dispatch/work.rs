@@ -27,16 +27,16 @@ impl Engine {
         }
         // A request from this core's own client needs no budget, because the drive loop stops
         // taking such requests when the turn's time is up.
-        self.core.meter.begin_timed_step();
+        self.core.turn.meter.begin_timed_step();
         shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
-        self.core.meter.end_timed_step();
+        self.core.turn.meter.end_timed_step();
     }
 
     /// Does `work` now if nothing waits before it and the turn has budget left, or queues it. Reads
     /// of ranges are always queued, so that the turn's writes come first.
     pub(super) fn submit(&mut self, work: Work, fx: &mut Effects) {
         let class = work.class();
-        if class != Class::Read && self.work.is_empty() && self.core.meter.has_budget() {
+        if class != Class::Read && self.work.is_empty() && self.core.turn.meter.has_budget() {
             self.run_step(work, fx);
         } else {
             self.work.push(class, work);
@@ -47,7 +47,7 @@ impl Engine {
     /// until the turn's budget is spent.
     pub(crate) fn drain_work(&mut self, fx: &mut Effects) {
         self.resume_with_values(fx);
-        while self.core.meter.has_budget()
+        while self.core.turn.meter.has_budget()
             && let Some(work) = self.work.pop()
         {
             let class = work.class();
@@ -64,7 +64,7 @@ impl Engine {
 
     /// Runs one item of work, and returns its cost in key visits.
     fn run_step(&mut self, work: Work, fx: &mut Effects) -> usize {
-        self.core.meter.begin_step();
+        self.core.turn.meter.begin_step();
         match work {
             Work::Request(origin, lane, request) => {
                 shard::process(&mut self.core, origin, lane, request, Arrival::First, fx);
@@ -79,7 +79,7 @@ impl Engine {
                 }
             }
         }
-        self.core.meter.end_step()
+        self.core.turn.meter.end_step()
     }
 
     /// Removes a read from the queue, if it is still there, because its client is gone.

@@ -64,7 +64,7 @@ impl Applier {
         }
         // W may pass a revision only once its watch events are queued at their cores (R11). Publish
         // now if no event is for another core, and otherwise in the next turn.
-        if core.outgoing.events.iter().all(|(to, _)| *to == core.id) {
+        if core.turn.outgoing.events.iter().all(|(to, _)| *to == core.id) {
             self.publish(core, fx);
         }
         core.want_turn_if(self.applied.is_some() || !self.batches.is_empty());
@@ -90,7 +90,8 @@ impl Applier {
 
 /// Applies the writes of revision `at` whose keys this core's shards own.
 fn apply_writes(core: &mut Core, at: Revision, writes: Writes<'_>) {
-    let Core { id, core_count, lanes, control, outgoing, .. } = core;
+    let Core { id, core_count, lanes, control, turn, .. } = core;
+    let outgoing = &mut turn.outgoing;
     for (sub, (key, change)) in writes.numbered() {
         let lane = control.map.lane_of(key).0;
         // Lane k runs on core `k % core_count`, at index `k / core_count` of that core's lanes.

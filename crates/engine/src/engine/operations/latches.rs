@@ -31,7 +31,7 @@ impl Core {
         fx: &mut Effects,
     ) {
         let index = self.lane_index(lane);
-        self.meter.spend(claim.ranges.len() * LATCH_KEYS, 0);
+        self.turn.meter.spend(claim.ranges.len() * LATCH_KEYS, 0);
         if self.locate(index, &claim.ranges) == KeyLocation::Arriving {
             let message = Message::Claim { op, lane, claim, kind, want };
             return self.lanes[index].awaiting_keys.push((op.core, message.into()));
@@ -62,7 +62,7 @@ impl Core {
                 Want::Latches => ClaimResult::Latches,
                 Want::KeysOf(leases, limit) => {
                     let keys = self.keys_of(index, &leases, limit, claim);
-                    self.meter.spend(keys.iter().map(Vec::len).sum(), 0);
+                    self.turn.meter.spend(keys.iter().map(Vec::len).sum(), 0);
                     ClaimResult::Keys(keys)
                 }
                 Want::Reads(mut reads) => {
@@ -74,7 +74,7 @@ impl Core {
                         // This is the only reference, so `make_mut` copies nothing.
                         let reads = Arc::make_mut(&mut reads);
                         let keys = shard.read_for_txn(reads, &claim.ranges, context);
-                        core.meter.spend(keys, 0);
+                        core.turn.meter.spend(keys, 0);
                     });
                     // Wait for the missing values, unless the transaction is rejected anyway.
                     match attempt {
@@ -133,10 +133,10 @@ impl Core {
     /// has budget left. Returns whether it has resumed all.
     pub fn resume_unlatched(&mut self, lane: LaneId, fx: &mut Effects) -> bool {
         let index = self.lane_index(lane);
-        while self.meter.has_budget()
+        while self.turn.meter.has_budget()
             && let Some((_, waiting)) = self.lanes[index].latches.next_granted()
         {
-            self.meter.spend_step();
+            self.turn.meter.spend_step();
             match waiting {
                 LatchWaiter::Request(origin, request) => {
                     // Its keys may have moved to another shard meanwhile, and may even be moving
@@ -159,7 +159,7 @@ impl Core {
             record.at.revision,
             record.part,
             &record.writes,
-            &mut self.outgoing,
+            &mut self.turn.outgoing,
         );
     }
 

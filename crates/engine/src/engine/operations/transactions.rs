@@ -125,7 +125,7 @@ impl CrossShardTransactions {
             other => unreachable!("{other:?} does not write to several shards"),
         };
         let footprint = Footprint::of(&txn);
-        core.meter.spend(footprint.ranges.len(), 0);
+        core.turn.meter.spend(footprint.ranges.len(), 0);
         let parts = parts_of(core, &footprint);
         let lowest = parts.iter().map(|(lane, _)| *lane).min().unwrap_or(LaneId(0));
         let to = core.core_of(lowest);
@@ -210,9 +210,9 @@ impl CrossShardTransactions {
         {
             // The deletion has already passed through the work queue, so start it without charging
             // this turn's budget.
-            core.meter.begin_timed_step();
+            core.turn.meter.begin_timed_step();
             self.start(core, origin, request, fx);
-            core.meter.end_timed_step();
+            core.turn.meter.end_timed_step();
             core.want_turn();
         }
     }
@@ -288,7 +288,7 @@ impl CrossShardTransactions {
                 .and_then(|()| growth.check(|bytes| core.order.usage().make_space(bytes)))
                 .map_err(Error::from),
         };
-        core.meter.spend(meter.used(), 0);
+        core.turn.meter.spend(meter.used(), 0);
         if let Err(error) = checked {
             self.end(core, op, fx);
             return core.respond_at(seen, origin, Err(error));
@@ -309,7 +309,7 @@ impl CrossShardTransactions {
         core.charge_kept(lane_index, growth.kept_bytes);
         // Charge for at most one chunk. Later turns process the other chunks of a large revision.
         let written_keys = state.writes.writes().take(core.limits.chunk_writes).count();
-        core.meter.spend(written_keys * WRITE_KEYS, 0);
+        core.turn.meter.spend(written_keys * WRITE_KEYS, 0);
         claims.log(core, lane, vec![(at, state.writes)], fx);
         self.logged.insert(op);
     }

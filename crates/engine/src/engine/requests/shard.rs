@@ -94,7 +94,7 @@ fn read_range(
     let watermark = core.revision();
     let revision = read_revision(request, watermark, core.control.compacted)?;
     let rows = core.lanes[index].shard.whole_range(request, revision);
-    spend_range(&mut core.meter, &rows);
+    spend_range(&mut core.turn.meter, &rows);
     match rows {
         Ok(rows) => {
             let reply = RangeReply { kvs: rows.kvs, more: rows.more, count: rows.count };
@@ -111,7 +111,7 @@ fn read_slice(core: &mut Core, index: usize, slice: &Slice) -> Result<Reply, Err
         return Err(TxnError::Compacted.into());
     }
     let sliced = core.lanes[index].shard.slice(slice);
-    core.meter.spend(sliced.keys, sliced.cost_bytes);
+    core.turn.meter.spend(sliced.keys, sliced.cost_bytes);
     Ok(Reply { revision: slice.at, body: ReplyBody::Slice(sliced) })
 }
 
@@ -160,7 +160,7 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
         ShardRead::Range { at, .. } if at < compacted => ShardReadReply::Compacted(compacted),
         ShardRead::Range { ref request, at, rows_max, limits } => {
             let rows = shard.range(request, range, at, Coverage::Part { rows_max }, limits);
-            spend_range(&mut core.meter, &rows);
+            spend_range(&mut core.turn.meter, &rows);
             ShardReadReply::Rows(rows, shard.store().key_set_revision().clone())
         }
         ShardRead::History { from, ref pin, .. } if is_gone(from.0, pin) => {
@@ -172,7 +172,7 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
             // A read that stops before `through` has hit a limit. Charge it a whole turn's budget,
             // even if it only skipped versions and found no events.
             let keys = if history.next.0 <= through { ReadLimits::RANGE.keys } else { 0 };
-            core.meter.spend(keys.max(history.events.len()), 0);
+            core.turn.meter.spend(keys.max(history.events.len()), 0);
             ShardReadReply::History(history)
         }
         ShardRead::Register { from, ref pin, .. } if is_gone(from, pin) => {
@@ -186,7 +186,7 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
             // register.
             let limits = ReadLimits { keys: 8 * events_max, bytes: REGISTER_BYTES_MAX };
             let history = shard.history(range, from, through, previous, pinned(pin), limits);
-            core.meter.spend(history.events.len(), 0);
+            core.turn.meter.spend(history.events.len(), 0);
             // The registration fails if the read stopped at a limit, or if it lacked values.
             // Waiting for the values would not help, because newer writes may need further values
             // by then.

@@ -88,7 +88,7 @@ impl Core {
         }
         let awaits_memory = self.deletions_max == 0 && has_range_delete(&request);
         if awaits_memory || self.lanes[index].shard.has_large_delete(&request) {
-            self.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
+            self.turn.meter.spend(self.lanes[index].shard.take_work_keys(), 0);
             return self.send(self.id, operations::Message::CrossShard { origin, request }, fx);
         }
         let position = self.position();
@@ -101,7 +101,7 @@ impl Core {
         let order = &self.order;
         let core = self.id;
         let mut take = || order.take_write(core);
-        let outgoing = &mut self.outgoing;
+        let outgoing = &mut self.turn.outgoing;
         let auth = &self.control.auth;
         let logged_bytes = batch.len();
         let mut evaluate = || {
@@ -119,7 +119,7 @@ impl Core {
             }
         };
         let outcome = evaluate();
-        self.meter.spend(shard.take_work_keys(), batch.len() - logged_bytes);
+        self.turn.meter.spend(shard.take_work_keys(), batch.len() - logged_bytes);
         let missing = state.shard.end_attempt();
         let (gate, response) = match outcome {
             Ok(None) => {

@@ -211,7 +211,9 @@ fn many_watchers_of_many_keys_read_their_events_over_several_turns() {
     }
     let success = (0..PUTS).map(|n| put_op(&key(n), 0)).collect();
     node.send(0, Request::Txn(pb::TxnRequest { success, ..Default::default() }));
-    assert!(node.engines[0].core.outgoing.deliveries <= Limits::SMALL.turn_deliveries + WATCHERS);
+    assert!(
+        node.engines[0].core.turn.outgoing.deliveries <= Limits::SMALL.turn_deliveries + WATCHERS
+    );
     node.persist_and_turn(1);
     assert!(node.engines[1].watch_counts().slow > WATCHERS / 2, "most of them wait");
     node.settle();

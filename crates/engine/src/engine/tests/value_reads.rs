@@ -168,7 +168,7 @@ fn a_small_read_is_not_queued_behind_a_large_one() {
 fn writes_that_waited_for_a_latch_do_not_displace_each_other() {
     let mut node = stored(&["a", "x"]);
     let limits = cored_store::limits::Limits { turn_work_keys: 1, ..node.engines[0].core.limits };
-    node.engines[0].core.meter = crate::engine::core::work::TurnMeter::new(&limits);
+    node.engines[0].core.turn.meter = crate::engine::core::work::TurnMeter::new(&limits);
     let compare = pb::Compare { key: "a".into(), range_end: "y".into(), ..Default::default() };
     node.send(0, Request::Txn(pb::TxnRequest { compare: vec![compare], ..Default::default() }));
     // It now holds its latch here, and waits for core 1.

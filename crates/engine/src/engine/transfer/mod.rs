@@ -48,7 +48,7 @@ pub fn report_lagging(core: &mut Core, fx: &mut Effects) {
     let is_far_behind =
         |member: &u64| !core.lanes.iter().all(|state| state.group.has_caught_up(*member));
     let members: BTreeSet<u64> = core.members.others().filter(is_far_behind).collect();
-    let has_changed = core.note_behind(core.id, &members);
+    let has_changed = core.leadership.note_behind(core.id, &members);
     if has_changed {
         core.send(CoreId(0), Message::Behind { core: core.id, members }, fx);
     }
