@@ -1,5 +1,5 @@
-//! Log errors. After a failed write the state of the disk is unknown, so nothing is retried: a
-//! log's first error is permanent.
+//! Log errors. After a failed write the state of the disk is unknown, so the write is not
+//! retried: a log's first error is permanent.
 
 use std::io;
 use std::sync::Arc;

@@ -153,6 +153,7 @@ pub trait Disk {
     fn is_busy(&self) -> bool;
 
     /// An eventfd that becomes readable when `reap` has work to do. That may be only an
-    /// intermediate step of `prepare` or `retire`, for which `reap` returns no completion.
+    /// intermediate step of `prepare` or `retire`, for which `reap` returns no completion. `None` if
+    /// the disk has no eventfd, like the one for tests.
     fn wake_fd(&self) -> Option<BorrowedFd<'_>>;
 }

@@ -1,6 +1,7 @@
 //! Reassembles frames into records during recovery. Each frame has the previous one's checksum, so
 //! they form a *chain*. A record is *open* from its first frame until its last one has been read.
-//! The module `record` defines groups, seals, carried state and `acked_through`.
+//! The module `record` defines groups, seals and `acked_through`; `Log::set_carry` explains
+//! carried state.
 
 use std::ops::Range;
 
@@ -90,6 +91,8 @@ impl Chain {
     fn next<'a>(&self, window: &'a Window<'_>, at: u64, key: Key) -> Option<Frame<'a>> {
         let frame = window.decode(at, key)?;
         let header = &frame.header;
+        // Only the first frame of an appended record advances the sequence. Seals, carried state
+        // and a record's later frames repeat the sequence of the last record begun.
         let follows = match header.flags {
             SEAL => header.sequence == self.begun,
             flags if flags & CARRY != 0 => header.sequence == self.begun,

@@ -8,7 +8,7 @@
 //!     16     8  bytes       size of the whole manifest
 //!     24     8  number      increases by one with each checkpoint
 //!     32     8  cluster     the cluster ID
-//!     40     8  member      the ID of the member that took the checkpoint
+//!     40     8  member      the ID of the member that holds the checkpoint
 //!     48     8  revision    the checkpoint contains everything up to this revision
 //!     56     8  compacted   revision of the last compaction; -1 if there was none
 //!     64     …  cuts        count (4), then for each lane the index (8) and term (8) of the last
@@ -71,7 +71,8 @@ pub struct Manifest {
     /// Increases by one with each checkpoint of this member.
     pub number: u64,
     pub cluster: u64,
-    /// The ID of the member that took the checkpoint.
+    /// The ID of the member whose data directory holds the checkpoint. A member that copies a
+    /// checkpoint from a peer replaces the peer's ID with its own.
     pub member: u64,
     /// The blocks contain exactly the versions up to this revision.
     pub at: Revision,

@@ -27,7 +27,7 @@ const REJECT: u64 = 1 << 9;
 const CONTEXT: u64 = 1 << 10;
 const ENTRIES: u64 = 1 << 11;
 
-/// Whether the message is meant for other members.
+/// Whether the message's type is one that members exchange.
 pub(super) fn is_sent(message: &RaftMessage) -> bool {
     KINDS.contains(&message.msg_type)
 }

@@ -5,8 +5,8 @@
 //! do no I/O; they only fill [`Effects`]. The core's drive loop (`node::core`) executes the
 //! effects: it appends records to the log, sends messages to other cores and members, and delivers
 //! responses. The simulation runs the same code from a seed. Between two turns, all cores may
-//! change their role together; see [`Engine::wants_role_change`]. A request takes one of these
-//! paths:
+//! change their role together; see [`Engine::wants_role_change`]. On the leader, a request takes
+//! one of these paths:
 //!
 //! ```text
 //! request ─▶ dispatch ─▶ (any core) requests::shard ─▶ requests::writes ─▶ lane ─▶ log

@@ -66,7 +66,8 @@ impl Leader {
         self.successor.compare_exchange(0, member, Relaxed, Relaxed).is_ok()
     }
 
-    /// Records that an operator wants `member` to lead, whatever the priorities are.
+    /// Records that an operator wants `member` to lead, whatever the priorities are. This does not
+    /// start a transfer; [`Leader::hand_to`] does.
     pub fn choose(&self, member: u64) {
         self.choice.store(member, Relaxed);
     }
@@ -79,7 +80,7 @@ impl Leader {
         }
     }
 
-    /// Takes the pending [`Leader::hand_to`] request, if any. `Some(None)` means the best follower.
+    /// Takes the pending request for a transfer, if any. `Some(None)` means the best follower.
     pub fn take_successor(&self) -> Option<Option<u64>> {
         // This runs every turn and requests are rare, so try a load before the more expensive swap.
         if self.successor.load(Relaxed) == 0 {

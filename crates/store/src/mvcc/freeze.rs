@@ -1,6 +1,6 @@
 //! A store's side of checkpointing: freezing the active layer, and swapping in the new checkpoint.
-//! During the build, a *partial* checkpoint can replace the old one. It includes the frozen
-//! versions only for the keys that sort before its `merged_end` key.
+//! During the build, a *partial* checkpoint can replace the old one. A partial checkpoint includes
+//! the frozen versions only for the keys that sort before its `merged_end` key.
 //!
 //! ```text
 //! step                         replaces                        with
@@ -21,7 +21,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 /// another thread, because freeing it is slow.
 #[derive(Debug)]
 pub struct ReplacedLayers {
-    /// The layer that this store froze.
+    /// The layer that this store froze. After a partial swap, the store still holds it too.
     pub layer: Arc<Layer>,
     /// The frozen layers that this store was reading. After a range move, they include layers that
     /// other stores froze. Empty after a partial swap, because the store still reads them.
@@ -69,8 +69,9 @@ impl Store {
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         let frozen = self.frozen.as_ref().expect("a layer was frozen");
         let layer = Arc::clone(&frozen.layer);
-        // Raise `highest` even if this store wrote nothing: it may later take ownership of keys
-        // whose versions it reads from the checkpoint.
+        // A read at or above `highest` counts as a read of the latest state, so `highest` must cover
+        // the checkpoint. That holds even if this store wrote nothing, because a range move can give
+        // it keys that other stores wrote.
         self.highest = self.highest.max(frozen.at);
         let mut referenced = Vec::new();
         if checkpoint.is_partial() {
@@ -105,8 +106,8 @@ impl Store {
         self.checkpoint.get()
     }
 
-    /// Sets the key ranges that the store owns, and may read from the checkpoint. Initially it owns
-    /// all keys.
+    /// Sets the key ranges that the store owns. The store reads only these ranges from the shared
+    /// checkpoint. Initially it owns all keys.
     ///
     /// A key must be owned before its first version is added. The ranges must not overlap.
     pub fn own(&mut self, ranges: Vec<KeyRange>) {

@@ -6,8 +6,9 @@ use pb::request_op::Request;
 use super::write_set::{Cells, WriteSet};
 
 /// Whether two operations on one branch could write the same key: two puts, or a put inside a
-/// deleted range. As in etcd, this check ignores a deletion whose `range_end` is "\0" (all keys
-/// from its `key` on), and the two branches of a nested transaction may write the same key.
+/// deleted range. As in etcd, there are two exceptions. A deletion whose `range_end` is "\0" (all
+/// keys from its `key` on) is ignored. The two branches of a nested transaction may write the same
+/// key.
 pub fn has_duplicates(txn: &pb::TxnRequest) -> bool {
     let write_set = std::cell::LazyCell::new(|| WriteSet::for_txn(txn));
     for branch in [&txn.success, &txn.failure] {

@@ -1,4 +1,5 @@
-//! The file operations that a log performs, and the trait for the two backends that execute them.
+//! The file operations that a log performs, and the trait for the two backends that execute them:
+//! `Ring` (io_uring) and `Threads`.
 
 use std::ffi::c_char;
 use std::io;

@@ -7,7 +7,7 @@ use cored_store::types::CoreId;
 
 #[derive(Debug)]
 pub enum Message {
-    /// A newer configuration is committed, according to lane 0 or to a peer. All of the receiver's
+    /// A newer membership is committed, according to lane 0 or to a peer. All of the receiver's
     /// lanes switch to it.
     Switch { configuration: Arc<Configuration> },
     /// To the coordinator: the watermark has passed the no-op that one of the sender's lanes logged

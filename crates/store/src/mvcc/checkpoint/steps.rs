@@ -68,14 +68,14 @@ impl Checkpoint {
 }
 
 impl CheckpointLoader<'_> {
-    /// Loads about [`step_bytes`](super::ValueSettings::step_bytes) of blocks, and continues to the
-    /// next `Boundary`. There it returns a partial checkpoint, which the caller passes as
-    /// `previous` to the next step's loader. If no boundary follows, it loads all blocks and
-    /// returns the complete checkpoint. Calls `pause` after each block, with the overall progress
-    /// in percent.
+    /// Loads blocks until they take [`step_bytes`](super::ValueSettings::step_bytes) of memory, or
+    /// 1/`STEPS_MAX` of the previous index if that is more, and continues to the next `Boundary`.
+    /// There it returns a partial checkpoint, which the caller passes as `previous` to the next
+    /// step's loader. If no boundary follows, it loads all remaining blocks and returns the complete
+    /// checkpoint. Calls `pause` after each block, with the overall progress in percent.
     ///
-    /// If a key spans several blocks, one step loads all of them. That exceeds `step_bytes` only
-    /// slightly, because a build rewrites only a few of a key's blocks.
+    /// A step never stops between two blocks of one key. That adds little memory: a build rewrites
+    /// only a few of a key's blocks, and the unchanged ones are shared with `previous`.
     pub fn step(self, pause: &mut dyn FnMut(usize)) -> Result<Checkpoint, ReadError> {
         let index_bytes = self.previous.map_or(0, Checkpoint::index_bytes);
         let step_bytes = self.settings.step_bytes.max(index_bytes / STEPS_MAX);
