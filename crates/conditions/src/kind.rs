@@ -78,7 +78,7 @@ kinds! {
     Fenced "fenced" WritesFail {
         set: "this cluster is fenced", cleared: "this cluster is no longer fenced",
         next: "Move the clients to the cluster that took over. If none did, run `coredctl alarm disarm`.",
-        page: "../standby.md#failover"
+        page: "../standby.md#planned-switchover"
     }
     CorruptAlarm "corrupt_alarm" WritesFail {
         set: "the CORRUPT alarm rejects writes", cleared: "the CORRUPT alarm is gone",
@@ -98,7 +98,7 @@ kinds! {
     CoreStalled "core_stalled" RequestsFail {
         set: "a core has stalled", cleared: "the core runs again",
         next: "Check the member's limit on CPU time, and for swapping. Restart it if it does not recover.",
-        page: "troubleshooting.md"
+        page: "disk.md#slow-and-stalled-disks"
     }
     SourceLost "source_lost" RequestsFail {
         set: "the source of this standby is lost", cleared: "the source is no longer lost",
@@ -118,7 +118,7 @@ kinds! {
     NoLeader "no_leader" RequestsFail {
         set: "no leader", cleared: "there is a leader again",
         next: "Start the missing members, or repair the network between them.",
-        page: "cluster.md#recover-from-quorum-loss"
+        page: "cluster.md#failure-modes"
     }
     CatchingUp "catching_up" RequestsFail {
         set: "this member is catching up", cleared: "this member is no longer catching up",
@@ -158,7 +158,7 @@ kinds! {
     AuditLogFails "audit_log_fails" Impaired {
         set: "cannot write to the audit log", cleared: "writes to the audit log no longer fail",
         next: "Free space for the file that `--audit-log` names.",
-        page: "../security.md"
+        page: "../security.md#audit-log"
     }
     CertificateExpired "certificate_expired" Impaired {
         set: "a certificate has expired, or is not valid yet", cleared: "the certificate is valid again",
@@ -253,7 +253,7 @@ kinds! {
     MemberUnreachable "member_unreachable" Warning {
         set: "a member is unreachable", cleared: "the member is no longer unreachable",
         next: "Check that member's process, and the network to its peer URL.",
-        page: "cluster.md#replace-a-member"
+        page: "cluster.md#failure-modes"
     }
     RosterPending "roster_pending" Warning {
         set: "the membership differs from the roster", cleared: "the membership no longer differs from the roster",
@@ -263,7 +263,7 @@ kinds! {
     NoFaultTolerance "no_fault_tolerance" Warning {
         set: "the cluster cannot lose another member", cleared: "the cluster is no longer at its minimum size",
         next: "Bring the missing members back before you restart another one.",
-        page: "cluster.md#replace-a-member"
+        page: "cluster.md#failure-modes"
     }
 }
 
