@@ -6,7 +6,7 @@
 //!      8     4  crc32c      over bytes 12 to the end; at the same offset in every version
 //!     12     4  version     4; see `Format` for the older versions
 //!     16     8  bytes       size of the whole manifest
-//!     24     8  number      increases by one with each checkpoint
+//!     24     8  number      increases with each checkpoint
 //!     32     8  cluster     the cluster ID
 //!     40     8  member      the ID of the member that holds the checkpoint
 //!     48     8  revision    the checkpoint contains everything up to this revision
@@ -68,7 +68,7 @@ const LONG_KEY: u32 = u32::MAX;
 /// Everything in a checkpoint except the keys and values.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Manifest {
-    /// Increases by one with each checkpoint of this member.
+    /// Increases with each checkpoint of this member. The number of a failed build is skipped.
     pub number: u64,
     pub cluster: u64,
     /// The ID of the member whose data directory holds the checkpoint. A member that copies a

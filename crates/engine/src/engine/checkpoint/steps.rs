@@ -58,11 +58,10 @@ pub fn swap(
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
         // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks
-        // them. The index therefore stays unchanged in two cases. First, while a peer is copying a
-        // checkpoint, because the peer will need the entries after that checkpoint. Second, after
-        // an early checkpoint: those are so frequent that even a briefly paused peer would lose the
-        // entries that it needs. In both cases, the index still advances if the entries in memory
-        // exceed `copied_bytes_max`.
+        // them. Unless too many entries are in memory, that field stays unchanged in two cases:
+        // - A peer is copying a checkpoint, and will need the entries after that checkpoint.
+        // - This checkpoint is early. Early checkpoints are so frequent that even a briefly paused
+        //   peer would lose the entries that it needs.
         if !(is_copied || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
@@ -86,8 +85,11 @@ pub fn share_leased_keys(core: &mut Core) {
 /// Evicts Raft entries from memory once they are no longer worth keeping.
 ///
 /// An entry is evicted only if it is at or below its lane's cut, so that this member can always
-/// offer a checkpoint that contains the entry (R16). In a cluster, the entry must also be on all
-/// members, be so old that the second-latest checkpoint contains it, or precede a downgrade.
+/// offer a checkpoint that contains the entry (R16). In a cluster, one of these must also hold:
+/// - All members have the entry. Unresponsive members do not count if the entries in memory are
+///   too large.
+/// - An earlier checkpoint, usually the second-latest, contains the entry.
+/// - The entry precedes a downgrade.
 pub fn evict_entries(core: &mut Core) {
     let at = core.position();
     let is_held = core.order.checkpoints().holds_cuts();

@@ -1,6 +1,8 @@
-//! Throttles client writes during a checkpoint build. Until the build finishes, memory and the log
-//! hold both the versions being checkpointed and those written since. Their total is bounded, so
-//! that crash recovery never needs more memory than the member has.
+//! Computes the rate limit for client writes during a checkpoint build, or while memory is short.
+//!
+//! Until a build finishes, memory and the log hold both the versions being checkpointed and those
+//! written since. Crash recovery must fit all of them in memory, so writes slow down as the total
+//! nears a maximum. The maximum is soft, because the rate never falls below `WRITE_BYTES_MIN`.
 
 use crate::engine::message::checkpoint::Growth;
 use crate::engine::requests::backpressure::WRITE_BYTES_MIN;

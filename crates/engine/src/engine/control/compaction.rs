@@ -18,7 +18,8 @@ pub struct Compaction {
     /// The clients that requested a `physical` compaction and are waiting for garbage collection,
     /// each with the revision of its compaction.
     physical: Vec<(Revision, Origin)>,
-    /// For each core, the revision up to which it has collected all garbage.
+    /// For each core, the revision up to which it has collected the garbage. Versions that pinned
+    /// reads still need may remain.
     collected: Vec<Revision>,
     pub schedule: Option<AutoCompact>,
 }
@@ -122,7 +123,7 @@ impl Compaction {
         }
     }
 
-    /// Called when the automatic compaction started at `began_ms` has taken effect.
+    /// Called when the automatic compaction at revision `at` has taken effect.
     pub fn auto_compacted(&mut self, core: &Core, at: Revision, began_ms: u64, fx: &mut Effects) {
         let now_ms = core.now_ms();
         let current = core.revision();
@@ -154,7 +155,7 @@ impl Compaction {
         self.reply_physical(core, fx);
     }
 
-    /// Records that a core has collected all garbage up to revision `upto`.
+    /// Records that a core has finished its garbage collection up to revision `upto`.
     pub fn collected(&mut self, core: &mut Core, from: CoreId, upto: Revision, fx: &mut Effects) {
         let known = &mut self.collected[usize::from(from.0)];
         *known = upto.max(*known);

@@ -1,6 +1,6 @@
 //! Changes to alarms, users and roles, limits, the standby's state, and published member names and
-//! client URLs. The coordinator checks each change against the *proposed* state, which includes the
-//! records that are logged but not yet in effect.
+//! client URLs. Except for the names and URLs, the coordinator checks changes against the
+//! *proposed* state, which includes the records that are logged but not yet in effect.
 
 use std::sync::Arc;
 

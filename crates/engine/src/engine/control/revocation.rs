@@ -7,15 +7,15 @@
 //! Query    ask all shards for the leases' keys. If there are too many keys, the last leases of
 //!          the batch wait for the next operation
 //! Keys     latch those keys, if any, and list them again, since some may have been deleted
-//! (end)    log the revocations, and hold all latches until W has passed them
+//! (end)    log the revocations, and hold all latches until W has passed those records
 //! ```
 //!
 //! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
 //! during a `CORRUPT` alarm or on a standby.
 //!
 //! Each lease's keys are deleted in one revision of their own, unless there are too many. Revoking
-//! a lease without keys takes no revision. A client may revoke a lease only if it may write all its
-//! keys, which is checked once the keys are known.
+//! a lease without keys takes no revision. A revoking client needs write permission for all of the
+//! lease's keys. The permission is checked once the keys are listed.
 //!
 //! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
 //! short, a lease with very many keys takes several operations: each deletes a batch, and the last

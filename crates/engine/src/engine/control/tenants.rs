@@ -13,10 +13,11 @@ const COUNTED_KEYS_MAX: usize = 1024;
 
 impl Core {
     /// Rebuilds this core's tenants from the control state. A *tenant* is a user or a key prefix
-    /// with limits. Must be called at startup, and whenever the limits change, with those changes
-    /// in `changes`: their rate meters are reset, so that use under an old limit delays no request.
-    /// If there are default limits, which users without the root role inherit, this must also be
-    /// called whenever the users change.
+    /// with limits. `changes` has the limits that have just changed. Their rate meters are reset,
+    /// so that usage under an old limit delays no request.
+    ///
+    /// Must be called at startup and whenever the limits change. If there are default limits, it
+    /// must also be called whenever the users change, because non-root users inherit the defaults.
     pub fn update_tenants(&mut self, changes: &[Limit]) {
         let users =
             self.control.auth.users().filter(|user| !user.roles.iter().any(|role| role == ROOT));

@@ -240,7 +240,7 @@ impl Coordinator {
                 |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
             proposed.clear(core, records, FULL_MEMBER, is_over);
         } else if free + count(Space::Unknown) < quorum {
-            // No quorum has disk space, even if all voters that have not reported yet do.
+            // No quorum has disk space, even counting the voters that have not reported yet.
             for &voter in &voters {
                 if spaces.disk(voter, now_ms) == Space::Full {
                     proposed.raise(core, records, voter, FULL_MEMBER);

@@ -1,5 +1,5 @@
-//! How lane 0's leader wins the other lanes (R5). It first fetches any entries that it is missing
-//! from the other members. Once its log is as up to date as a quorum's, it campaigns in the term
+//! How lane 0's leader wins the other lanes (R5). In each lane, it first asks the other members for
+//! the entries that it lacks. Once its log is as up to date as a quorum's, it campaigns in the term
 //! that it won in lane 0.
 
 use std::collections::BTreeSet;

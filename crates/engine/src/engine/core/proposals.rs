@@ -142,9 +142,10 @@ impl Proposals {
     /// Turns the batch into one entry, and proposes the queued entries in order. Stops at a part of
     /// a large revision if the bytes in flight have reached `Limits::parts_window_bytes`.
     ///
-    /// # Panics If this member does not lead the lane, because the batch's positions would leave a
-    /// gap (R3). `Engine::check_leadership` prevents that: it detects a lost lane before a turn's
-    /// batches are proposed.
+    /// # Panics
+    /// If this member does not lead the lane. Raft then drops the entry, and its positions would
+    /// leave a gap (R3). `Engine::check_leadership` prevents the panic by detecting a lost lane
+    /// before a turn's batches are proposed.
     pub fn propose(&mut self, group: &mut Group) {
         self.enqueue_batch(group);
         while let Some(QueuedEntry { index, mut data, part }) = self.queue.pop_front_if(|next| {

@@ -260,7 +260,9 @@ impl Replies {
         self.confirmed(self.confirming.arrived(), fx);
     }
 
-    /// Fails all pending requests when the epoch ends. Their writes may or may not be committed.
+    /// Called when the epoch ends. Fails the pending requests that this core accepted as leader;
+    /// their writes may or may not be committed. Client requests that were held back for a
+    /// leadership transfer keep waiting for the next leader.
     pub fn fail(&mut self, fx: &mut Effects) {
         fx.rare.push(Effect::Fail(self.latest_request, Error::LeaderChanged));
         self.forwarded_bytes = 0;

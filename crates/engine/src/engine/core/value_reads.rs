@@ -138,8 +138,8 @@ impl ValueReads {
         if keeps_place {
             probe("an operation waits for values again");
             // If the first operation has begun its reads, insert this one second. The first may
-            // hold all of `held_value_bytes`, and would never release it if it had to wait behind
-            // an operation that needs some of those bytes.
+            // hold all of `held_value_bytes` until its reads are done. If this one went ahead and
+            // needed some of those bytes, the two would wait for each other forever.
             let is_reading = queue.front().is_some_and(|first| self.parked[first].has_begun);
             queue.insert(usize::from(is_reading), id);
         } else {

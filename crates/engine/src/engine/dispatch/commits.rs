@@ -71,9 +71,9 @@ impl Engine {
         }
     }
 
-    /// Publishes the lowest position that this core is waiting for, so that the core that advances
-    /// the watermark to there wakes it. Then reloads the watermark, which may have reached that
-    /// position already. Returns whether [`Engine::release`] would have nothing to do.
+    /// Publishes the lowest position that this core is waiting for. Another core wakes this one
+    /// when it advances the watermark that far. The watermark may be there already, so this
+    /// function then reloads it. Returns whether [`Engine::release`] would have nothing to do.
     pub(crate) fn update_awaited(&mut self) -> bool {
         let core = &mut self.core;
         let coordinator = self.coordinator.as_deref();

@@ -130,7 +130,8 @@ impl Engine {
         }
     }
 
-    /// Steps down in all of this core's lanes. None can be won again in the same term (R5).
+    /// Steps down in all of this core's lanes, and abandons their elections. To lead again, this
+    /// member must first win lane 0 in a higher term (R5).
     fn give_up_lanes(&mut self) {
         let core = &mut self.core;
         if let Some(coordinator) = &mut self.coordinator {
@@ -191,8 +192,8 @@ impl Engine {
     }
 }
 
-/// Whether a message must be handled before the role changes, because the change acts on the state
-/// that it delivers:
+/// Whether a message must be handled before the role changes, because the change acts on the data
+/// in the message:
 /// - `Events` and `ReadReply` may carry events above W, which the rollback must drop.
 /// - `Committed` carries entries, which only a follower may receive.
 /// - `Take` and `Opened` belong to elections, which the change may have to abandon.
