@@ -23,7 +23,7 @@
 //! ```text
 //! bottom      peer_message  messages between members   stats         sizes and counters
 //!             message       messages between cores     turn          inputs and effects
-//!             core          state shared by all protocols, whose methods take it as an argument
+//!             core          shared state, which each protocol's methods take as an argument
 //! protocols   requests      single-shard requests      reads         cross-shard reads
 //!             watches       watch streams              operations    cross-shard writes
 //!             forwarding    requests on a follower     confirmation  leadership checks for reads
@@ -516,7 +516,8 @@ impl Engine {
         }
     }
 
-    /// Finishes the leader's positions (R2), advances the watermark, and wakes the cores waiting
+    /// On the leader, publishes how far W may advance: to just before this core's oldest record
+    /// that is not yet both committed and applied (R2). If W advances, wakes the cores that wait
     /// for it.
     fn publish(&mut self, fx: &mut Effects) {
         let core = &mut self.core;

@@ -56,7 +56,7 @@ impl Engine {
         }
     }
 
-    /// Restarts a request that the old leader rejected.
+    /// Restarts a forwarded request that its receiver has rejected without executing it.
     pub(super) fn restart(&mut self, id: RequestId, fx: &mut Effects) {
         if !self.core.is_leading() {
             return self.start_if_possible(id, fx);

@@ -33,7 +33,7 @@ impl Engine {
     }
 
     /// Does `work` now if nothing waits before it and the turn has budget left, or queues it. Reads
-    /// of ranges are always queued, so that the turn's writes come first.
+    /// of key ranges or history (`Class::Read`) are always queued, so that writes come first.
     pub(super) fn submit(&mut self, work: Work, fx: &mut Effects) {
         let class = work.class();
         if class != Class::Read && self.work.is_empty() && self.core.turn.meter.has_budget() {

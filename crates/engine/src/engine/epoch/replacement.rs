@@ -2,7 +2,7 @@
 //! coordinator.
 //!
 //! This member campaigns early when:
-//! - The leader's process has exited.
+//! - It learns that the leader's process has exited.
 //! - It has just started, and hears from no leader.
 //! - It rejects a candidate's pre-vote, because its own log is ahead.
 //! - It has stepped down without a successor.

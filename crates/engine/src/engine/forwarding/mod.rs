@@ -214,8 +214,8 @@ impl Forwarding {
         fx.peers.push((member, PeerMessage::Forward { requester, request }));
     }
 
-    /// Handles another member's response. If the old leader rejected the request, returns its ID,
-    /// so that the caller executes the request or forwards it to the new leader.
+    /// Handles another member's response. Returns the request's ID if that member rejected it with
+    /// `Error::NoLeader`. The caller must then start the request again.
     ///
     /// `others` is the number of control records that the sender had applied. Together with the
     /// reply's revision, it forms the position at which the sender responded.

@@ -11,8 +11,8 @@
 //!
 //! A new member is *joining*: it has no vote, because it may first have to copy a checkpoint, and
 //! writes would wait for that if the quorum depended on it. It becomes a voter once it has caught
-//! up and the membership records its directory ID. The leader checks this every turn, and then logs
-//! another configuration.
+//! up and the membership records its directory ID. The leader checks both conditions every turn.
+//! Once they hold, it logs a configuration in which the member votes.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
 //! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
@@ -533,10 +533,9 @@ pub fn receive_members(core: &mut Core, theirs: &Arc<Configuration>, fx: &mut Ef
         // The configuration belongs to another cluster. Incarnation 0 means not assigned yet.
         return;
     }
-    // `replaces` alone does not detect every outdated configuration. A new member's own
-    // configuration has no directory IDs yet, so it never replaces one that has them. Without the
-    // check of the versions, a configuration from before this member was added would look like its
-    // removal.
+    // A configuration from before this member was added omits it too, and must not count as its
+    // removal. `replaces` alone would miss that case: a new member's configuration has no directory
+    // IDs yet, so it never replaces one that has them. The versions are therefore compared too.
     let is_new = theirs.version >= own.version && !own.replaces(theirs);
     if is_new && theirs.members.iter().all(|member| member.id != core.members.id) {
         fx.rare.push(Effect::Removed);

@@ -163,8 +163,8 @@ pub fn shares_url(one: &pb::Member, other: &pb::Member) -> bool {
     one.peer_ur_ls.iter().any(|url| other.peer_ur_ls.contains(url))
 }
 
-/// Whether `member` is this leader or responds to it. raft-rs counts a member as active when it is
-/// added, so it must also have acknowledged an entry.
+/// Whether `member` is this leader or responds to it. raft-rs marks a newly added member as active
+/// before any response, so `member` must also have acknowledged an entry.
 fn responds(core: &Core, member: u64) -> bool {
     let lane = &core.lanes[0];
     member == core.members.id || (lane.has_responded(member) && lane.group.matched(member) > 0)

@@ -110,7 +110,7 @@ impl PeerMessage {
         use MessageType::{MsgAppend, MsgTimeoutNow};
         match self {
             // All Raft messages are urgent, except appends and the order to campaign
-            // (`MsgTimeoutNow`). Those must not overtake the entries sent before them.
+            // (`MsgTimeoutNow`). These two must not overtake the entries sent before them.
             PeerMessage::Raft(_, message) => !matches!(message.msg_type, MsgAppend | MsgTimeoutNow),
             PeerMessage::Forward { request: Request::LeaseKeepAlive { .. }, .. }
             | PeerMessage::Reply { reply: Ok(Reply { body: ReplyBody::Ttls(_), .. }), .. }

@@ -46,6 +46,7 @@ const ENTRIES_BURST_MS: u64 = 500;
 
 /// A follower accepts at least `index_bytes_max / ENTRIES_MIN_SHARE` bytes of entries per second,
 /// even without spare memory, because the entries may be deletions that free memory.
+/// `index_bytes_max` is the limit on the size of a checkpoint's index.
 const ENTRIES_MIN_SHARE: u64 = 16;
 
 /// This core's write limit and throttled requests. The queues are bounded by the limit on in-flight

@@ -72,7 +72,7 @@ impl Core {
     }
 
     /// Evaluates a write whose keys the shard owns and no latch blocks. If the write needs a value
-    /// from the disk, it waits for the value without taking a position (R17).
+    /// from the disk, it takes no position, and `await_values` decides how it waits (R17).
     ///
     /// Three kinds of writes become a `CrossShard` operation instead. Despite its name, that
     /// operation also works within one shard, and it can keep its keys latched for many turns:

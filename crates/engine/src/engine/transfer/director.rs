@@ -104,9 +104,9 @@ impl LeaderTransfer {
 
     /// Returns the latest request if its transfer can start now.
     ///
-    /// A transfer cannot be canceled, so one to a silent member would end with some other voter as
-    /// the leader. But that member may have just returned. As in etcd, it therefore gets an election
-    /// timeout to respond, and only then is the request dropped.
+    /// No transfer to a silent target starts: it could not be canceled, and would make some other
+    /// voter the leader. The target may have just returned, though. As in etcd, the request
+    /// therefore waits one election timeout for the target to respond, and is then dropped.
     fn take_request(&mut self, core: &Core) -> Option<TransferRequest> {
         let deferred = self.deferred.take();
         let request = match core.order.leader().take_successor() {
