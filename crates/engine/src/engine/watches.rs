@@ -64,8 +64,8 @@ impl Watches {
         }
         // A placeholder stands in for the events of a large revision (R12). Its watchers must read
         // that revision from the history, as must those of an event that lacks its previous value.
-        // These watchers have not fallen behind, so a compaction must not cancel them. Pin the
-        // revision before the event, which also keeps the previous values.
+        // These watchers have not fallen behind, so a compaction must not cancel them. Pinning
+        // `event.revision - 1` keeps both the event and the previous values readable.
         for MatchedEvent { event, .. } in &events {
             let is_incomplete = event.is_placeholder() || event.lacks_previous;
             if is_incomplete && let Some(pin) = core.order.pins().pin(event.revision.prev()) {

@@ -1,7 +1,7 @@
 //! Pins revisions for reads that last longer than one turn. Garbage collection and checkpoints keep
 //! every version visible at a pinned revision. This module does not know which keys are read, or
-//! for how long. When the store reaches its quota, or memory is short, the readers' pins are
-//! [revoked](Pins::make_space).
+//! for how long. When the store reaches its quota, or memory is short, the readers' pins below the
+//! latest compaction are [revoked](Pins::give_way).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};

@@ -74,10 +74,10 @@ impl Usage {
     /// The value for `Limits::deleted_key_bytes`, which bounds the memory of a request's range
     /// deletions.
     ///
-    /// A deletion holds two copies of its keys. Those copies and the index may together take 1.5 ×
-    /// `index_bytes_max`, which is three quarters of the memory that the smallest member has beyond
-    /// its fixed needs. Dividing both sides by two gives the limit returned here:
-    /// `key bytes + index size / 2 ≤ 0.75 × index_bytes_max`.
+    /// A deletion holds two copies of its keys. Those copies and the index may together take
+    /// `1.5 × index_bytes_max`, three quarters of the memory that the smallest member has beyond
+    /// its fixed needs. The limit applies to `key bytes + index size / 2`, which is half of their
+    /// memory, so it is `0.75 × index_bytes_max`.
     pub fn deleted_key_bytes(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }

@@ -127,8 +127,8 @@ impl Request {
         }
     }
 
-    /// Whether the reply may have to wait for a write to this member's disk. The reply to a lease
-    /// renewal does not.
+    /// Whether the reply may have to wait for a write to this member's disk. False for a lease
+    /// renewal.
     pub fn writes_to_disk(&self) -> bool {
         match self {
             Request::Alarm(alarm) => alarm.action() != pb::alarm_request::AlarmAction::Get,
@@ -401,8 +401,8 @@ pub enum DefragmentResult {
     CheckpointFailed,
 }
 
-/// Why a request failed. It changed nothing, except that the outcome is unknown after
-/// [`Error::LeaderChanged`] and [`Error::Timeout`].
+/// Why a request failed. After [`Error::LeaderChanged`], [`Error::Stopped`] or [`Error::Timeout`],
+/// a write may or may not be committed. After any other error, the request has changed nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]

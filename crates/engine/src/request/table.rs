@@ -5,7 +5,7 @@
 //! - `responder` says which member serves it; see `Responder`.
 //! - `cost` is how many bytes it can add to the store, or `None` if no alarm can forbid it.
 //!
-//! The requests' tags on the wire follow the table.
+//! Below the table, `variants!` assigns the tags that identify the requests on the wire.
 
 use std::sync::Arc;
 

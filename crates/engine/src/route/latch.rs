@@ -2,17 +2,20 @@
 //!
 //! A *claim* is an operation's request to latch some of a shard's key ranges and leases. It waits
 //! while another operation holds a conflicting claim; an operation never waits for itself. An
-//! operation makes non-overlapping claims one at a time, in ascending key order, and includes the
-//! leases in its first claim.
+//! operation makes non-overlapping claims one at a time, in ascending key order. A transaction
+//! includes its leases in its first claim. A revocation claims its leases in all shards before it
+//! claims any key.
 //!
 //! To prevent starvation, an operation's *first* claim also queues behind earlier conflicting
 //! claims that are still waiting. Its later claims do not, because the waiting claims may be
 //! blocked by a latch that this operation already holds.
 //!
 //! This cannot deadlock. An operation that holds no latch blocks only later operations that hold
-//! none either. An operation that holds latches waits only for a key above all the keys that it
-//! holds, and the holder of that key can only wait for a still higher key. Keys thus ascend along
-//! every chain of waiting operations, so there are no cycles.
+//! none either. An operation that holds keys waits only for a key above all of them, and the holder
+//! of that key can only wait for a still higher key. Keys thus ascend along every chain of waiting
+//! operations, so there are no cycles. A revocation can hold a lease while it waits for a lease in
+//! another shard. Only one revocation runs at a time, so the holder there is a transaction, which
+//! waits only for keys.
 //!
 //! Clients can cause any number of claims to wait, so nothing scans the queue: conflicts are found
 //! through an index, and a waiting claim is rechecked only when its blocker is released.

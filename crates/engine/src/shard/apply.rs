@@ -118,7 +118,8 @@ impl Shard {
         }
     }
 
-    /// Attaches a key to its lease and creates its event. Must be called after every change.
+    /// Attaches a key to its lease and creates its event. Must be called after every change that is
+    /// not part of a large revision.
     pub(super) fn changed(
         &mut self,
         at: VersionId,

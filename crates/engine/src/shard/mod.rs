@@ -91,7 +91,8 @@ impl Shard {
         self.store.compact(at);
     }
 
-    /// Collects some garbage below `upto`. Returns whether more remains.
+    /// Collects garbage below `upto` for about `budget` steps; see [`Store::collect`]. Returns
+    /// whether more remains.
     pub fn collect(&mut self, upto: Revision, budget: usize) -> bool {
         self.store.collect(upto, budget)
     }

@@ -82,7 +82,8 @@ pub struct HistoryReply {
 struct ScanEnd {
     /// Whether the scan found all wanted rows within the limits of one step.
     fits: bool,
-    /// The key at which the scan would resume.
+    /// The key at which the scan would resume. `None` if the scan reached the end of the range, or
+    /// if the key is unknown because the request sorts or filters, or no scan ran.
     next: Option<Vec<u8>>,
 }
 

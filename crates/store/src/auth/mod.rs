@@ -1,8 +1,8 @@
 //! Users, roles and permissions: etcd's rules for changing them and for authorizing requests.
 //!
 //! The *auth revision* counts the changes to users and roles. Every decision depends only on the
-//! [`Store`], which is identical on all cores and members at a given auth revision, so a decision
-//! holds everywhere until that revision changes. Password hashing and authentication are elsewhere.
+//! [`Store`], which all cores and members replicate. A decision therefore holds everywhere until
+//! the auth revision changes or auth is enabled. Password hashing and authentication are elsewhere.
 
 mod authorize;
 mod change;

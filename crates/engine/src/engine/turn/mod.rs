@@ -127,8 +127,8 @@ pub enum Input {
         member: u64,
         release: Release,
     },
-    /// A connection with a peer has closed, or could not be opened. Messages to and from it may be
-    /// lost, but it may still be running.
+    /// A connection with a peer has closed, or could not be opened, so messages may be lost. The
+    /// peer may still be running.
     Disconnected(u64),
     /// Like [`Input::Disconnected`], but the peer's process has exited: its address rejects
     /// connections, or it has restarted.
