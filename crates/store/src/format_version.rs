@@ -1,8 +1,8 @@
 //! Format versions: which cored release introduced each on-disk and wire format. The resulting
 //! compatibility guarantees are in `docs/operations/upgrades.md`.
 //!
-//! Members write and send only what the [`ClusterVersion`] allows, so every encoder takes a
-//! release. When the fields of a record, message or file change, it gets a new tag or version
+//! Members write and send only what the [`ClusterVersion`] allows, so the encoders of records and
+//! messages take a release. A record, message or file whose fields change gets a new tag or version
 //! number, which is added to the tables here. Numbers are never reused.
 
 use std::cell::Cell;
@@ -92,7 +92,8 @@ impl Release {
         Release(number)
     }
 
-    /// The previous release, to which a cluster can downgrade.
+    /// The previous release, to which a cluster can downgrade. `None` if that release would be
+    /// older than [`Release::OLDEST`].
     pub fn previous(self) -> Option<Release> {
         Release::ALL.iter().rev().find(|release| **release < self).copied()
     }

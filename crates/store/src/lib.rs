@@ -2,9 +2,10 @@
 //! change them.
 //!
 //! **Invariants.** Everything here is synchronous and deterministic: the same calls in the same
-//! order give the same bytes on every member. Threads share only frozen layers and checkpoints,
-//! which are immutable, and the cache of values, on which no result depends. All other data belongs
-//! to one thread.
+//! order give the same bytes on every member. Threads share frozen layers and checkpoints, whose
+//! versions are immutable, and the cache of values, on which no result depends. They also share a
+//! checkpoint's repair state and a few counters, such as the meters in `tenants`. All other data
+//! belongs to one thread.
 //!
 //! **It must not know** about files, sockets, clocks, threads or Raft. Time is an argument. A
 //! checkpoint's files are behind a trait, which background threads call, but never a core.

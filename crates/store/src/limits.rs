@@ -22,9 +22,9 @@ pub struct Limits {
     /// writes to these keys wait for the transaction's latches. etcd takes seconds to read this
     /// many keys.
     pub txn_work_keys: usize,
-    /// Bytes of rows that a cross-shard transaction may gather. This is more than the largest
-    /// response, because a sorted range with a limit may gather rows from one shard that the rows
-    /// of a later shard then displace.
+    /// Bytes of rows that a cross-shard transaction may gather. This is more than its response may
+    /// hold, because a sorted range with a limit may gather rows from one shard that the rows of a
+    /// later shard then displace.
     pub txn_read_bytes: usize,
     /// Bounds the memory of one request's range deletions. The engine derives the value from the
     /// smallest member's memory.
@@ -52,7 +52,8 @@ pub struct Limits {
     pub lease_batch_keys: usize,
     /// Soft limit on the bytes of records that a follower applies in one turn.
     pub apply_bytes: usize,
-    /// Soft limit on the bytes of entries in one response to a candidate that is catching up.
+    /// Soft limit on the bytes of entries in one response to a candidate that is catching up. It
+    /// does not apply if the sender's log lacks the candidate's last entry.
     pub election_entries_bytes: usize,
     /// A follower drops new entries while more than this many bytes wait for its disk, and the
     /// leader resends them. An unbounded backlog would fill its memory and delay its votes.

@@ -1,6 +1,6 @@
 //! Wire encodings for this crate's types that occur in messages between members. The engine's
-//! `codec` defines the other messages. The errors here and those in `codec` share one set of tags,
-//! so a new error needs a tag that neither file uses.
+//! `codec` encodes the messages themselves. The errors here and those in `codec` share one set of
+//! tags, so a new error needs a tag that neither file uses.
 
 use crate::auth::{AuthError, Command, ForbiddenKeys, Hash, IssuedToken, Permit, Principal};
 use crate::format_version::Release;

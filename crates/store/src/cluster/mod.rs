@@ -97,10 +97,10 @@ pub enum IdentityError {
     OtherIncarnation,
     /// It previously participated with a different data directory.
     Replaced,
-    /// It is a voter without data, and the membership has no directory ID for it. If it really is
-    /// starting for the first time, the leader will record its directory ID. A single member cannot
-    /// decide that: while it was down, the others may have admitted the same voter with another
-    /// directory, which has since been lost (R14).
+    /// It is a voter without data, and the membership has no directory ID for it. If this is the
+    /// voter's first start, the leader will record its directory ID. The checking member cannot
+    /// tell that on its own: while it was down, the others may have admitted the same voter with
+    /// another directory, which has since been lost (R14).
     Unlisted,
 }
 
@@ -130,9 +130,9 @@ pub fn check_data_identity(
 
 /// Whether the local membership `list` may be sent to `member`, whose membership is older.
 ///
-/// `member` must pass [`check_data_identity`] first. Otherwise a member without data would adopt
-/// the incarnation ID in `list`, and then be treated as part of the cluster. A `list` without an
-/// incarnation ID is never sent to a member that has one.
+/// False if `member` fails [`check_data_identity`]. Otherwise a member without data would adopt the
+/// incarnation ID in `list`, and then be treated as part of the cluster. Also false if `member` has
+/// an incarnation ID and `list` has none.
 pub fn may_share(list: &Configuration, member: u64, theirs: DataIdentity) -> bool {
     (list.incarnation != 0 || theirs.incarnation == 0)
         && check_data_identity(list, member, theirs).is_ok()

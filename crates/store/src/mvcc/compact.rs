@@ -9,8 +9,8 @@ use crate::types::Revision;
 
 /// The progress of garbage collection.
 ///
-/// `upto` is the collection bound. Every key with an active version before `next` has had its
-/// garbage below `upto` removed; see [`Store::collect`].
+/// `upto` is the collection bound. [`Store::collect`] has visited the active layer's versions
+/// before `next`, and has removed their keys' garbage below `upto`.
 #[derive(Default)]
 pub(super) struct GcProgress {
     upto: Revision,
@@ -39,7 +39,7 @@ impl Store {
     /// Collects garbage for about `budget` steps of at most a microsecond each. Returns whether
     /// more remains.
     ///
-    /// The collection bound becomes `upto`, capped at the last compaction. All versions at exactly
+    /// The collection bound rises to `upto`, capped at the last compaction. All versions at exactly
     /// the bound are kept, including tombstones, because a watch may start there. Of a key's
     /// versions below the bound, at most the latest is kept, and only if the key has no version at
     /// the bound. If that latest version is a tombstone, it is kept only to shadow a value in a

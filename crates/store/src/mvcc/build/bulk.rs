@@ -1,6 +1,6 @@
-//! Builds a first checkpoint from a stream of sorted keys, for a restore or a conversion. Unlike
-//! other builds, it writes the values in key order, because sorting them by revision would take
-//! memory for every value.
+//! Builds a first checkpoint from a stream of sorted keys, for example to restore a backup or to
+//! convert a checkpoint from `Format::Inline`. Unlike other builds, it writes the values in key
+//! order, because sorting them by revision would take memory for every value.
 
 use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use super::super::value::Value;

@@ -140,7 +140,7 @@ impl Checkpoint {
     }
 
     /// Whether a checkpoint is worthwhile just to clean the segments. Always false while a value is
-    /// known to be unreadable.
+    /// known to be unreadable, because cleaning cannot empty that value's segment.
     pub fn needs_cleaning(&self) -> bool {
         let bytes_max = self.live_segment_bytes() * SPACE_PERCENT_MAX / 100 + SPACE_SLACK_BYTES;
         self.fault().is_none() && self.segment_bytes() > bytes_max

@@ -26,7 +26,7 @@ pub(super) struct LoadedBlock {
     /// For each segment number, the count and size of this block's values in that segment.
     pub(super) stored: Arc<[(u32, SegmentUse)]>,
     pub(super) live_key_bytes: u64,
-    /// [`BlockRef::hash_of`] the block on disk.
+    /// The [hash](BlockRef::hash_of) of the block as it is on disk.
     pub(super) hash: u64,
 }
 

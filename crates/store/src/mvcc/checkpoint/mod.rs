@@ -308,9 +308,9 @@ impl Checkpoint {
             let view = self.view(number);
             let newer_versions = view.versions() - view.versions_before((at.next(), 0));
             spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
-            // Only the first of `blocks` can have keys before `range`. But if that block's key
-            // spans several blocks, it was skipped above, and the key is examined in its last part.
-            // So the range's start is also looked up in every last part.
+            // Only the first of `blocks` can have keys before `range`. But if its key continues in
+            // the next block, the check above has skipped it, and the key is examined in its last
+            // part instead. So the range's start is also looked up in every last part.
             let is_first = number == blocks.start || self.continues(number);
             let first = if is_first { view.keys.lower_bound(&range.start) } else { 0 };
             let end = match &range.end {
@@ -394,7 +394,8 @@ impl Checkpoint {
         self.loaded[number].view(&self.contents.blocks[number].first_key)
     }
 
-    /// The only block that can hold the latest version of `key`.
+    /// The only block that can hold the latest version of `key`. `None` if no block starts at or
+    /// before `key`.
     #[inline]
     fn block_of(&self, key: &[u8]) -> Option<usize> {
         self.first_keys.upper_bound(key, &self.contents.blocks).checked_sub(1)

@@ -26,7 +26,7 @@ pub struct BlockRef {
     pub len: u32,
     /// CRC-32C of the block.
     pub crc: u32,
-    /// [`BlockRef::hash_of`] the block. The CRC alone is not enough: it stays the same if two
+    /// The block's [hash](BlockRef::hash_of). The CRC alone is not enough: it stays the same if two
     /// values of equal length are swapped, provided that each ends in its own CRC. `None` in a
     /// checkpoint for release 0.4.
     pub hash: Option<u64>,

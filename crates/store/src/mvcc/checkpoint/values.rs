@@ -1,8 +1,9 @@
 //! Reads a checkpoint's stored values from its files, and tracks which files are corrupt.
 //!
 //! A file never changes, not even to repair it. A file with any corruption is marked *faulty*, and
-//! the next checkpoint moves everything out of it. If a value is *lost* (unreadable on disk), that
-//! checkpoint uses the cached copy, or one that a peer has [supplied](Checkpoint::supply).
+//! the next checkpoint moves the live data out of it. If a value is *lost* (unreadable on disk),
+//! that checkpoint uses the cached copy, or one that a peer has [supplied](Checkpoint::supply).
+//! Without a copy, the value keeps its place, and the faulty file remains.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
