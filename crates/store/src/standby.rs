@@ -186,8 +186,8 @@ impl SourceRecord {
 /// A fence is raised and logged as a `CORRUPT` alarm, because no other alarm stops all writes in
 /// etcd and in release 0.4. cored shows it to clients as `FENCED`.
 ///
-/// From the highest bit down: the upper 32 bits of `successor`, 16 bits of `attempt`, and 16 bits
-/// of `FENCE_MARK`.
+/// The member ID holds, from the highest bit down, the upper 32 bits of `successor`, 16 bits of
+/// `attempt`, and 16 bits of `FENCE_MARK`.
 pub fn fence_id(successor: u64, attempt: u16) -> u64 {
     successor >> 32 << 32 | u64::from(attempt) << 16 | FENCE_MARK
 }

@@ -104,9 +104,8 @@ impl<'a> LayerMerge<'a> {
         };
         self.compared_bytes = first.key().len();
         // `is_ahead` means that the key is live in the checkpoint, so the checkpoint cursor has yet
-        // to pass it. The lowest in-memory layer that has the key records this. With that
-        // guarantee, comparing hints is usually enough, and the checkpoint's next key need not be
-        // read.
+        // to pass it. The cursor can then usually compare four bytes (see `search::hint`) instead
+        // of whole keys. The flag comes from the lowest in-memory layer that has the key.
         let is_ahead =
             if frozen.is_some() { self.frozen.is_below() } else { self.active.is_below() };
         let order = self.checkpoint.compare(first.key(), is_ahead);

@@ -297,8 +297,8 @@ impl Store {
     /// them.
     ///
     /// The scan pauses when `meter` has used up its budget for this turn. It then returns the part
-    /// of the range that remains to be scanned. It returns `None` without scanning if `meter` has
-    /// exceeded its overall limit.
+    /// of the range that remains to be scanned. It returns `None` at the end of the range, if
+    /// `each` returns false, or if `meter` exceeds its overall limit before the first key.
     pub fn scan_metered<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -339,8 +339,8 @@ impl Store {
         self.scan_within(range, at, &mut keys_max, each)
     }
 
-    /// The highest revision applied or imported and not rolled back by [`Store::drop_above`]. Never
-    /// below the checkpoint's revision.
+    /// An upper bound on the revisions of the store's versions, and on the checkpoint's revision.
+    /// Only [`Store::drop_above`] lowers it.
     pub fn highest(&self) -> Revision {
         self.highest
     }

@@ -149,7 +149,8 @@ impl OwnedCheckpoint {
     }
 
     /// Iterates over all owned versions in version ID order, up to the checkpoint's revision at
-    /// most. If `paused` is given, resumes it and ignores `from` and `through`.
+    /// most. If `paused` is given, resumes it and ignores `from` and `through`. Returns `None` if
+    /// there is no checkpoint.
     pub(super) fn walk(
         &self,
         paused: Option<HistoryMerge>,

@@ -20,8 +20,8 @@ use crate::work::BYTES_PER_KEY;
 /// long as a bisection. The limit is lower in unit tests, which have few keys.
 const DEAD_KEYS_MAX: usize = if cfg!(test) { 4 } else { 512 };
 
-/// The fixed cost of each count in a bisection, in steps (keys read). Undoing the versions above
-/// the scan's revision is charged separately.
+/// The fixed cost of each count in a bisection, in steps (keys read). A count at an old revision
+/// must also undo the later creations and deletions, which costs further steps.
 const COUNT_STEPS: usize = 8;
 
 impl Store {
@@ -40,8 +40,8 @@ impl Store {
             }
             return None;
         }
-        // The index's live flags describe the latest versions, so only a read of the latest
-        // revision may use them to skip keys.
+        // A layer flags each key whose latest version is live. A read at an older revision cannot
+        // use these flags to skip keys.
         let relevant_only = at >= self.highest;
         if !self.has_only_active_layer() {
             let keys = LayerMerge::new(self, range, relevant_only);

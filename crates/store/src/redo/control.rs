@@ -13,7 +13,7 @@ use crate::standby::{SourceRecord, StandbyChange};
 use crate::tenants::Limit;
 use crate::types::{DisplayKey, KeyRange, LaneId, LeaseId, Position, Revision};
 
-/// Control state changes that touch no key.
+/// A change to the control state. It modifies no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Control {
     Grant {
@@ -32,7 +32,8 @@ pub enum Control {
         alarm: i32,
         on: bool,
     },
-    /// Revokes leases that have no keys.
+    /// Revokes leases that have no keys. A lease with keys is logged as a `Record::Write` with
+    /// `ends` instead, from which the engine derives this change.
     Revoke(Vec<LeaseId>),
     /// Moves a key range to lane `to` (R10). It has no effect unless the whole range belongs to a
     /// single lane, and that lane is not `to`.

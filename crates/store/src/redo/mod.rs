@@ -145,7 +145,7 @@ impl Configuration {
     }
 }
 
-/// Alarm type for a member whose disk or memory is full, which has no etcd equivalent.
+/// Alarm type for a member whose disk or memory is full. etcd has no such alarm type.
 pub const FULL_MEMBER: i32 = i32::MIN;
 
 /// Whether this alarm type is reserved for cored's own records. Neither clients nor backups may
@@ -157,7 +157,8 @@ pub fn is_internal_alarm(kind: i32) -> bool {
 /// Users or roles by name, each with its new record, or `None` if it was deleted.
 pub type Changes<T> = Vec<(Bytes, Option<T>)>;
 
-/// A change to users and roles. A record that lists all of them rebuilds the entire auth store.
+/// A change to the listed users and roles. A checkpoint stores the whole auth state as one change
+/// that lists all of them.
 ///
 /// Deleting a role also revokes it from all users, without listing them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Executes a planned transaction and builds its response. Planning has done all that can fail.
+//! Executes a planned transaction and builds its response. All checks precede this phase, so it
+//! cannot fail.
 
 use cored_proto::etcdserverpb as pb;
 use cored_proto::mvccpb::KeyValue;

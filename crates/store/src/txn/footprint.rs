@@ -6,8 +6,8 @@ use pb::request_op::Request;
 use super::range_request::{keys_of, revision_of};
 use crate::types::{KeyRange, LeaseId, Revision};
 
-/// The key ranges and leases used by all compares and branches. To run the transaction, either one
-/// shard must own them all or they must be latched.
+/// The key ranges and leases used by all compares and branches. If the ranges span several shards,
+/// the transaction must latch both the ranges and the leases.
 #[derive(Default, Debug, Clone)]
 pub struct Footprint {
     /// Sorted and disjoint, so that no key is latched twice. No range is empty.

@@ -1,4 +1,4 @@
-//! The rows that a multi-shard transaction has [read](super::reads) under latches.
+//! The rows that a multi-shard or large transaction has [read](super::reads) under latches.
 //!
 //! They implement [`State`], so the same evaluation code runs on them as on a single shard. Writes
 //! are buffered, to be logged and applied later. For a range that is deleted without `prev_kv`, no
@@ -64,7 +64,7 @@ pub struct GatheredState {
     /// Of the leases that the transaction's puts refer to, those that exist.
     pub leases: BTreeSet<LeaseId>,
     pub compacted: Revision,
-    /// The latest revision that a client can have seen.
+    /// See [`State::current`].
     pub current: Revision,
     /// The highest revision applied in the shards that were read. The response waits until the
     /// watermark reaches it, so that the client sees nothing that may still be lost (R1).

@@ -2,10 +2,9 @@
 //!
 //! A transaction runs in two phases. [`plan`] modifies nothing. It chooses the branches, evaluating
 //! all compares (nested ones too) against the state before the transaction, and validates their
-//! operations. It also performs every read that execution will perform, in order to
-//! [meter](crate::work) the work and to [load](State::load) the values. [`execute`] then cannot
-//! fail. Neither phase checks the quota or the prefix limits: the caller must call
-//! [`Growth::check`] between them.
+//! operations. It also reads the rows of the response, in order to [meter](crate::work) the work
+//! and to [load](State::load) the values. [`execute`] then cannot fail. Neither phase checks the
+//! quota or the prefix limits: the caller must call [`Growth::check`] between them.
 //!
 //! Both phases run on a [`State`]: a single shard, or rows gathered from several. A *row* is a live
 //! key with its value and metadata, like etcd's `KeyValue`.
@@ -94,7 +93,7 @@ pub trait State {
     fn meter_count(&self, range: &KeyRange, at: Option<Revision>, writes: usize, meter: &Meter);
     fn has_lease(&self, lease: LeaseId) -> bool;
     fn compacted(&self) -> Revision;
-    /// The latest revision that a client can have seen.
+    /// The highest revision at which the transaction may read. It can be above the watermark.
     fn current(&self) -> Revision;
     /// Writes a version as the next sub-revision of `at`.
     fn put(&mut self, at: Revision, key: &Bytes, value: &Bytes, lease: LeaseId);

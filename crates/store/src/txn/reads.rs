@@ -38,9 +38,9 @@ use crate::work::Meter;
 const PREFETCHED_KEYS_MAX: usize = 2048;
 const PREFETCHED_BYTES_MAX: usize = 4 << 20;
 
-/// How large a deletion may always be, as `TxnReads::listed_bytes` measures it, given the limit
-/// [`Limits::deleted_key_bytes`]. This holds even if the member's memory is full, so that a client
-/// can always free memory by deleting keys in several requests.
+/// The size up to which a deletion is allowed even if the member's memory is full. A client can
+/// thus always free memory by deleting keys in several requests. The size is measured as in
+/// `TxnReads::listed_bytes`, and the argument is [`Limits::deleted_key_bytes`].
 pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
     deleted_key_bytes / 8
 }
@@ -84,8 +84,8 @@ pub struct TxnReads {
     /// rejected if the sum of the two fields exceeds [`Limits::deleted_key_bytes`]. This field is
     /// capped, so that `listed_bytes` can always reach [`guaranteed_deletion_bytes`].
     half_index_bytes: usize,
-    /// The caller adds each shard's revisions and leases before `visit_shard`. `finish` adds the
-    /// rows.
+    /// The caller updates `compacted`, `current`, `highest` and `leases` before each `visit_shard`.
+    /// `finish` adds the rows.
     pub state: GatheredState,
     pub growth: Growth,
 }

@@ -112,7 +112,7 @@ impl LeaseId {
     }
 }
 
-/// Identifies a Raft group and its shard on this member.
+/// Identifies a lane (a Raft group) and its shard. The ID is the same on all members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LaneId(pub u16);
 
