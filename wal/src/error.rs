@@ -1,5 +1,6 @@
-//! Log errors. After a failed write the state of the disk is unknown, so the write is not
-//! retried: a log's first error is permanent.
+//! Log errors. After a failed write the state of the disk is unknown, so the first error that a log
+//! returns is permanent. If a segment cannot be created for lack of space or file descriptors, the
+//! log retries instead of returning an error (see `log/full_disk.rs`).
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use crate::disk::is_full;
 use crate::names::file_name;
 use crate::owner::Owner;
 
-/// Why the log stopped.
+/// Why a log could not be opened, or why it stopped.
 ///
 /// Cheap to clone, since a failed log returns the same error from every later call.
 #[derive(Clone, Debug, thiserror::Error)]

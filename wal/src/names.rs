@@ -10,7 +10,8 @@ pub(crate) fn name(log: u16, segment: u64, suffix: &str) -> String {
 }
 
 /// The log, the segment and the suffix of a file name. The suffix is `wal` for a segment, `spare`
-/// for a file that will be reused, and `new` for one that is being created or removed.
+/// for a file that will be reused, and `new` for one that is being created or removed. Returns
+/// `None` if the numbers are not formatted as in [`file_name`]. The suffix is not checked.
 pub fn parse_name(name: &str) -> Option<(u16, u64, &str)> {
     let (numbers, suffix) = name.split_once('.')?;
     let (log, segment) = numbers.split_once('-')?;

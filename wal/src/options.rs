@@ -4,7 +4,7 @@ use crate::buffer::BLOCK_BYTES;
 use crate::error::Error;
 use crate::owner::Owner;
 
-/// The smallest segment: space for a header, the carried state and one group.
+/// The lowest valid `Options::segment_bytes`: space for a header, the carried state and one group.
 pub const SEGMENT_BYTES_MIN: u64 = 16 * 1024;
 /// The largest segment: recovery holds one segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;

@@ -25,8 +25,8 @@ pub const LAST: u8 = 2;
 /// Marks carried state (see `Log::set_carry`), which is repeated at the start of each segment, one
 /// frame per lane and kind. The last of these frames also has [`LAST`].
 pub const CARRY: u8 = 4;
-/// Marks a seal: a frame without payload. An idle log writes one only for its `acked_through`,
-/// which tells recovery that the last records were durable.
+/// Marks a seal: a frame without payload, which an idle log writes. The seal's `acked_through`
+/// tells recovery that the last records were durable.
 pub const SEAL: u8 = 8;
 
 /// The bytes before the payload of every frame, little-endian.

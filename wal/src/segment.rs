@@ -114,7 +114,7 @@ impl SegmentHeader {
     /// Decodes and validates the header of the file whose name says that it is `segment`.
     ///
     /// # Errors
-    /// - [`Error::Corrupt`] if the bytes are not a valid header, or that of another segment.
+    /// - [`Error::Corrupt`] if the header is invalid, or belongs to another segment.
     /// - [`Error::NewerFormat`], [`Error::WrongLog`], [`Error::Foreign`] if it is valid but not
     ///   ours.
     pub fn decode(bytes: &[u8], options: &Options, segment: u64) -> Result<SegmentHeader, Error> {

@@ -92,8 +92,8 @@ pub trait Disk {
         on_data: &mut dyn FnMut(&mut ReceivedPart<'_>) -> bool,
     ) -> io::Result<(usize, Area)>;
 
-    /// Syncs this segment and the directory entries that `list` found. Writes that were in flight
-    /// when the previous process died may be readable but not durable.
+    /// Syncs this segment and the directory entries that `list` found. Recovery needs this, because
+    /// writes that were in flight when the previous process died may be readable but not durable.
     fn sync(&mut self, segment: u64) -> io::Result<()>;
 
     /// Starts creating a segment: a file of `bytes` that begins with `header`. The file is

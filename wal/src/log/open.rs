@@ -69,8 +69,9 @@ pub(super) fn retire_small_segments<D: Disk>(
     Ok(())
 }
 
-/// Removes a segment whose number will be used again, and all spares. Files are named after their
-/// segment, so if this one became a spare, its later removal could collide with the new segment.
+/// Removes all spares, and a segment whose number will be used again. That segment must not become
+/// a spare. A spare keeps the number in its file name, so it could collide with the files of the
+/// new segment with that number.
 fn remove<D: Disk>(disk: &mut D, segment: u64) -> io::Result<()> {
     disk.keep_spares(false)?;
     disk.retire(segment)?;

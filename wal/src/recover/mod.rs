@@ -206,9 +206,8 @@ pub(crate) fn recover<D: Disk>(
     Ok(found)
 }
 
-/// An upper bound on the bytes in flight at a crash: two groups, doubled because carried state can
-/// enlarge a write. If a segment has this much free space, no write can have gone to the next
-/// segment.
+/// The size of the two groups that can be in flight at a crash, doubled as a margin for carried
+/// state. If a segment has this much free space, no write can have gone to the next segment.
 fn in_flight_bytes_bound(options: &Options) -> u64 {
     4 * options.group_bytes_max as u64
 }
@@ -219,10 +218,9 @@ fn quiet_bytes(options: &Options) -> u64 {
     64 * options.group_bytes_max as u64
 }
 
-/// Searches the unread remainder of a segment for frames. Reads a sample of twice the maximum group
-/// size at intervals of 16 times that size, and reads everything if a sample contains a frame. The
-/// log writes a segment contiguously, so frames that span a whole interval always appear in a
-/// sample.
+/// Searches the unread remainder of a segment for frames. Samples the first eighth of each interval
+/// of 16 times the maximum group size, and reads everything if a sample contains a frame. The log
+/// writes a segment contiguously, so frames that span a whole interval always appear in a sample.
 fn sample_remainder<D: Disk>(
     disk: &mut D,
     options: &Options,

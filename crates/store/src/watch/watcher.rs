@@ -118,7 +118,7 @@ impl Watcher {
 
 #[derive(Debug, Default)]
 pub(super) struct Stream {
-    /// The caller, if its last create request was authenticated.
+    /// The user of the stream's latest authenticated create request. `None` if there was none.
     pub(super) principal: Option<Principal>,
     pub(super) quota: Option<WatcherQuota>,
     /// Watcher indexes by watch ID.

@@ -56,8 +56,8 @@ impl Drop for FileLock {
 }
 
 impl Directory {
-    /// Opens the directory and locks it until the last [`super::DirectDisk`] on it is dropped.
-    /// Creates it (mode 0700) and its parents if they are missing.
+    /// Opens and locks the directory. Creates it (mode 0700) and its parents if they are missing.
+    /// The lock lasts until the returned `Arc` and every [`super::DirectDisk`] on it are dropped.
     ///
     /// # Errors
     /// - [`Error::Locked`] if another process, or another part of this one, uses it.

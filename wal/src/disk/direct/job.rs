@@ -18,8 +18,8 @@
 //! If a step up to and including the rename fails because the disk is full, the job unlinks its
 //! file.
 //!
-//! A segment is renamed into place only once all its blocks are written and durable. Commits
-//! therefore change no file metadata, and every file with a segment name has a complete header.
+//! A segment is renamed into place only once all its blocks are written and durable. The log's
+//! writes therefore allocate no blocks, and every file with a segment name has a complete header.
 
 use std::ffi::{CStr, CString};
 use std::io;

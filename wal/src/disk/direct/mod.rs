@@ -90,7 +90,8 @@ pub struct DirectDisk {
     job_steps: u64,
     /// Removed files whose blocks are freed when no other job is queued.
     deferred: VecDeque<RunningJob>,
-    /// Set if the disk is full or the log is closing. Jobs then free blocks in one step, unpaced.
+    /// Set while no spares are kept, as on a full disk, and when the log closes. Jobs then free a
+    /// file's blocks in one step, and ignore `holds_back_jobs`.
     releases_now: bool,
     /// Set when creating a segment failed for lack of space or descriptors. The deferred files hold
     /// both, so they are freed and closed immediately, and then the creation is retried.
@@ -320,9 +321,9 @@ impl DirectDisk {
         Ok(handle.file.as_raw_fd())
     }
 
-    /// Reads up to `bytes` of a segment, from `offset_bytes`, into the memory at `start`. Calls
-    /// `arrived` with the length of the contiguous prefix read so far whenever that prefix grows.
-    /// Stops if `arrived` returns `false`. Returns that length. Keeps several reads in flight.
+    /// Reads up to `bytes` of a segment, from `offset_bytes`, into the memory at `start`. Keeps
+    /// several reads in flight. Whenever the contiguous prefix read so far grows, calls `arrived`
+    /// with its length, and stops if `arrived` returns `false`. Returns the prefix's final length.
     ///
     /// # Safety
     /// The memory must be valid for writes. Until this returns, the caller may access only the

@@ -10,7 +10,7 @@ use crate::types::Revision;
 use crate::watch::watcher::{Phase, Watcher};
 use crate::watch::{Event, StreamId, WatcherId};
 
-/// Limit on the history reads in flight, plus the registrations that follow them (`Hub::reads`).
+/// Limit on the requests in `Hub::reads`: history reads, and the registrations that follow them.
 /// Together with `HubConfig::history_bytes`, it bounds the memory used for history.
 const READS_MAX: usize = 16;
 
@@ -420,8 +420,8 @@ impl Hub {
         stream.stalled.insert(index);
     }
 
-    /// Unregisters a live watcher and has it read the history from `next`, because the shards'
-    /// events are incomplete or its client is over its memory share.
+    /// Unregisters a live watcher and has it read the history from `next`. Called if its events are
+    /// incomplete (see `pins`), are too many to queue, or exceed its client's memory share.
     pub(super) fn read_again(&mut self, index: usize, next: Revision, out: &mut Vec<Action>) {
         out.push(Action::Unregister { watcher: self.watcher_id(self.watchers.number(index)) });
         self.watchers.get_mut(index).next = next;

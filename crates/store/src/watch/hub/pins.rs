@@ -1,7 +1,7 @@
 //! Pins the history for live watchers that must read a revision from it, because the shards' events
 //! are *incomplete*. There are two cases:
 //! - The revision is large, so the shards send only a *placeholder* instead of its events (R12).
-//! - An event lacks the `prev_kv` that a watcher wants, for example because it is on the disk.
+//! - An event lacks the `prev_kv` that a watcher wants, for example if that value is not in memory.
 //!
 //! Such a watcher has not fallen behind, so a compaction, which often follows a large deletion,
 //! must not cancel it. The history therefore stays pinned until the watcher is live again, or for
@@ -66,8 +66,8 @@ impl HistoryPins {
         }
     }
 
-    /// Called when a watcher moves to another core. Removes and returns its pin. If it has none,
-    /// returns a new one made from `fresh`.
+    /// Called when a watcher moves to another core. Removes and returns its pin. A watcher without
+    /// a pin gets a new one made from `fresh`, or `None` if `fresh` is `None`.
     pub(super) fn export(&mut self, index: usize, fresh: Option<&Pin>) -> Option<WatcherPin> {
         let fresh = fresh.map(|pin| WatcherPin::new(pin, self.checked_ms));
         self.watchers.remove(&index).or(fresh)

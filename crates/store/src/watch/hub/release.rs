@@ -153,8 +153,8 @@ impl Hub {
         }
         self.pins.retain(|revision| revision <= watermark);
         // A watcher in phase `Ahead` could not register, because a shard had too many events above
-        // the watermark. It waits for the watermark to reach them. Those events have now been
-        // rolled back, so lower the awaited revision. The next `advance` then resumes the watcher.
+        // the watermark. Those events have now been rolled back, so the watcher need not wait any
+        // longer. Lower its awaited revision, so that the next `advance` resumes the watcher.
         for (awaited, _) in &mut self.awaiting_watermark {
             *awaited = watermark;
         }

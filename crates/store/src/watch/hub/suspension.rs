@@ -59,7 +59,7 @@ impl Hub {
 
     /// Removes streams that wait to be suspended, and emits each one's state in an
     /// [`Action::Suspended`]. If they have many watchers, some streams are left for the next call.
-    /// Call this after [`Hub::advance`], with a `pin` on the watermark that was passed to it.
+    /// Call this after [`Hub::advance`], with a `pin` on the watermark that `advance` was given.
     pub fn suspend(&mut self, pin: &Pin, out: &mut Vec<Action>) {
         let mut suspended = 0;
         while suspended < TURN_WATCHERS_MAX
