@@ -4,7 +4,7 @@ use crate::buffer::BLOCK_BYTES;
 use crate::error::Error;
 use crate::owner::Owner;
 
-/// The lowest valid `Options::segment_bytes`: space for a header, the carried state and one group.
+/// The smallest segment: space for a header, the carried state and one group.
 pub const SEGMENT_BYTES_MIN: u64 = 16 * 1024;
 /// The largest segment: recovery holds one segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
@@ -84,6 +84,10 @@ impl Options {
                 "group_bytes_max must be between 4 KiB and half a segment",
             ),
             (self.first_segment_groups >= 2, "first_segment_groups must be at least 2"),
+            (
+                self.first_segment_bytes() >= SEGMENT_BYTES_MIN,
+                "the first segment must have at least 16 KiB",
+            ),
             ((1..=2).contains(&self.in_flight_max), "in_flight_max must be 1 or 2"),
         ];
         for (holds, rule) in rules {

@@ -200,6 +200,7 @@ fn invalid_options_are_rejected() {
         Options { segment_bytes: 8 << 10, ..good.clone() },
         Options { group_bytes_max: 32 << 10, ..good.clone() },
         Options { group_bytes_max: 0, ..good.clone() },
+        Options { first_segment_groups: 2, group_bytes_max: 4 << 10, ..good.clone() },
         Options { in_flight_max: 3, ..good.clone() },
     ] {
         let disk = MemoryDisk::new(1);
