@@ -253,10 +253,14 @@ impl Args {
         let ends_by_count = is_fill || self.requests.is_some();
         let default_duration = (!ends_by_count).then_some(Duration::from_secs(10));
         let default_warmup = Duration::from_secs(if ends_by_count { 0 } else { 2 });
-        let cluster = (self.load == Load::K8sCluster).then_some(ClusterPlan {
-            api_servers: self.watchers,
-            compact_interval: self.compact_interval,
-        });
+        let cluster = if self.load == Load::K8sCluster {
+            Some(ClusterPlan {
+                api_servers: self.watchers,
+                compact_interval: self.compact_interval,
+            })
+        } else {
+            None
+        };
         let rate = self.rate.or(cluster.map(|_| self.keys() as f64 * RATE_PER_OBJECT));
         let clients = self.clients.unwrap_or_else(|| clients_for(rate));
         let conns = match cluster {
@@ -268,7 +272,7 @@ impl Args {
             endpoints: self.certificates.endpoints(&self.endpoints)?,
             sources: self.sources.clone(),
             credentials: self.credentials()?,
-            call_timeout: Some(self.call_timeout).filter(|timeout| !timeout.is_zero()),
+            call_timeout: if self.call_timeout.is_zero() { None } else { Some(self.call_timeout) },
         };
         let plan = Plan {
             target: Arc::new(target),

@@ -28,10 +28,14 @@ impl Certificates {
     /// message for the user.
     pub fn endpoints(&self, texts: &[String]) -> Result<Vec<Endpoint>, String> {
         let uses_tls = |text: &String| text.starts_with("https://");
-        let config = texts.iter().any(uses_tls).then(|| self.files().read());
-        let config = config.transpose().map_err(|error| error.to_string())?;
+        let config = if texts.iter().any(uses_tls) {
+            Some(self.files().read().map_err(|error| error.to_string())?)
+        } else {
+            None
+        };
         let parse = |text: &String| {
-            let endpoint = Endpoint::new(text, config.clone().filter(|_| uses_tls(text)))?;
+            let config = if uses_tls(text) { config.clone() } else { None };
+            let endpoint = Endpoint::new(text, config)?;
             if uses_tls(text) {
                 endpoint.tls_name()?;
             }

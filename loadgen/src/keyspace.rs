@@ -114,7 +114,8 @@ impl FromStr for KeyDistribution {
 }
 
 fn argument<T: FromStr>(text: Option<&&str>, default: T) -> Result<T, String> {
-    text.map_or(Ok(default), |text| text.parse().map_err(|_| format!("{text} is not a number")))
+    let Some(text) = text else { return Ok(default) };
+    text.parse().map_err(|_| format!("{text} is not a number"))
 }
 
 /// Chooses key numbers in `0..count`. Clones share only the cursor of the sequential distributions.
@@ -154,7 +155,10 @@ impl KeyPicker {
     /// Takes up to `keys` consecutive unused numbers. Returns `None` once all are used.
     pub fn take_run(&self, keys: u64) -> Option<Range<u64>> {
         let start = self.next.fetch_add(keys.max(1), Ordering::Relaxed);
-        (start < self.count).then(|| start..(start + keys.max(1)).min(self.count))
+        if start >= self.count {
+            return None;
+        }
+        Some(start..(start + keys.max(1)).min(self.count))
     }
 
     pub fn pick_to_read(&self, random: &mut Random, client: u32) -> u64 {

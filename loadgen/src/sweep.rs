@@ -69,9 +69,10 @@ impl Sweep {
         // Requests that were not sent in time count in the response times.
         let holds = !has_failures && u128::from(p99_ns) < self.slo.as_nanos();
         let threads = f64::from(job.plan.threads);
-        let own_use = measured.spent.map_or(0.0, |spent| {
-            spent.own.as_secs_f64() / spent.wall.as_secs_f64().max(1e-9) / threads
-        });
+        let own_use = match measured.spent {
+            Some(spent) => spent.own.as_secs_f64() / spent.wall.as_secs_f64().max(1e-9) / threads,
+            None => 0.0,
+        };
         let step = Step { rate_per_s, p99_ns, holds, own_use };
         self.steps.push(step);
         step

@@ -50,7 +50,10 @@ pub(super) fn start_hashing(config: &Config) -> Result<Arc<Passwords>, Failure> 
 /// Starts the threads that sign and verify tokens, if there is a key pair to do that with.
 pub(super) fn start_signing(config: &Config, issuer: &Issuer) -> Result<Arc<Signatures>, Failure> {
     let signatures = Arc::new(Signatures::default());
-    for number in (0..config.cores.div_ceil(CORES_PER_THREAD)).filter(|_| issuer.is_slow()) {
+    if !issuer.is_slow() {
+        return Ok(signatures);
+    }
+    for number in 0..config.cores.div_ceil(CORES_PER_THREAD) {
         let signatures = Arc::clone(&signatures);
         let thread = thread::Builder::new().name(format!("signatures-{number}"));
         thread.spawn(move || signatures.work()).map_err(system("start a signing thread"))?;

@@ -137,13 +137,18 @@ fn in_service(config: &Config, service: &Service) -> Result<Config, Error> {
 pub(crate) fn settings(service: &Service) -> Result<Settings, tls::Error> {
     let needs_tls = service.is_secure
         || service.endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
-    let tls = needs_tls.then(|| tls::Files {
-        trusted_ca_file: service.trusted_ca_file.clone(),
-        skips_verification: service.skips_verification,
-        pair: service.pair.clone(),
-    });
-    // Report invalid TLS files early.
-    tls.as_ref().map(tls::Files::read).transpose()?;
+    let tls = if needs_tls {
+        let files = tls::Files {
+            trusted_ca_file: service.trusted_ca_file.clone(),
+            skips_verification: service.skips_verification,
+            pair: service.pair.clone(),
+        };
+        // Report invalid TLS files early.
+        files.read()?;
+        Some(files)
+    } else {
+        None
+    };
     Ok(Settings {
         endpoints: service.endpoints.clone(),
         tls,

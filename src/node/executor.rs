@@ -334,11 +334,16 @@ fn page(shared: &Arc<Shared>, queue: &Rc<RequestQueue>) -> Box<dyn Fn() -> Strin
             limits: queue.tenants().report().iter().map(limit_use).collect(),
             extensive: shared.config.metrics_extensive,
             io: shared.io.names(),
-            standby: shared.source.as_ref().filter(|_| queue.view().follows).map(|it| it.contact()),
-            standby_state: (shared.source.is_some() || queue.view().follows).then(|| {
+            standby: match &shared.source {
+                Some(source) if queue.view().follows => Some(source.contact()),
+                _ => None,
+            },
+            standby_state: if shared.source.is_some() || queue.view().follows {
                 let record = queue.view().source_record.clone();
-                (record.state(queue.view().follows, cored_os::unix_ms()), record.caught_up_ms)
-            }),
+                Some((record.state(queue.view().follows, cored_os::unix_ms()), record.caught_up_ms))
+            } else {
+                None
+            },
             certificates: conditions::certificates::expiries(),
             conditions: conditions::states(),
             storage: storage_use(&shared),

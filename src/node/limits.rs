@@ -38,7 +38,10 @@ pub fn usable_cpus() -> usize {
 /// onto the same CPUs.
 pub(super) fn assign_cpus(cores: u16, cpus: &[usize], usable: usize) -> Vec<Option<usize>> {
     let is_pinned = usize::from(cores) == cpus.len() && usable >= cpus.len();
-    (0..usize::from(cores)).map(|core| cpus.get(core).copied().filter(|_| is_pinned)).collect()
+    if !is_pinned {
+        return vec![None; usize::from(cores)];
+    }
+    cpus.iter().copied().map(Some).collect()
 }
 
 /// Raises the file descriptor limit to its maximum, and checks that it suffices for `cores`. Warns

@@ -67,7 +67,7 @@ pub(super) fn listen_for_members(
             None => Err(io::Error::other("members can only connect over TCP")),
         };
         let socket = socket.map_err(|source| failed(url, source))?;
-        let tls = url.is_secure().then(|| Server::open(tls.clone())).transpose()?;
+        let tls = if url.is_secure() { Some(Server::open(tls.clone())?) } else { None };
         Ok(cored_peer::Listener { socket, tls })
     };
     let (skipped, urls): (Vec<_>, Vec<_>) =
@@ -154,8 +154,10 @@ pub(super) fn check_certificates(config: &Config) -> Result<(), Failure> {
 
 fn failed(url: &Url, source: io::Error) -> Failure {
     let is_taken = source.kind() == io::ErrorKind::AddrInUse;
-    let address = url.address().filter(|_| is_taken);
-    let holder = address.and_then(|address| port::holder(address.port()));
+    let holder = match url.address() {
+        Some(address) if is_taken => port::holder(address.port()),
+        _ => None,
+    };
     Failure::Listen { url: url.to_string(), holder, source }
 }
 

@@ -413,9 +413,9 @@ fn front_limits(
     members: &Members,
 ) -> FrontLimits {
     let others = members.others().count().max(OTHERS_MIN);
-    let peer_files = cored_peer::files_max(peer_listeners, config.cores, others)
-        + SEGMENT_FILES
-        + config.follow.as_ref().map_or(0, |_| standby::FILES_MAX);
+    let standby_files = if config.follow.is_some() { standby::FILES_MAX } else { 0 };
+    let peer_files =
+        cored_peer::files_max(peer_listeners, config.cores, others) + SEGMENT_FILES + standby_files;
     let connections_max =
         limits::client_connections(machine, config.cores, peer_files, config.checkpoint_wal_bytes);
     let memory_bytes = cored_os::memory_bytes();

@@ -102,9 +102,10 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.connections.sessions.borrow_mut().remove(&self.client);
-        self.connections
-            .idle
-            .borrow_mut()
-            .extend(self.pair.take().filter(|_| !self.has_canceled.get()));
+        if let Some(pair) = self.pair.take()
+            && !self.has_canceled.get()
+        {
+            self.connections.idle.borrow_mut().push(pair);
+        }
     }
 }

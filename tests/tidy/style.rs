@@ -98,3 +98,17 @@ fn after_parentheses(text: &str) -> Option<&str> {
     }
     None
 }
+
+/// A closure that ignores its argument does not filter the data: it is an `if` in disguise.
+#[test]
+fn no_condition_is_hidden_in_a_filter() {
+    let mut wrong = Vec::new();
+    for (path, code) in all_code() {
+        for (number, line) in code.iter().enumerate() {
+            if line.contains(".filter(|_|") {
+                wrong.push(format!("{path}:{}: `.filter(|_| ..)`; use `if`", number + 1));
+            }
+        }
+    }
+    fail_if_any(&wrong);
+}

@@ -108,8 +108,9 @@ pub(super) fn read(values: &Values) -> Result<LogConfig, Error> {
     if outputs.is_empty() {
         outputs.push("stderr".to_owned());
     }
-    let rotation = values.boolean("enable-log-rotation").then(|| rotation(values, &outputs));
-    Ok(LogConfig { level, outputs, format, rotation: rotation.transpose()? })
+    let rotates = values.boolean("enable-log-rotation");
+    let rotation = if rotates { Some(rotation(values, &outputs)?) } else { None };
+    Ok(LogConfig { level, outputs, format, rotation })
 }
 
 fn rotation(values: &Values, outputs: &[String]) -> Result<Rotation, Error> {
@@ -127,12 +128,15 @@ fn rotation(values: &Values, outputs: &[String]) -> Result<Rotation, Error> {
     };
     let wrong = |name: &str, wanted: &str| Error::Rotation(format!("{name} must be {wanted}"));
     let positive = |name: &str| {
-        let number = field(name).map_or(Some(0), Value::as_i64);
-        let number = number.ok_or_else(|| wrong(name, "an integer"))?;
+        let number = match field(name) {
+            Some(value) => value.as_i64().ok_or_else(|| wrong(name, "an integer"))?,
+            None => 0,
+        };
         Ok::<_, Error>(u64::try_from(number).ok().filter(|number| *number > 0))
     };
-    let is_on = |name: &str| {
-        field(name).map_or(Some(false), Value::as_bool).ok_or_else(|| wrong(name, "true or false"))
+    let is_on = |name: &str| match field(name) {
+        Some(value) => value.as_bool().ok_or_else(|| wrong(name, "true or false")),
+        None => Ok(false),
     };
     Ok(Rotation {
         size_bytes_max: positive("maxsize")?.unwrap_or(ROTATION_SIZE_MIB).saturating_mul(1 << 20),

@@ -226,7 +226,10 @@ fn to_clap_arguments(
         let flag = table::find(name);
         // Map an older name to the current one.
         let name = flag.map_or(name, |flag| flag.name);
-        read.push(value.map_or_else(|| format!("--{name}"), |value| format!("--{name}={value}")));
+        read.push(match value {
+            Some(value) => format!("--{name}={value}"),
+            None => format!("--{name}"),
+        });
         if value.is_none() && flag.is_some_and(|flag| flag.form != Form::Bool) {
             read.extend(arguments.next());
         }

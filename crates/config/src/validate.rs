@@ -147,7 +147,10 @@ pub(super) fn config(
         discovery: discovery::read(values, notices)?,
         follow: discovery::source(values)?,
         follow_reads_locally: values.text("follow-reads") == "local",
-        audit_log: Some(values.text("audit-log").to_owned()).filter(|path| !path.is_empty()),
+        audit_log: match values.text("audit-log") {
+            "" => None,
+            path => Some(path.to_owned()),
+        },
         audit_prefixes: values.list("audit-prefixes"),
         joins: values.text("initial-cluster-state") == "existing",
         has_auto_membership: has_auto_membership(values)?,
@@ -172,8 +175,10 @@ pub(super) fn config(
             .max(PROGRESS_MIN),
         slow_request: duration_or(values, "warning-unary-request-duration", SLOW_REQUEST),
         profiles: values.boolean("enable-pprof"),
-        corrupt_check_time: Some(values.duration("corrupt-check-time"))
-            .filter(|time| !time.is_zero()),
+        corrupt_check_time: match values.duration("corrupt-check-time") {
+            Duration::ZERO => None,
+            time => Some(time),
+        },
         compact_hash_check_time: compact_hash_check_time(values, &features)?,
         features,
         auth_token: auth_token(values.text("auth-token"))?,
@@ -188,8 +193,7 @@ pub(super) fn config(
         lanes: u16::try_from(lanes).ok().filter(|lanes| *lanes > 0),
         checkpoint_wal_bytes,
         scales_wal_limit: !values.is_set("checkpoint-wal-bytes"),
-        value_cache_bytes: Some(within(values, "value-cache-bytes", 0, u64::MAX >> 1)?)
-            .filter(|_| values.is_set("value-cache-bytes")),
+        value_cache_bytes: value_cache_bytes(values)?,
         io: match values.text("io") {
             "uring" => Io::Uring,
             "threads" => Io::Threads,
@@ -242,6 +246,12 @@ fn compact_hash_check_time(
         Duration::ZERO => Err(Error::CompactHashCheckTime),
         time => Ok(features.has(COMPACT_HASH_CHECK).then_some(time)),
     }
+}
+
+/// Returns `None` if the flag is not set.
+fn value_cache_bytes(values: &Values) -> Result<Option<u64>, Error> {
+    let bytes = within(values, "value-cache-bytes", 0, u64::MAX >> 1)?;
+    if values.is_set("value-cache-bytes") { Ok(Some(bytes)) } else { Ok(None) }
 }
 
 /// Parses the token type and JWT options, such as `jwt,sign-method=ES256,priv-key=key.pem,ttl=10m`.
@@ -433,7 +443,10 @@ fn urls(values: &Values, flag: &str) -> Vec<Url> {
 fn advertised(values: &Values, flag: &str, listen: &[Url]) -> Vec<Url> {
     let any = listen.first().filter(|url| url.host == "0.0.0.0" && !values.is_set(flag));
     let own = any.and_then(|url| Some(Url { host: default_host()?.to_string(), ..url.clone() }));
-    own.map_or_else(|| urls(values, flag), |url| vec![url])
+    match own {
+        Some(url) => vec![url],
+        None => urls(values, flag),
+    }
 }
 
 /// The default route's source address, preferring IPv4. Connecting a UDP socket only selects a

@@ -161,7 +161,9 @@ impl Loader<'_> {
             for (key, node) in entries {
                 let was_own = if is_merge { own.remove(&key) } else { !own.insert(key.clone()) };
                 let old = map.entries.insert(key.clone(), node);
-                map.replaced.extend(old.filter(|_| was_own).map(|old| (key, old)));
+                if was_own && let Some(old) = old {
+                    map.replaced.push((key, old));
+                }
             }
         }
     }

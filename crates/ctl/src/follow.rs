@@ -386,17 +386,17 @@ fn show(context: &Context, status: &MemberStatus, is_change: bool) -> Outcome {
 }
 
 fn caught_up(report: &StandbyReport) -> String {
-    report.caught_up_ms.map_or_else(
-        || "It has not caught up yet.".to_owned(),
-        |ms| format!("It was last caught up {:.1} s ago.", ms as f64 / 1e3),
-    )
+    match report.caught_up_ms {
+        Some(ms) => format!("It was last caught up {:.1} s ago.", ms as f64 / 1e3),
+        None => "It has not caught up yet.".to_owned(),
+    }
 }
 
 fn last_contact(report: &StandbyReport) -> String {
-    report.heard_ms.map_or_else(
-        || "No contact with the source since startup.".to_owned(),
-        |ms| format!("Last contact with the source was {:.1} s ago.", ms as f64 / 1e3),
-    )
+    match report.heard_ms {
+        Some(ms) => format!("Last contact with the source was {:.1} s ago.", ms as f64 / 1e3),
+        None => "No contact with the source since startup.".to_owned(),
+    }
 }
 
 #[cfg(test)]

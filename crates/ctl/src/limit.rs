@@ -141,7 +141,10 @@ fn amount(text: &str) -> Result<i64, String> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let unit = unit.to_ascii_lowercase();
     let unit = unit.strip_suffix('b').unwrap_or(&unit);
-    let (unit, base) = unit.strip_suffix('i').map_or((unit, 1000_f64), |unit| (unit, 1024.0));
+    let (unit, base) = match unit.strip_suffix('i') {
+        Some(unit) => (unit, 1024_f64),
+        None => (unit, 1000_f64),
+    };
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit);
     match (number.trim().parse::<f64>(), power) {
         (Ok(number @ 0.0..), Some(power)) => Ok((number * base.powi(power as i32)) as i64),

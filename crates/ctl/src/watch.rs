@@ -151,7 +151,12 @@ async fn interactive(context: Context, from_env: &[OsString]) -> Outcome {
     let (failed, mut failures) = mpsc::unbounded();
     loop {
         let next = async { Ok(lines.next().await) };
-        let failure = async { failures.next().await.map_or(Ok(None), Err) };
+        let failure = async {
+            match failures.next().await {
+                Some(failure) => Err(failure),
+                None => Ok(None),
+            }
+        };
         let Some(line) = futures_lite::future::or(next, failure).await? else {
             let text = "error reading watch request line: EOF";
             return Err(Failure::new(Code::InvalidInput, text));

@@ -67,7 +67,10 @@ pub fn dump(options: &Options, out: impl Write) -> Result<(), Error> {
     }
     // Standard output may be closed, for instance by `head`.
     let _ = dump.out.flush();
-    dump.first.map_or(Ok(()), Err)
+    match dump.first {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 struct Dump<W: Write> {

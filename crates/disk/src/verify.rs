@@ -60,12 +60,16 @@ pub fn verify(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DirectorySummar
     let checkpoints = opened.read_checkpoints()?;
     checkpoints.state()?;
     let checkpoint = checkpoints.checkpoint();
-    checkpoint.map_or(Ok(()), |it| Part::check_all(it)).map_err(|error| match error {
-        ReadError::Corrupt(it) => {
-            Error::Checkpoint { path: checkpoints.file(it.file), why: it.to_string() }
-        }
-        ReadError::Io { file, source } => Error::Directory { path: checkpoints.file(file), source },
-    })?;
+    if let Some(checkpoint) = checkpoint {
+        Part::check_all(checkpoint).map_err(|error| match error {
+            ReadError::Corrupt(it) => {
+                Error::Checkpoint { path: checkpoints.file(it.file), why: it.to_string() }
+            }
+            ReadError::Io { file, source } => {
+                Error::Directory { path: checkpoints.file(file), source }
+            }
+        })?;
+    }
     let (records, bytes) = logs::verify(opened.identity(), wal_dir)?;
     let (blocks, keys) = checkpoint.map_or((0, 0), |it| (it.blocks().len(), it.live()));
     let checkpoint = checkpoint.map(|it| it.at());

@@ -91,8 +91,11 @@ impl<E: Environment> Replicator<'_, E> {
             leads: true,
             state: self.state().to_proto().into(),
             reason: self.record.reason().map(str::to_owned),
-            caught_up_ms: (self.record.caught_up_ms > 0)
-                .then(|| self.environment.unix_ms().saturating_sub(self.record.caught_up_ms)),
+            caught_up_ms: if self.record.caught_up_ms > 0 {
+                Some(self.environment.unix_ms().saturating_sub(self.record.caught_up_ms))
+            } else {
+                None
+            },
             source: endpoints.clone(),
             source_serves: self.source.serves(),
             source_id: self.record.cluster_id,

@@ -58,10 +58,8 @@ impl Access {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = headers.get(ORIGIN)?;
-        self.origins
-            .iter()
-            .any(|allowed| allowed.as_bytes() == origin.as_bytes())
-            .then(|| origin.clone())
+        let is_allowed = self.origins.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes());
+        if is_allowed { Some(origin.clone()) } else { None }
     }
 }
 

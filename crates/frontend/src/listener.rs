@@ -86,7 +86,10 @@ impl Listener {
     /// reading, writing and closing work the same way.
     pub(super) fn accept(&self) -> io::Result<TcpStream> {
         let parked = self.parked().pop_front();
-        parked.map_or_else(|| self.accept_new(), Ok)
+        match parked {
+            Some(stream) => Ok(stream),
+            None => self.accept_new(),
+        }
     }
 
     pub(super) fn parked(&self) -> MutexGuard<'_, VecDeque<TcpStream>> {

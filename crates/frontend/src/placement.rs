@@ -67,7 +67,8 @@ impl Placement {
     /// Where a connection of `core` should move when it turns out to use HTTP/1.1.
     pub(super) fn for_http1(&self, core: usize) -> Option<usize> {
         let fewest = self.with_fewest();
-        (self.open(core) > HTTP1_CONNECTIONS_MAX.max(self.open(fewest) + 1)).then_some(fewest)
+        let is_crowded = self.open(core) > HTTP1_CONNECTIONS_MAX.max(self.open(fewest) + 1);
+        if is_crowded { Some(fewest) } else { None }
     }
 
     /// Records that a connection of `core` has taken `load` since its last report. Returns the core

@@ -170,10 +170,14 @@ impl Greeter {
             probe_if("a handshake withholds a removal that is not durable", !is_safe);
             let may_share =
                 is_safe && cluster::may_share(&self.list, theirs.from, theirs.data_identity);
-            let bytes = may_share.then(|| self.cluster_info());
-            // An oversized membership must not break the connection.
-            let bytes = bytes.filter(|bytes| bytes.len() <= CLUSTER_INFO_BYTES_MAX);
-            Exchange::Send(bytes.unwrap_or_default())
+            if may_share {
+                let bytes = self.cluster_info();
+                // An oversized membership must not break the connection.
+                if bytes.len() <= CLUSTER_INFO_BYTES_MAX {
+                    return Exchange::Send(bytes);
+                }
+            }
+            Exchange::Send(Vec::new())
         } else if sends(theirs, own) {
             Exchange::Receive
         } else {

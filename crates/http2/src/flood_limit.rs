@@ -64,8 +64,10 @@ impl FloodLimit {
 
     pub(crate) fn spend(&mut self, units: u32) -> Result<(), FloodLimitExceeded> {
         if self.units < units {
-            let elapsed =
-                self.now.zip(self.since).map_or(Duration::ZERO, |(now, since)| now - since);
+            let elapsed = match (self.now, self.since) {
+                (Some(now), Some(since)) => now - since,
+                _ => Duration::ZERO,
+            };
             let refill = elapsed.as_millis() * u128::from(UNITS_PER_S) / 1000;
             self.units = u128::from(UNITS_MAX).min(u128::from(self.units) + refill) as u32;
             self.since = self.now;

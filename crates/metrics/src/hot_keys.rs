@@ -190,7 +190,8 @@ impl HotKeys {
 
     /// Decays all counts. Call about once a second.
     pub fn fade(&mut self, now: Instant) {
-        let since = self.faded.replace(now).map_or(0.0, |faded| (now - faded).as_secs_f64());
+        let since = self.faded.map_or(0.0, |faded| (now - faded).as_secs_f64());
+        self.faded = Some(now);
         let factor = (-since / DECAY_S).exp();
         self.seconds = self.seconds * factor + DECAY_S * (1.0 - factor);
         self.all.scale(factor);

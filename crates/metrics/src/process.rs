@@ -105,7 +105,10 @@ pub fn count_descriptors() {
 /// Converts the number of entries in `/proc/self/fd` to a descriptor count, excluding the
 /// descriptor used to list it. An error is taken to mean that all descriptors are in use.
 fn counted(entries: io::Result<usize>) -> u64 {
-    entries.map_or_else(|_| max_fds(), |entries| entries.saturating_sub(1) as u64)
+    match entries {
+        Ok(entries) => entries.saturating_sub(1) as u64,
+        Err(_) => max_fds(),
+    }
 }
 
 fn max_fds() -> u64 {

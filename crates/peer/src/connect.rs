@@ -82,7 +82,8 @@ impl Connector {
             let dials_max = if self.addresses.failure().is_some() { 1 } else { DIALS_MAX };
             // Core 0 has lane 0, which keeps the leader in place.
             let first = missing.iter().copied().min_by_key(|core| core % CORES_MAX);
-            let noticed = match first.filter(|_| dials < dials_max) {
+            let to_dial = if dials < dials_max { first } else { None };
+            let noticed = match to_dial {
                 None => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(_) if Instant::now() < next => {
                     self.noticed.recv_timeout(next.duration_since(Instant::now()))

@@ -100,8 +100,11 @@ impl FrameBuffer {
 
     /// Whether a complete or corrupt frame is buffered.
     pub(super) fn has_next(&self) -> bool {
-        self.head()
-            .map_or(true, |head| head.is_some_and(|(len, _)| self.filled.len() >= HEAD_BYTES + len))
+        match self.head() {
+            Ok(Some((len, _))) => self.filled.len() >= HEAD_BYTES + len,
+            Ok(None) => false,
+            Err(CorruptFrame) => true,
+        }
     }
 
     /// Returns the next frame's payload if it is complete. After an error, the rest of the stream

@@ -67,7 +67,10 @@ impl Incoming {
             self.counts.received_failures.add(1);
             return Err(io::Error::new(io::ErrorKind::InvalidData, invalid));
         }
-        self.end.take().map_or(Ok(()), Err)
+        match self.end.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     fn take_frames(

@@ -258,8 +258,10 @@ impl Links {
             setup.drive(to, |connection| connection.poll(cx));
         }
         let mut arrived = self.wants_turn();
-        for from in self.from.iter_mut().filter(|_| reads) {
-            arrived |= from.poll(cx).is_ready();
+        if reads {
+            for from in &mut self.from {
+                arrived |= from.poll(cx).is_ready();
+            }
         }
         // Poll this last, because the calls above add an event when a connection closes.
         arrived |= setup.events.poll(setup.core, cx.waker()).is_ready();
@@ -392,8 +394,10 @@ impl LinksSetup {
     }
 
     fn named(&self, member: u64) -> String {
-        let peer = self.peers.iter().find(|peer| peer.id == member);
-        peer.map_or_else(|| format!("{member:016x}"), |peer| peer.addresses.name())
+        match self.peers.iter().find(|peer| peer.id == member) {
+            Some(peer) => peer.addresses.name(),
+            None => format!("{member:016x}"),
+        }
     }
 
     /// Calls `work` on both connections of a link, and closes those for which it fails.

@@ -161,8 +161,8 @@ impl Outgoing {
 
     /// Asks the kernel how much the peer has received. An error is left to the next write.
     pub(super) fn measure(&mut self) {
-        if let Some(Socket { direct, .. }) =
-            self.socket.as_ref().filter(|_| self.delivered < self.written)
+        if self.delivered < self.written
+            && let Some(Socket { direct, .. }) = &self.socket
             && let Ok(bytes) = tcp::unacknowledged_bytes(direct)
         {
             self.delivered = self.written.saturating_sub(bytes as u64);

@@ -206,8 +206,11 @@ impl LogDirectory for DataDirectory {
         }
         if std::mem::take(calls_left) == 1 {
             for (_, disk) in disks.iter().filter(|(log, _)| !logs.contains(log)) {
-                let removed = disk.segments().into_iter().filter(|_| random.coin());
-                removed.for_each(|segment| disk.remove(segment));
+                for segment in disk.segments() {
+                    if random.coin() {
+                        disk.remove(segment);
+                    }
+                }
             }
         }
         Err(Error::Directory { path: self.path().to_owned(), source: died() })

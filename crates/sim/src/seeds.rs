@@ -69,9 +69,11 @@ impl Batch {
         let locked = || state.lock().expect("no run holds the lock");
         let next_seed = || {
             let (seeds, report) = &mut *locked();
-            seeds
-                .next()
-                .filter(|_| report.cpu < self.cpu_max && report.failed() < self.failures_max)
+            let seed = seeds.next()?;
+            if report.cpu >= self.cpu_max || report.failed() >= self.failures_max {
+                return None;
+            }
+            Some(seed)
         };
         let work = || {
             while let Some(seed) = next_seed() {

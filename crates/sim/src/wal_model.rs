@@ -163,7 +163,8 @@ impl WalModel {
         message: &RaftMessage,
     ) -> bool {
         let logs = [&self.durable, &leader.written].map(|lanes| &lanes[usize::from(lane.0)]);
-        let terms = logs.map(|log| log.term_at(message.index).filter(|_| log.term == message.term));
+        let terms = logs
+            .map(|log| if log.term == message.term { log.term_at(message.index) } else { None });
         let is_acknowledgement =
             message.msg_type == MessageType::MsgAppendResponse && !message.reject;
         !is_acknowledgement || terms.contains(&None) || terms[0] == terms[1]

@@ -190,7 +190,7 @@ impl WatchChecker {
         let previous = before.get_key_value(&write.key).map(|(key, row)| to_kv(key, row));
         // If a transaction deletes a key and puts it again, the key has no previous value.
         let is_new = matches!(write.change, Change::Put { create, .. } if create == at);
-        let previous = previous.filter(|_| !is_new);
+        let previous = if is_new { None } else { previous };
         let reported = &event.prev_kv;
         let gone = reported.is_none() && compacted >= at;
         if self.create.prev_kv && !gone && *reported != previous {

@@ -121,7 +121,7 @@ fn cuts_are_as_defined_and_never_fall(spec: &Spec, cluster: &Cluster) -> bool {
     let defined = |Snapshot { epoch, position, .. }: Snapshot, log: &[Entry]| {
         let is_applied = |it: &Entry| it.last_position().is_some_and(|n| n <= position);
         let last = log.iter().rposition(|it| it.term == epoch && is_applied(it));
-        let barrier = log.iter().position(|it| it.term == epoch).filter(|_| epoch > 1);
+        let barrier = if epoch > 1 { log.iter().position(|it| it.term == epoch) } else { None };
         last.or(barrier).map_or(0, |offset| offset as Index + 1)
     };
     let mut before = Snapshot::INITIAL.cuts;

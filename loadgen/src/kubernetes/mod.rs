@@ -291,7 +291,9 @@ async fn read_page(
         }
         reply => RangeResponse::decode(reply?)?,
     };
-    if let Some(last) = page.kvs.last().filter(|_| page.more) {
+    if page.more
+        && let Some(last) = page.kvs.last()
+    {
         let first_revision = page.header.as_ref().map_or(0, |header| header.revision);
         let revision = if request.revision == 0 { first_revision } else { request.revision };
         let key = Bytes::from([&last.key[..], b"\0"].concat());

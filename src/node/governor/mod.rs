@@ -215,11 +215,13 @@ impl Governor {
             return false;
         }
         let MemoryUse { used_bytes, limit_bytes } = sample.memory;
-        let short = (memory.pressure >= Pressure::High).then(|| {
+        let short = if memory.pressure >= Pressure::High {
             let own = of_member().member();
             let cause = format!("{own} uses {} of its {} MiB", used_bytes >> 20, limit_bytes >> 20);
-            Finding::new(Kind::MemoryShort, cause)
-        });
+            Some(Finding::new(Kind::MemoryShort, cause))
+        } else {
+            None
+        };
         of_member().update(Reporter::Governor, short);
         self.published = memory;
         self.gauge.0.has_changed.store(true, SeqCst);

@@ -241,7 +241,10 @@ impl Api {
             ..Default::default()
         };
         let read = source.call(Method::Range, caller, range.encode_to_vec().into(), true).await;
-        let is_known = read.map_or_else(|status| status.code == Code::PermissionDenied, |_| true);
+        let is_known = match read {
+            Ok(_) => true,
+            Err(status) => status.code == Code::PermissionDenied,
+        };
         if is_known {
             self.tokens.set_known_at_source(token, self.queue.view().now_ms);
         }

@@ -212,10 +212,13 @@ fn needs_sorting(request: &pb::RangeRequest) -> bool {
 }
 
 pub(crate) fn range_response(header: Option<pb::ResponseHeader>, reply: RangeReply) -> Bytes {
-    let header_len = header.map_or(0, |header| {
-        let len = header.encoded_len();
-        1 + encoded_len_varint(len as u64) + len
-    });
+    let header_len = match header {
+        Some(header) => {
+            let len = header.encoded_len();
+            1 + encoded_len_varint(len as u64) + len
+        }
+        None => 0,
+    };
     let more_len = if reply.more { 2 } else { 0 };
     let count = reply.count as u64;
     let count_len = if count == 0 { 0 } else { 1 + encoded_len_varint(count) };

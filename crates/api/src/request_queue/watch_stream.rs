@@ -72,11 +72,13 @@ impl WatchStream {
     ) -> Poll<(Box<SuspendedStream>, VecDeque<MessageRun>)> {
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
-        let Some(state) = queue.suspended.take().filter(|_| !queue.is_corrupt) else {
-            register(&mut queue.waker, cx);
-            return Poll::Pending;
-        };
-        Poll::Ready((state, std::mem::take(&mut queue.responses)))
+        if let Some(state) = queue.suspended.take()
+            && !queue.is_corrupt
+        {
+            return Poll::Ready((state, std::mem::take(&mut queue.responses)));
+        }
+        register(&mut queue.waker, cx);
+        Poll::Pending
     }
 
     /// Continues a suspended stream in this new one. The transport has `sending_bytes` of earlier

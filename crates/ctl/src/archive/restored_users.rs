@@ -66,7 +66,10 @@ fn find_saved(
     if !has_later && snapshot.revision.0 > before.revision {
         return certain(Users::of(snapshot));
     }
-    let earlier = changes.next().map_or_else(|| Users::of(snapshot), |change| change.users);
+    let earlier = match changes.next() {
+        Some(change) => change.users,
+        None => Users::of(snapshot),
+    };
     if before.is_reached_by(target) || earlier == users {
         return certain(users);
     }

@@ -112,7 +112,11 @@ fn read_tail(path: &Path) -> io::Result<String> {
     file.take(LOG_BYTES).read_to_end(&mut end)?;
     if len > LOG_BYTES {
         // A partial line may have lost the marker by which its keys are redacted.
-        end.drain(..end.iter().position(|byte| *byte == b'\n').map_or(end.len(), |at| at + 1));
+        let partial_len = match end.iter().position(|byte| *byte == b'\n') {
+            Some(newline) => newline + 1,
+            None => end.len(),
+        };
+        end.drain(..partial_len);
     }
     Ok(String::from_utf8_lossy(&end).into_owned())
 }

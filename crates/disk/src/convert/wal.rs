@@ -61,7 +61,12 @@ pub(super) fn is_etcd_file(name: &str) -> bool {
 }
 
 fn parse_name(name: &str) -> Option<(u64, u64)> {
-    let number = |text: &str| u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
+    let number = |text: &str| {
+        if text.len() != 16 {
+            return None;
+        }
+        u64::from_str_radix(text, 16).ok()
+    };
     let (sequence, index) = name.strip_suffix(".wal")?.split_once('-')?;
     Some((number(sequence)?, number(index)?))
 }
@@ -154,8 +159,11 @@ impl Log {
     pub(super) fn restored_members(&self) -> Option<&[pb::Member]> {
         let count = self.initial_members.len() as u64;
         let has_own = self.initial_members.iter().any(|member| member.id == self.member);
-        (has_own && self.last_index == count && self.snapshot_index == count)
-            .then_some(self.initial_members.as_slice())
+        if has_own && self.last_index == count && self.snapshot_index == count {
+            Some(self.initial_members.as_slice())
+        } else {
+            None
+        }
     }
 
     /// Returns `None` if the record is invalid.

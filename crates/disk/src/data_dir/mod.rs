@@ -266,9 +266,10 @@ fn check_release(config: &Config) -> Result<(), Error> {
         let Ok(manifest) = checkpoints::read_manifest(&OsFileSystem, &file) else { return Ok(()) };
         found = manifest.release();
     }
-    if found < Release::OLDEST {
-        let logged = logs::cluster_version(&identity, &config.wal_dir)?;
-        found = logged.map_or(found, |version| version.release);
+    if found < Release::OLDEST
+        && let Some(logged) = logs::cluster_version(&identity, &config.wal_dir)?
+    {
+        found = logged.release;
     }
     if found < Release::OLDEST {
         return Err(Error::OlderRelease { path, found });

@@ -130,6 +130,10 @@ impl LogReserve {
     /// Returns whether the disk is full, if that has changed since the last call.
     pub fn take_change(&mut self) -> Option<bool> {
         let is_full = self.reserve.state.is_full.load(SeqCst);
-        (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(is_full)
+        if is_full == self.is_full {
+            return None;
+        }
+        self.is_full = is_full;
+        Some(is_full)
     }
 }

@@ -410,8 +410,10 @@ impl Reserve {
 
     /// The current size, or 0 if the file is sparse.
     fn bytes(&self) -> u64 {
-        let whole = |found: &fs::Metadata| found.blocks() * 512 >= found.len();
-        fs::metadata(self.path()).ok().filter(whole).map_or(0, |found| found.len())
+        match fs::metadata(self.path()) {
+            Ok(found) if found.blocks() * 512 >= found.len() => found.len(),
+            _ => 0,
+        }
     }
 
     /// Creates or grows the reserve, if that leaves room for the next segments.

@@ -130,7 +130,8 @@ impl<L: LogDirectory> Startup<'_, L> {
     ) -> Result<Logs<L::Disk>, Error> {
         let current = self.identity.logs.clone();
         // IDs wrap only after thousands of rewrites, so old files are not mistaken for new ones.
-        let first = current.end.checked_add(self.cores).map_or(0, |_| current.end);
+        let wraps = current.end.checked_add(self.cores).is_none();
+        let first = if wraps { 0 } else { current.end };
         let next = first..first + self.cores;
         tracing::info!(from = ?current, to = ?next, "rewriting the logs");
         for (log, mut old) in current.clone().zip(old) {
@@ -317,7 +318,10 @@ pub(super) fn check_generation(
     if let Some(log) = identity.logs.clone().find(|log| !found.contains(log)) {
         return Err(Error::LogMissing { path, log });
     }
-    for log in found.into_iter().filter(|_| identity.logs.is_empty()) {
+    if !identity.logs.is_empty() {
+        return Ok(());
+    }
+    for log in found {
         let read = directory.verify(log, identity.owner(), |_| ());
         let read = read.map_err(|source| Error::Log { log, source })?;
         if read.records + read.carries > 0 {

@@ -257,7 +257,7 @@ impl<'a> LogPacer<'a> {
 
     /// When the core must take a turn. `has_records` says that some wait for a write.
     pub fn turn_due(&self, has_records: bool) -> Option<Instant> {
-        let write_due = self.next_write.filter(|_| has_records && self.holds_back());
+        let write_due = if has_records && self.holds_back() { self.next_write } else { None };
         [write_due, self.next_job_step].into_iter().flatten().min()
     }
 

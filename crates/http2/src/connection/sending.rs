@@ -47,9 +47,10 @@ impl<D: Buf> Connection<D> {
     pub fn poll_sent(&mut self, id: u32, cx: &mut Context<'_>) -> Poll<Result<(), StreamReset>> {
         match self.streams.get_mut(&id) {
             None => Poll::Ready(Err(StreamReset(Reason::CANCEL))),
-            Some(stream) if stream.chunk.is_none() => {
-                Poll::Ready(stream.reset.map_or(Ok(()), |reason| Err(StreamReset(reason))))
-            }
+            Some(stream) if stream.chunk.is_none() => match stream.reset {
+                Some(reason) => Poll::Ready(Err(StreamReset(reason))),
+                None => Poll::Ready(Ok(())),
+            },
             Some(stream) => {
                 stream.writer = Some(cx.waker().clone());
                 Poll::Pending

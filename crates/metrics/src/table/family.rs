@@ -244,7 +244,11 @@ impl Family<'_> {
 
     pub fn standby_lag(&mut self) {
         let Some((source, _)) = self.facts.standby else { return };
-        self.value(source.map_or(f64::NAN, |source| (source - self.facts.revision).max(0) as f64));
+        let lag = match source {
+            Some(source) => (source - self.facts.revision).max(0) as f64,
+            None => f64::NAN,
+        };
+        self.value(lag);
     }
 }
 

@@ -28,10 +28,9 @@ pub fn driver() -> Driver {
 
 /// The drivers that work on this machine, the preferred one first.
 pub fn drivers() -> Vec<Driver> {
-    let uring = (cored_os::probe_uring().is_ok()
-        && cored_os::raise(cored_os::Resource::Memlock) >= MEMLOCK_BYTES)
-        .then_some(Driver::Uring);
-    uring.into_iter().chain([Driver::Epoll]).collect()
+    let has_uring = cored_os::probe_uring().is_ok()
+        && cored_os::raise(cored_os::Resource::Memlock) >= MEMLOCK_BYTES;
+    if has_uring { vec![Driver::Uring, Driver::Epoll] } else { vec![Driver::Epoll] }
 }
 
 /// Spawns a task and returns a future for its result.

@@ -115,7 +115,10 @@ impl<'a> Certificate<'a> {
                     self.names.extend(Name::of(element)?);
                 }
                 let is_valid = self.names.iter().all(Name::is_well_formed);
-                return is_valid.then_some(!self.names.is_empty());
+                if !is_valid {
+                    return None;
+                }
+                return Some(!self.names.is_empty());
             }
             [0x55, 0x1d, 30] => {
                 let constraints = Constraints::of(extension.value)?;
@@ -134,7 +137,10 @@ impl<'a> Certificate<'a> {
             ParsedExtension::CertificatePolicies(it) => {
                 self.policies.asserted = it.iter().map(|it| it.policy_id.clone()).collect();
                 let distinct: HashSet<_> = it.iter().map(|it| it.policy_id.as_bytes()).collect();
-                return (distinct.len() == der::sequence(extension.value)?.len()).then_some(true);
+                if distinct.len() != der::sequence(extension.value)?.len() {
+                    return None;
+                }
+                return Some(true);
             }
             ParsedExtension::PolicyMappings(it) => self.policies.mappings.clone_from(&it.mappings),
             ParsedExtension::PolicyConstraints(it) => {

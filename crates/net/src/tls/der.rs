@@ -36,7 +36,11 @@ fn elements(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
             }
             _ => return None,
         };
-        let (contents, rest) = rest.split_at_checked(len).filter(|_| tag & 0x1f != 0x1f)?;
+        let is_long_tag = tag & 0x1f == 0x1f;
+        if is_long_tag {
+            return None;
+        }
+        let (contents, rest) = rest.split_at_checked(len)?;
         found.push((tag, contents));
         bytes = rest;
     }
@@ -45,7 +49,10 @@ fn elements(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
 
 /// The elements inside `element`, which must have this `tag`.
 fn children(tag: u8, element: Element<'_>) -> Option<Vec<Element<'_>>> {
-    elements(element.1).filter(|_| element.0 == tag)
+    if element.0 != tag {
+        return None;
+    }
+    elements(element.1)
 }
 
 /// The elements of the sequence that `bytes` consists of.
@@ -114,7 +121,10 @@ pub(super) fn text((tag, bytes): Element<'_>) -> Option<String> {
         }
         _ => false,
     };
-    String::from_utf8(bytes.to_vec()).ok().filter(|_| is_valid)
+    if !is_valid {
+        return None;
+    }
+    String::from_utf8(bytes.to_vec()).ok()
 }
 
 /// Checks the structure of an extension's `value`, if Go parses it.

@@ -214,8 +214,13 @@ fn host_of(uri: &str) -> Option<&str> {
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) = match address.strip_prefix('[') {
         Some(literal) => literal.split_once(']').filter(|it| it.0.parse::<Ipv6Addr>().is_ok())?,
-        None => Some(address.split_at(address.find(':').unwrap_or(address.len())))
-            .filter(|(host, _)| has_only(host, "-._~!$&'()*+,;=<>\"") && is_domain(host))?,
+        None => {
+            let (host, port) = address.split_at(address.find(':').unwrap_or(address.len()));
+            if !has_only(host, "-._~!$&'()*+,;=<>\"") || !is_domain(host) {
+                return None;
+            }
+            (host, port)
+        }
     };
     let is_number = |digits: &str| digits.bytes().all(|it| it.is_ascii_digit());
     let is_port = port.is_empty() || port.strip_prefix(':').is_some_and(is_number);

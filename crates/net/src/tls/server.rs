@@ -97,13 +97,16 @@ impl Server {
             clients.verify_client_cert(certificate, others, UnixTime::now())?;
         }
         let certificate = Certificate::parse(certificate)?;
-        if let Some(address) = address.filter(|_| self.tls.check_address)
+        if self.tls.check_address
+            && let Some(address) = address
             && !hosts::is_for_address(&certificate, address.to_canonical())
         {
             return Err(CertificateError::NotValidForName.into());
         }
-        let name = certificate.common_name().filter(|_| self.tls.client_cert_auth);
-        Ok(name.map(Arc::from))
+        if !self.tls.client_cert_auth {
+            return Ok(None);
+        }
+        Ok(certificate.common_name().map(Arc::from))
     }
 }
 

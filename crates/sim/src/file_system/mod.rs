@@ -191,8 +191,10 @@ impl State {
 
     fn lose_power(&mut self) {
         let State { random, durable_names, .. } = self;
-        for change in self.unsynced_names.drain(..).filter(|_| random.coin()) {
-            change.apply(durable_names);
+        for change in self.unsynced_names.drain(..) {
+            if random.coin() {
+                change.apply(durable_names);
+            }
         }
         // A lost directory takes its files with it. Parents sort before their children.
         self.names.clear();

@@ -92,9 +92,10 @@ impl World {
         let acceptor = self.members.get(to);
         let link = dialer.transport.links.get(&peer);
         let acceptor = acceptor.filter(|it| link.is_some_and(|link| it.listens_at(&link.urls)));
-        let Some(acceptor) = acceptor.filter(|_| self.network.is_reachable(from, to)) else {
+        let Some(acceptor) = acceptor else { return Err(DialError::Unreachable) };
+        if !self.network.is_reachable(from, to) {
             return Err(DialError::Unreachable);
-        };
+        }
         let greeter = match core {
             CHECKPOINT => &dialer.transport.checkpoint_greeter,
             _ => &dialer.transport.greeter,

@@ -88,7 +88,10 @@ impl World {
     pub(super) fn check_shutdown(&self, member: usize) -> Result<(), Violation> {
         let Member { id, wal, stopped_at, .. } = &self.members[member];
         let has_peers = self.members[member].list().members.len() > 1;
-        match stopped_at.filter(|_| has_peers && self.is_checked()) {
+        if !has_peers || !self.is_checked() {
+            return Ok(());
+        }
+        match *stopped_at {
             Some(at) if !wal.proves_committed(&self.invariants.history.cuts(at)?) => {
                 Err(Violation::new(format!(
                     "member {id} shuts down without logging the commit of {at}"

@@ -204,7 +204,10 @@ impl World {
     /// A random core, half of the time one of the leader.
     pub(super) fn fault_target(&mut self) -> CoreIndex {
         let any = self.any_member();
-        let member = self.leader().filter(|_| self.random.coin()).unwrap_or(any);
+        let member = match self.leader() {
+            Some(leader) if self.random.coin() => leader,
+            _ => any,
+        };
         (member, self.random.index(self.members[member].cores.len()))
     }
 

@@ -178,7 +178,10 @@ impl World {
             compare_manifest(build, history, early_compactions)?;
         }
         // Reading a lost value would start its repair.
-        for (lane, shard) in engine.settled_shards().filter(|_| !self.is_corrupt) {
+        if self.is_corrupt {
+            return Ok(());
+        }
+        for (lane, shard) in engine.settled_shards() {
             let is_new =
                 |checkpoint: &&Arc<Checkpoint>| last.checkpoint.as_ptr() != Arc::as_ptr(checkpoint);
             if let Some(checkpoint) = shard.store().checkpoint().filter(is_new) {

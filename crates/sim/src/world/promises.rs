@@ -87,10 +87,10 @@ impl World {
     /// A member is cut off without noticing. Whatever it is asked, it responds in time.
     pub(super) fn call_isolated_member(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_voter();
-        let peer = self.present().find(|at| *at != member);
-        let Some(peer) = peer.filter(|_| Voters::from(&self.configuration).voters.len() > 2) else {
+        let Some(peer) = self.present().find(|at| *at != member) else { return Ok(()) };
+        if Voters::from(&self.configuration).voters.len() <= 2 {
             return Ok(());
-        };
+        }
         self.isolate(member);
         let hash = Request::PeerHash {
             member: self.members[peer].id,

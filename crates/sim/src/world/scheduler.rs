@@ -233,10 +233,12 @@ impl World {
     /// Whether the next message that a core sends to another is of a kind that this seed delays.
     fn sends_late(&mut self, (member, core): CoreIndex) -> bool {
         let Settings { late_kinds_percent, kinds_seed, .. } = self.settings;
-        let next = self.members[member].cores[core].mesh.front();
-        next.filter(|_| late_kinds_percent > 0 && self.random.coin()).is_some_and(|(_, message)| {
-            Name::of(message, 2).random(kinds_seed).percent(late_kinds_percent)
-        })
+        let Some((_, message)) = self.members[member].cores[core].mesh.front() else {
+            return false;
+        };
+        late_kinds_percent > 0
+            && self.random.coin()
+            && Name::of(message, 2).random(kinds_seed).percent(late_kinds_percent)
     }
 
     fn deschedule(&mut self, place: CoreIndex) {
@@ -267,7 +269,7 @@ impl World {
         let (id, read) = core.reads.swap_remove(self.random.index(core.reads.len()));
         let bytes = read.bytes();
         let values = read.run().inspect_err(|error| assert!(self.is_corrupt, "{error}"));
-        let values = values.ok().filter(|_| !fails);
+        let values = if fails { None } else { values.ok() };
         let outcome = if values.is_some() { "reads" } else { "fails to read" };
         trace.line(core.who, format_args!("{outcome} {bytes} bytes of values for {id:?}"));
         core.inputs.push_back(Input::Read(id, values));

@@ -107,11 +107,11 @@ impl World {
             Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => !self.random.one_in(8),
             _ => true,
         };
-        let Some(following) = self.following.as_ref().filter(|_| queries_source) else {
-            return Some(request);
-        };
-        following.source.borrow_mut().serve(&request, self.checker.highest_seen());
-        None
+        if queries_source && let Some(following) = &self.following {
+            following.source.borrow_mut().serve(&request, self.checker.highest_seen());
+            return None;
+        }
+        Some(request)
     }
 
     /// Lets the source, the operator and a random replicator take a step.
@@ -212,7 +212,7 @@ impl World {
         let is_repeated = self.random.one_in(4);
         let is_kept = self.random.one_in(4);
         let following = self.following.as_mut().expect("a replicator is running");
-        if let Some(earlier) = following.imported.clone().filter(|_| is_repeated) {
+        if is_repeated && let Some(earlier) = following.imported.clone() {
             // Only revisions have numbers. The other state relies on the order of the requests.
             let Import { first, revisions, leases, .. } = earlier;
             let earlier =

@@ -211,8 +211,10 @@ impl Jwt {
 /// Extracts the public key from a PEM file. Like etcd, accepts PKIX, PKCS #1 or a certificate.
 fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
     let (_, Pem { contents, .. }) = parse_x509_pem(pem).ok()?;
-    let certificate = X509Certificate::from_der(&contents).ok();
-    Some(certificate.map_or_else(|| contents.clone(), |(_, it)| it.public_key().raw.to_vec()))
+    match X509Certificate::from_der(&contents) {
+        Ok((_, certificate)) => Some(certificate.public_key().raw.to_vec()),
+        Err(_) => Some(contents.clone()),
+    }
 }
 
 impl Family {

@@ -162,7 +162,10 @@ impl TokenCache {
         if std::mem::replace(&mut known.second, now_ms / 1000) != now_ms / 1000 {
             known.rejected.clear();
         }
-        known.rejected.contains(&self.salts.hash_one(token)).then_some(None)
+        if known.rejected.contains(&self.salts.hash_one(token)) {
+            return Some(None);
+        }
+        None
     }
 
     pub(crate) fn set_verified(&self, token: &str, signed: Option<SignedToken>) {

@@ -68,9 +68,10 @@ impl Api {
     ) -> Result<(), Status> {
         let backups = self.backups.as_ref().ok_or_else(|| Status::unimplemented("Snapshot"))?;
         if self.maintain(call, request::Checkpoint).await?.body == CheckpointResult::Failed {
-            let condition = self.settings.conditions.get(Kind::CheckpointsFail);
-            let cause =
-                condition.map_or(Kind::CheckpointsFail.summary().into(), |it| it.cause.into());
+            let cause = match self.settings.conditions.get(Kind::CheckpointsFail) {
+                Some(condition) => condition.cause.into(),
+                None => Kind::CheckpointsFail.summary().into(),
+            };
             return Err(Status { code: Code::Internal, message: cause });
         }
         let format = if request.cored_native { Format::Native } else { Format::Etcd };

@@ -227,8 +227,8 @@ impl Account {
 
     /// An empty charge for a request that is being received.
     pub fn partial_request(&self) -> PartialRequest {
-        let charged = |it: &Rc<Holder>| PartialRequest::new(&it.memory.partial, &it.share);
-        self.0.as_ref().map_or_else(PartialRequest::default, charged)
+        let Some(client) = &self.0 else { return PartialRequest::default() };
+        PartialRequest::new(&client.memory.partial, &client.share)
     }
 
     /// Charges what a call holds of its request. Fails if that exceeds the connection's share.
@@ -264,9 +264,8 @@ impl Account {
     /// Starts the stall timer for watch events that are being sent. It reserves nothing, because
     /// events have a separate memory pool. The timeout is the same as for a backup.
     pub fn start_sending_events(&self) -> Reservation {
-        self.0.as_ref().map_or_else(Reservation::default, |client| {
-            Reservation::new(client, 0).start_sending_backup()
-        })
+        let Some(client) = &self.0 else { return Reservation::default() };
+        Reservation::new(client, 0).start_sending_backup()
     }
 
     /// The requests, responses and watch events that the connection holds. What the read of one key

@@ -382,7 +382,13 @@ impl World {
         let member = self.any_member();
         let peer = self.present().find(|at| *at != member);
         // Without a new one, the peer's checkpoint is usually too old for a repair.
-        for at in [Some(member), peer.filter(|_| self.random.coin())].into_iter().flatten() {
+        let mut checkpointing = vec![member];
+        if let Some(peer) = peer
+            && self.random.coin()
+        {
+            checkpointing.push(peer);
+        }
+        for at in checkpointing {
             self.send_to_member(at, 0, Request::Checkpoint);
             self.run_until_idle()?;
         }
