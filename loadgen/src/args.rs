@@ -13,13 +13,13 @@ use crate::client::Target;
 use crate::endpoint::Certificates;
 use crate::keyspace::{KeyDistribution, KeyNames, KeyPicker};
 use crate::kubernetes::{ClusterPlan, RATE_PER_OBJECT};
-use crate::loads::Load;
 use crate::run::Job;
 use crate::schedule::Arrivals;
 use crate::tag::TAG_BYTES;
 use crate::watch::WatchPlan;
 use crate::worker::{Pacing, Plan};
 use crate::workload::{Kind, Mix, Settings, Tag};
+use crate::workload_name::WorkloadName;
 
 /// Load generator and benchmark for any etcd v3 endpoint.
 ///
@@ -32,8 +32,8 @@ use crate::workload::{Kind, Mix, Settings, Tag};
 #[command(name = "cored-loadgen", version, args_override_self = true)]
 pub struct Args {
     /// What to send
-    #[arg(value_enum)]
-    pub load: Load,
+    #[arg(value_enum, value_name = "LOAD")]
+    pub workload: WorkloadName,
 
     /// Servers, as host:port; connections are assigned round-robin
     #[arg(long, value_delimiter = ',', default_value = "http://127.0.0.1:2379")]
@@ -222,11 +222,11 @@ impl Args {
     /// --version are returned as errors.
     pub fn read(words: &[String]) -> Result<Args, clap::Error> {
         let mut args = Args::try_parse_from(words)?;
-        if let Some((load, flags)) = args.load.preset() {
+        if let Some((workload, flags)) = args.workload.preset() {
             // The last occurrence of a flag wins, so the user's flags go after the preset's.
             let own = words.iter().skip(1).map(String::as_str);
             let all = ["cored-loadgen"].into_iter().chain(flags.split_whitespace()).chain(own);
-            args = Args { load, ..Args::try_parse_from(all)? };
+            args = Args { workload, ..Args::try_parse_from(all)? };
         }
         args.command = shown(words);
         Ok(args)
@@ -249,11 +249,11 @@ impl Args {
     pub fn job(&self) -> Result<Job, String> {
         self.check()?;
         let settings = Arc::new(self.settings()?);
-        let is_fill = self.load == Load::Fill;
+        let is_fill = self.workload == WorkloadName::Fill;
         let ends_by_count = is_fill || self.requests.is_some();
         let default_duration = (!ends_by_count).then_some(Duration::from_secs(10));
         let default_warmup = Duration::from_secs(if ends_by_count { 0 } else { 2 });
-        let cluster = if self.load == Load::K8sCluster {
+        let cluster = if self.workload == WorkloadName::K8sCluster {
             Some(ClusterPlan {
                 api_servers: self.watchers,
                 compact_interval: self.compact_interval,
@@ -292,30 +292,33 @@ impl Args {
             lease_ttl_s: self.lease_ttl.max(lease_ttl_for(self.rate, clients, &settings.mix)),
             settings,
         };
-        let watch = (self.load == Load::Watch).then(|| Arc::new(self.watch_plan(&plan)));
+        let watch =
+            (self.workload == WorkloadName::Watch).then(|| Arc::new(self.watch_plan(&plan)));
         Ok(Job { plan: Arc::new(plan), watch, cluster, server_pids: self.server_pid.clone() })
     }
 
     fn keys(&self) -> u64 {
-        self.keys.unwrap_or(if self.load == Load::Watch { 1 } else { 100_000 })
+        self.keys.unwrap_or(if self.workload == WorkloadName::Watch { 1 } else { 100_000 })
     }
 
     fn check(&self) -> Result<(), String> {
-        let writes = match (self.load, &self.mix) {
-            (Load::Mix, None) => {
+        let writes = match (self.workload, &self.mix) {
+            (WorkloadName::Mix, None) => {
                 return Err("a mix needs --mix, such as put=60,range=40".to_owned());
             }
-            (Load::Mix, Some(mix)) => {
+            (WorkloadName::Mix, Some(mix)) => {
                 mix.kinds().any(|kind| !matches!(kind, Kind::Range | Kind::LeaseKeepalive))
             }
-            (Load::Watch, Some(mix)) if *mix == Mix::only(Kind::TxnCas) => true,
+            (WorkloadName::Watch, Some(mix)) if *mix == Mix::only(Kind::TxnCas) => true,
             (_, Some(_)) => return Err("--mix does not apply to this load".to_owned()),
-            (load, None) => !matches!(load, Load::Range | Load::LeaseKeepalive),
+            (workload, None) => {
+                !matches!(workload, WorkloadName::Range | WorkloadName::LeaseKeepalive)
+            }
         };
         if self.rate.is_some_and(|rate| !(rate > 0.0 && rate <= 1e9)) {
             return Err("--rate must be above 0 and at most 1000000000".to_owned());
         }
-        if self.load == Load::Fill
+        if self.workload == WorkloadName::Fill
             && (self.rate.is_some() || self.requests.is_some() || self.warmup.is_some())
         {
             return Err("fill writes all --keys as fast as it can and then stops: \
@@ -328,13 +331,13 @@ impl Args {
         if self.verify && !writes {
             return Err("--verify needs a load that writes".to_owned());
         }
-        if self.load == Load::Watch && (self.verify || self.val_size < TAG_BYTES) {
+        if self.workload == WorkloadName::Watch && (self.verify || self.val_size < TAG_BYTES) {
             return Err(format!(
                 "watchers always check their events (no --verify) and read the time of the write from the value: \
                  --val-size must be at least {TAG_BYTES}"
             ));
         }
-        if self.load == Load::K8sCluster { self.check_cluster() } else { Ok(()) }
+        if self.workload == WorkloadName::K8sCluster { self.check_cluster() } else { Ok(()) }
     }
 
     fn check_cluster(&self) -> Result<(), String> {
@@ -355,18 +358,23 @@ impl Args {
     }
 
     fn settings(&self) -> Result<Settings, String> {
-        let mix = match self.load {
-            Load::Put | Load::Watch => self.mix.clone().unwrap_or_else(|| Mix::only(Kind::Put)),
-            Load::Range => Mix::only(Kind::Range),
-            Load::TxnCas | Load::K8sCluster => Mix::only(Kind::TxnCas),
-            Load::Delete => Mix::only(Kind::Delete),
-            Load::LeaseKeepalive => Mix::only(Kind::LeaseKeepalive),
-            Load::Fill => Mix::only(Kind::Fill),
+        let mix = match self.workload {
+            WorkloadName::Put | WorkloadName::Watch => {
+                self.mix.clone().unwrap_or_else(|| Mix::only(Kind::Put))
+            }
+            WorkloadName::Range => Mix::only(Kind::Range),
+            WorkloadName::TxnCas | WorkloadName::K8sCluster => Mix::only(Kind::TxnCas),
+            WorkloadName::Delete => Mix::only(Kind::Delete),
+            WorkloadName::LeaseKeepalive => Mix::only(Kind::LeaseKeepalive),
+            WorkloadName::Fill => Mix::only(Kind::Fill),
             // Only `Mix` remains, because `Args::read` has already expanded presets.
             _ => self.mix.clone().ok_or("a mix needs --mix")?,
         };
-        let shape =
-            if self.load == Load::Fill { KeyDistribution::Sequential } else { self.key_space };
+        let shape = if self.workload == WorkloadName::Fill {
+            KeyDistribution::Sequential
+        } else {
+            self.key_space
+        };
         Ok(Settings {
             mix,
             names: KeyNames::new(&self.key_prefix, self.key_size, self.keys())?,
@@ -378,8 +386,8 @@ impl Args {
             keys_only: self.keys_only,
             count_only: self.count_only,
             fill_keys_per_txn: self.fill_txn,
-            tag: match (self.load, self.verify) {
-                (Load::Watch, _) => Tag::Due,
+            tag: match (self.workload, self.verify) {
+                (WorkloadName::Watch, _) => Tag::Due,
                 (_, true) => Tag::Number,
                 (_, false) => Tag::None,
             },
@@ -487,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_fit_the_load() {
+    fn defaults_fit_the_workload() {
         let put = job("put").unwrap();
         assert_eq!((put.plan.clients, put.plan.conns, put.plan.threads), (1, 1, 1));
         assert_eq!(put.plan.duration, Some(Duration::from_secs(10)));
@@ -569,7 +577,7 @@ mod tests {
 
     #[test]
     fn every_preset_runs_and_its_flags_can_be_changed() {
-        let presets = Load::value_variants().iter().filter(|load| load.preset().is_some());
+        let presets = WorkloadName::value_variants().iter().filter(|name| name.preset().is_some());
         assert!(presets.clone().count() > 0);
         for preset in presets {
             let name = preset.to_possible_value().unwrap();

@@ -53,7 +53,7 @@ impl Target {
     }
 }
 
-/// The gRPC methods that the loads use.
+/// The gRPC methods that the workloads use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rpc {
     Range,

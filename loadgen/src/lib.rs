@@ -13,14 +13,14 @@
 //! counters. The main thread (the *coordinator*) collects the histograms once per second.
 //!
 //! With `--verify`, every client records its acknowledged writes, and all of them are read back
-//! after the run. With the `watch` load, every watcher checks that it misses no event.
+//! after the run. With the `watch` workload, every watcher checks that it misses no event.
 //!
 //! The modules are listed in reading order: arguments, run, clients, connections, results.
 
 pub mod args;
-pub mod loads;
 pub mod run;
 pub mod sweep;
+pub mod workload_name;
 
 pub mod kubernetes;
 pub mod watch;

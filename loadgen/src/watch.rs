@@ -1,5 +1,5 @@
-//! The watchers of the `watch` load, multiplexed over a few streams. Each must receive every write
-//! exactly once and in order. Latency is measured from the due time embedded in each value.
+//! The watchers of the `watch` workload, multiplexed over a few streams. Each must receive every
+//! write exactly once and in order. Latency is measured from the due time embedded in each value.
 
 use std::future::pending;
 use std::sync::Arc;

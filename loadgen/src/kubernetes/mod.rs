@@ -1,4 +1,5 @@
-//! The `k8s-cluster` load: what the API servers of a large Kubernetes cluster ask of their store.
+//! The `k8s-cluster` workload: what the API servers of a large Kubernetes cluster ask of their
+//! store.
 //!
 //! ```text
 //! resource  objects  size  requests, with a million objects (100,000 nodes)
@@ -63,7 +64,7 @@ const FILL_CLIENTS: usize = 4;
 /// The gRPC status code for a revision that is compacted.
 const OUT_OF_RANGE: u32 = 11;
 
-/// The settings that only this load has.
+/// The settings that only this workload has.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterPlan {
     /// Each has a connection and a watcher for each resource.

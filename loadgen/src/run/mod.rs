@@ -23,7 +23,7 @@ use crate::worker::{ClientThread, Outcome, Plan, ThreadStats};
 /// The delay between the start signal and the first request, so that every thread receives the
 /// signal in time.
 const START_DELAY: Duration = Duration::from_millis(20);
-/// The duration used for loads that stop after a request count or once all keys are written.
+/// The duration used for workloads that stop after a request count or once all keys are written.
 const FAR_AWAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,7 +33,7 @@ pub struct Job {
     pub plan: Arc<Plan>,
     /// Watchers on the keys that the clients write.
     pub watch: Option<Arc<WatchPlan>>,
-    /// Set for the `k8s-cluster` load, which has its own clients and watchers.
+    /// Set for the `k8s-cluster` workload, which has its own clients and watchers.
     pub cluster: Option<ClusterPlan>,
     /// Local servers whose CPU time and memory are reported.
     pub server_pids: Vec<u32>,
@@ -49,7 +49,7 @@ impl Job {
         kinds.chain(self.watch.iter().map(|_| "event")).collect()
     }
 
-    /// The figures that summarize a record: those of the events for the `watch` load, otherwise
+    /// The figures that summarize a record: those of the events for the `watch` workload, otherwise
     /// the sum of all requests. The failure count always covers all kinds.
     pub fn headline(&self, record: &Record) -> KindRecord {
         let summary = match &self.watch {

@@ -70,7 +70,7 @@ fn check(job: &Job, measured: &Measurements) -> Verdict {
 }
 
 #[test]
-fn a_correct_server_passes_every_load() {
+fn a_correct_server_passes_every_workload() {
     for (line, count) in [
         ("put --requests 500 --clients 20 --conns 4 --threads 2 --keys 50 --verify", 500),
         ("txn-cas --requests 300 --clients 5 --keys 3 --verify", 300),

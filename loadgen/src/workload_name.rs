@@ -1,10 +1,11 @@
-//! The available loads: single request kinds, and presets that imitate well-known workloads.
+//! The workloads that the command line can name: single request kinds, and presets that imitate
+//! well-known applications and benchmarks.
 
 use clap::ValueEnum;
 
 /// What to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Load {
+pub enum WorkloadName {
     /// Write single keys
     Put,
     /// Read a key, or --range-keys consecutive ones
@@ -44,54 +45,54 @@ pub enum Load {
     YcsbF,
 }
 
-impl Load {
-    /// The load and flags that a preset expands to.
-    pub fn preset(self) -> Option<(Load, String)> {
+impl WorkloadName {
+    /// The workload and flags that a preset expands to.
+    pub fn preset(self) -> Option<(WorkloadName, String)> {
         let ycsb = |flags: &str| {
-            (Load::Mix, format!("--key-space zipf --val-size 1000 --clients 32 {flags}"))
+            (WorkloadName::Mix, format!("--key-space zipf --val-size 1000 --clients 32 {flags}"))
         };
         Some(match self {
             // During the warm-up, each client creates its key or learns the key's revision.
-            Load::K8sNodes => (
-                Load::Mix,
+            WorkloadName::K8sNodes => (
+                WorkloadName::Mix,
                 "--mix txn-cas=95,range=5 --rate 500 --clients 5000 --keys 5000 --key-space own \
                  --key-prefix /registry/leases/kube-node-lease/ --key-size 40 --val-size 500 \
                  --warmup 10s --duration 30s"
                     .to_owned(),
             ),
             // The warm-up puts the second compaction into the window.
-            Load::K8sCluster => (
-                Load::K8sCluster,
+            WorkloadName::K8sCluster => (
+                WorkloadName::K8sCluster,
                 "--keys 1000000 --val-size 2048 --watchers 3 --warmup 30s --duration 15m"
                     .to_owned(),
             ),
-            Load::ConfigWatch => (
-                Load::Watch,
+            WorkloadName::ConfigWatch => (
+                WorkloadName::Watch,
                 "--rate 20 --watchers 1000 --streams 100 --keys 100 --key-prefix config/ \
                  --key-size 16 --val-size 1024"
                     .to_owned(),
             ),
-            Load::Locks => (
-                Load::Mix,
+            WorkloadName::Locks => (
+                WorkloadName::Mix,
                 "--mix txn-cas=40,delete=40,lease-keepalive=20 --clients 100 --keys 1000 \
                  --key-prefix locks/ --key-size 16 --val-size 32"
                     .to_owned(),
             ),
-            Load::YcsbA => ycsb("--mix range=50,put=50"),
-            Load::YcsbB => ycsb("--mix range=95,put=5"),
-            Load::YcsbC => ycsb("--mix range=100"),
-            Load::YcsbD => ycsb("--mix range=95,put=5 --key-space latest"),
-            Load::YcsbE => ycsb("--mix range=95,put=5 --range-keys 50"),
+            WorkloadName::YcsbA => ycsb("--mix range=50,put=50"),
+            WorkloadName::YcsbB => ycsb("--mix range=95,put=5"),
+            WorkloadName::YcsbC => ycsb("--mix range=100"),
+            WorkloadName::YcsbD => ycsb("--mix range=95,put=5 --key-space latest"),
+            WorkloadName::YcsbE => ycsb("--mix range=95,put=5 --range-keys 50"),
             // A read-modify-write is a read plus a write, so two of three requests are reads.
-            Load::YcsbF => ycsb("--mix range=66.7,put=33.3"),
-            Load::Put
-            | Load::Range
-            | Load::TxnCas
-            | Load::Delete
-            | Load::LeaseKeepalive
-            | Load::Mix
-            | Load::Fill
-            | Load::Watch => return None,
+            WorkloadName::YcsbF => ycsb("--mix range=66.7,put=33.3"),
+            WorkloadName::Put
+            | WorkloadName::Range
+            | WorkloadName::TxnCas
+            | WorkloadName::Delete
+            | WorkloadName::LeaseKeepalive
+            | WorkloadName::Mix
+            | WorkloadName::Fill
+            | WorkloadName::Watch => return None,
         })
     }
 }
