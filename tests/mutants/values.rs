@@ -42,7 +42,7 @@ pub const SINGLE: &[Mutant] = &[
         name: "a digest skips the values that are on the disk",
         rule: "R17",
         file: "crates/store/src/mvcc/hash.rs",
-        replace: "None => walk.unloaded.push((version.id(), version.key.to_vec())),",
+        replace: "None => walk.unread.push((version.id(), version.key.to_vec())),",
         with: "None => {}",
     },
     Mutant {

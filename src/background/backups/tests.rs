@@ -58,7 +58,7 @@ fn etcd_format_has_all_versions_in_revision_order() {
         checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at()),
     );
     for (version, found) in versions.zip(found) {
-        reader.read_loaded(version, |it| assert_eq!(it, found)).expect("intact");
+        reader.read_with(version, |it| assert_eq!(it, found)).expect("intact");
     }
 }
 

@@ -192,8 +192,8 @@ impl Shard {
             None
         };
         let bytes = version.kv_len() + before.map_or(0, |before| before.kv_len());
-        let before = before.map(|before| self.store.load(before));
-        let built = self.store.read_loaded(version, |version| match before {
+        let before = before.map(|before| self.store.read_value(before));
+        let built = self.store.read_with(version, |version| match before {
             Some(before) => Some(event(&version, Some(&before?))),
             None => Some(event(&version, None)),
         });

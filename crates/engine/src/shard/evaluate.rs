@@ -48,7 +48,7 @@ impl Shard {
     /// `batch`.
     ///
     /// Returns `Ok(None)` if it needs a value that is [not in
-    /// memory](cored_store::mvcc::Store::load) (R17). In that case and on error, nothing has
+    /// memory](cored_store::mvcc::Store::read_value) (R17). In that case and on error, nothing has
     /// changed and no position was taken.
     pub fn put(
         &mut self,
@@ -84,7 +84,7 @@ impl Shard {
                 {
                     return Err(TxnError::ResponseTooLarge);
                 }
-                let Some(kv) = self.store.read_loaded(before, |row| row.to_kv()) else {
+                let Some(kv) = self.store.read_with(before, |row| row.to_kv()) else {
                     return Ok(None);
                 };
                 if put.ignore_value {
@@ -243,8 +243,8 @@ impl State for ShardState<'_, '_> {
         self.shard.store.latest(key)
     }
 
-    fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
-        self.shard.store.load(row)
+    fn read_value<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
+        self.shard.store.read_value(row)
     }
 
     fn scan<'a>(

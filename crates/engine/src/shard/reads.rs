@@ -1,9 +1,9 @@
 //! Reads from one shard at one revision: ranges, history, and rows for cross-shard transactions.
 //! Range rows are encoded directly into the response.
 //!
-//! If a value is [not in memory](cored_store::mvcc::Store::load), the read continues in order to
-//! find the other values that it lacks. Its result is then incomplete, and it runs again once those
-//! values have been read from the disk (R17).
+//! If a value is [not in memory](cored_store::mvcc::Store::read_value), the read continues in order
+//! to find the other values that it lacks. Its result is then incomplete, and it runs again once
+//! those values have been read from the disk (R17).
 
 use bytes::{BufMut, BytesMut};
 use cored_proto::etcdserverpb as pb;
@@ -108,7 +108,7 @@ impl Shard {
             return Err(RangeTooLarge { count: Some(1) });
         }
         let mut kvs = BytesMut::with_capacity(field_bytes(len) as usize);
-        self.store.read_loaded(version, |row| row.put_field(KVS_TAG, len, &mut kvs));
+        self.store.read_with(version, |row| row.put_field(KVS_TAG, len, &mut kvs));
         Ok(Rows { kvs, rows: 1, count: 1, ..Rows::default() })
     }
 
@@ -189,7 +189,7 @@ impl Shard {
                 return false;
             }
             bytes += field_bytes(len) as usize;
-            self.store.read_loaded(version, |row| row.put_field(KVS_TAG, len, &mut rows.kvs));
+            self.store.read_with(version, |row| row.put_field(KVS_TAG, len, &mut rows.kvs));
             rows.rows += 1;
             if rows.rows == 1 {
                 // Reserve space for the other rows at this row's size plus 1/16, to avoid repeated
@@ -228,7 +228,7 @@ impl Shard {
                     if needs_values { version } else { txn::visible_row(request, version) };
                 bytes += version.kv_len();
                 found += 1;
-                response.kvs.extend(self.store.read_loaded(version, |row| row.to_kv()));
+                response.kvs.extend(self.store.read_with(version, |row| row.to_kv()));
             }
             bytes <= limits.bytes && found < most
         });
@@ -279,9 +279,8 @@ impl Shard {
                             reply.has_large_row = true;
                             return false;
                         }
-                        self.store.read_loaded(version, |row| {
-                            row.put_field(KVS_TAG, len, &mut reply.kvs)
-                        });
+                        self.store
+                            .read_with(version, |row| row.put_field(KVS_TAG, len, &mut reply.kvs));
                     }
                 }
             }
@@ -309,7 +308,7 @@ impl Shard {
             let shown = txn::visible_row(&slice.request, version);
             let row = if order.needs_values() { version } else { shown };
             reply.cost_bytes += row.key.len() + row.value.len();
-            let row = if order.needs_values() { self.store.load(row) } else { Some(row) };
+            let row = if order.needs_values() { self.store.read_value(row) } else { Some(row) };
             if let Some(row) = row
                 && after.is_none_or(|after| order.compare(&after, &row).is_lt())
             {
@@ -328,7 +327,7 @@ impl Shard {
         if !slice.allows_large_rows && rows.iter().any(|row| row.kv_len() > LARGE_ROW_BYTES) {
             return SliceReply { has_large_row: true, ..reply };
         }
-        let sorted = rows.iter().filter_map(|row| self.store.read_loaded(*row, |row| row.to_kv()));
+        let sorted = rows.iter().filter_map(|row| self.store.read_with(*row, |row| row.to_kv()));
         SliceReply { next, sorted: sorted.collect(), ..reply }
     }
 

@@ -89,7 +89,7 @@ fn assert_values(checkpoint: &Checkpoint) {
             |build: &usize| revision(*build) <= checkpoint.at() && BUILDS[*build].1.contains(key);
         let expected = value(*key, (0..BUILDS.len()).rfind(wrote).expect("the first one"));
         let version = checkpoint.latest(&[*key]).expect("a key");
-        let read = checkpoint.reader().read_loaded(version, |it| it.value.bytes().to_vec());
+        let read = checkpoint.reader().read_with(version, |it| it.value.bytes().to_vec());
         assert_eq!(read.expect("an intact value"), expected);
     }
 }

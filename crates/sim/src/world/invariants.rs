@@ -525,12 +525,12 @@ fn compare_blocks(checkpoint: &Checkpoint, rows: &Rows) -> Result<(), Violation>
     let mut reader = checkpoint.reader();
     // Different values can have the same checksum, so compare the bytes too.
     for (version, (key, row)) in found.iter().zip(rows) {
-        if let Ok(false) = reader.read_loaded(*version, |it| *it.value.bytes() == *row.value) {
+        if let Ok(false) = reader.read_with(*version, |it| *it.value.bytes() == *row.value) {
             return Err(Violation::new(format!("the checkpoint at {at} has a wrong {key:?}")));
         }
     }
     for version in checkpoint.history(&[KeyRange::all()], Revision::ZERO, at) {
-        let read = reader.read_loaded(version, |_| ());
+        let read = reader.read_with(version, |_| ());
         read.map_err(|error| {
             Violation::new(format!("the checkpoint at {at} lacks a value: {error}"))
         })?;

@@ -76,7 +76,7 @@ pub struct HashWalk {
     checkpoint: Option<HistoryMerge>,
     /// The versions before `from` that were skipped because their values were not in memory, each
     /// with its key. The next call of `hash_records` retries them.
-    unloaded: Vec<(VersionId, Vec<u8>)>,
+    unread: Vec<(VersionId, Vec<u8>)>,
 }
 
 impl HashWalk {
@@ -90,16 +90,16 @@ impl HashWalk {
     /// must then pass `compacted` as `kept_at`.
     pub fn new(through: Revision, kept_at: Revision, compacted: Revision) -> HashWalk {
         let from = (Revision::FIRST, 0);
-        HashWalk { from, through, kept_at, compacted, checkpoint: None, unloaded: Vec::new() }
+        HashWalk { from, through, kept_at, compacted, checkpoint: None, unread: Vec::new() }
     }
 
     /// All records before this version ID have been returned.
     pub fn next(&self) -> VersionId {
-        self.unloaded.first().map_or(self.from, |(id, _)| *id)
+        self.unread.first().map_or(self.from, |(id, _)| *id)
     }
 
     pub fn lacks_values(&self) -> bool {
-        !self.unloaded.is_empty()
+        !self.unread.is_empty()
     }
 
     /// Must be called when the store's checkpoint or owned ranges change.
@@ -112,9 +112,9 @@ impl Store {
     /// Reads up to `versions_max` more versions, and passes their records to `each` in version ID
     /// order.
     ///
-    /// A record whose value is [missing](Store::load) is left out. The next call then retries the
-    /// omitted records, and reads no further versions. Those records thus reach `each` out of
-    /// order.
+    /// A record whose value is [missing](Store::read_value) is left out. The next call then
+    /// retries the omitted records, and reads no further versions. Those records thus reach `each`
+    /// out of order.
     pub fn hash_records(
         &self,
         walk: &mut HashWalk,
@@ -125,18 +125,18 @@ impl Store {
         let mut seen = 0;
         let mut next = None;
         let mut record = Vec::new();
-        let unloaded = std::mem::take(&mut walk.unloaded);
+        let unread = std::mem::take(&mut walk.unread);
         let mut add = |version: VersionRef<'_>| {
             record.clear();
-            match self.read_loaded(version, |loaded| push_record(&loaded, &mut record)) {
+            match self.read_with(version, |version| push_record(&version, &mut record)) {
                 Some(()) => each(version.id(), &record),
-                None => walk.unloaded.push((version.id(), version.key.to_vec())),
+                None => walk.unread.push((version.id(), version.key.to_vec())),
             }
         };
-        if !unloaded.is_empty() {
+        if !unread.is_empty() {
             // A version that is no longer found can be ignored. Only a compaction or a range move
             // removes one, and both restart the digest.
-            for (id, key) in &unloaded {
+            for (id, key) in &unread {
                 if let Some(version) = self.version_at(key, *id) {
                     add(version);
                 }

@@ -17,7 +17,7 @@
 //! the old owner's frozen layer.
 //!
 //! All keys are in memory. The checkpoint's large values are on disk, and must be
-//! [loaded](Store::load).
+//! [read](Store::read_value).
 //!
 //! A version's *ID* is its revision and its index within that revision (the *sub-revision*). A
 //! deletion adds a *tombstone* version, and a key is *live* if its visible version is not a

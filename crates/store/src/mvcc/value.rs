@@ -7,7 +7,7 @@ pub(super) const PLACE_BYTES: usize = 20;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Value<'a> {
     Loaded(&'a [u8]),
-    /// The value is in a file. [`Store::load`](super::Store::load) gets its bytes.
+    /// The value is in a file. [`Store::read_value`](super::Store::read_value) gets its bytes.
     Stored([u8; PLACE_BYTES]),
 }
 

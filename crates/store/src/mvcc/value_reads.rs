@@ -7,10 +7,10 @@
 //!
 //! ```text
 //! thread   call             effect
-//! core     load             a is in the cache; b and c are recorded as missing
+//! core     read_value       a is in the cache; b and c are recorded as missing
 //! core     end_attempt      returns a, and the disk reads for b and c
 //! reader   ValueRead::run   reads b and c
-//! core     hold(a, b, c)    the operation runs again, and all its loads succeed
+//! core     hold(a, b, c)    the operation runs again, and finds all its values
 //! ```
 //!
 //! An operation can hold its values between attempts, so it completes even if the cache evicts
@@ -58,8 +58,8 @@ impl HeldValues {
 pub struct MissingValues {
     /// The disk reads that fetch the missing values. Never empty.
     pub reads: Vec<ValueRead>,
-    /// The values that the attempt held: those from `Store::hold`, and those that `Store::load`
-    /// found in the cache.
+    /// The values that the attempt held: those from `Store::hold`, and those that
+    /// `Store::read_value` found in the cache.
     pub held: HeldValues,
     /// Whether the attempt began with values that were read for an earlier one.
     pub is_retry: bool,
@@ -138,7 +138,7 @@ impl Store {
     /// Returns `version` with its value, which stays in memory until [`Store::end_attempt`]. If
     /// the value is only on the disk, notes it as missing and returns `None`.
     #[inline]
-    pub fn load<'a>(&'a self, version: VersionRef<'a>) -> Option<VersionRef<'a>> {
+    pub fn read_value<'a>(&'a self, version: VersionRef<'a>) -> Option<VersionRef<'a>> {
         let Some(value) = version.stored() else { return Some(version) };
         let held = &self.attempt.held;
         if let Some(bytes) = held.get(&value.id()) {
@@ -150,10 +150,10 @@ impl Store {
         Some(version.with_value(bytes))
     }
 
-    /// Like [`Store::load`], for a value that is needed only during `read`. This is faster, because
-    /// the attempt does not hold the value.
+    /// Like [`Store::read_value`], for a value that is needed only during `read`. This is faster,
+    /// because the attempt does not hold the value.
     #[inline]
-    pub fn read_loaded<T>(
+    pub fn read_with<T>(
         &self,
         version: VersionRef<'_>,
         read: impl FnOnce(VersionRef<'_>) -> T,
@@ -167,7 +167,7 @@ impl Store {
         Some(read(version.with_value(&self.look_up(value)?)))
     }
 
-    /// Like [`Store::read_loaded`], for a caller that cannot wait for the disk. If the value is not
+    /// Like [`Store::read_with`], for a caller that cannot wait for the disk. If the value is not
     /// in the cache, it returns `None` without recording the value as missing.
     #[inline]
     pub fn read_cached<T>(
@@ -218,7 +218,7 @@ impl Store {
 
     /// Ends the attempt, and releases the values that the store held for it. If any value was
     /// missing, returns the disk reads to run, together with the released values. Must be called
-    /// after every operation that loads values, before the checkpoint changes.
+    /// after every operation that reads values, before the checkpoint changes.
     #[inline]
     pub fn end_attempt(&mut self) -> Option<MissingValues> {
         if !self.attempt.is_used.get() {

@@ -78,14 +78,14 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
     let range = LazyCell::new(|| KeyRange::from_request(&compare.key, &compare.range_end));
     let mut has_missed = false;
     let mut add = |row| {
-        let loaded = if reads_value(compare) { state.load(row) } else { Some(row) };
-        let Some(loaded) = loaded else {
+        let with_value = if reads_value(compare) { state.read_value(row) } else { Some(row) };
+        let Some(with_value) = with_value else {
             // The value is on the disk. Continue, so that this attempt also requests the values of
             // the next rows.
             has_missed = true;
             return meter.bytes(row.value.len());
         };
-        verdict.add_metered(compare, &loaded, meter)
+        verdict.add_metered(compare, &with_value, meter)
     };
     if !compare.range_end.is_empty() {
         state.scan(&range, None, meter, &mut add);
@@ -100,7 +100,7 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
     has_missed || verdict.holds(compare)
 }
 
-/// Whether a compare needs the values of its rows, which must then be loaded.
+/// Whether a compare needs the values of its rows, which must then be read.
 pub(super) fn reads_value(compare: &pb::Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }

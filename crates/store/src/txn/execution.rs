@@ -12,7 +12,7 @@ use crate::mvcc::VersionRef;
 use crate::types::{KeyRange, LeaseId, Revision};
 use crate::work::Meter;
 
-const LOADED: &str = "planning has loaded the value";
+const ALREADY_READ: &str = "planning has read the value";
 
 #[derive(Debug)]
 pub struct TxnOutcome {
@@ -106,7 +106,7 @@ impl<S: State> Execution<'_, S> {
     }
 
     fn kv(&self, row: VersionRef<'_>) -> KeyValue {
-        self.state.load(row).expect(LOADED).to_kv()
+        self.state.read_value(row).expect(ALREADY_READ).to_kv()
     }
 
     fn header(&self) -> Option<pb::ResponseHeader> {
@@ -157,7 +157,7 @@ impl<S: State> Execution<'_, S> {
         let mut selection = Selection::new(request, usize::MAX, &meter);
         if !request.count_only {
             self.state.scan(&keys, at, &meter, &mut |row| {
-                selection.load_and_add(self.state, row).expect(LOADED)
+                selection.read_and_add(self.state, row).expect(ALREADY_READ)
             });
         }
         let (rows, more) = selection.into_response();

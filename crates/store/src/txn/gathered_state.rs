@@ -130,7 +130,7 @@ impl State for GatheredState {
         self.latest.get_key_value(key).map(|(key, row)| row.to_version(key))
     }
 
-    fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
+    fn read_value<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>> {
         Some(row)
     }
 

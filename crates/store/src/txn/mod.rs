@@ -3,8 +3,8 @@
 //! A transaction runs in two phases. [`plan`] modifies nothing. It chooses the branches, evaluating
 //! all compares (nested ones too) against the state before the transaction, and validates their
 //! operations. It also reads the rows of the response, in order to [meter](crate::work) the work
-//! and to [load](State::load) the values. [`execute`] then cannot fail. Neither phase checks the
-//! quota or the prefix limits: the caller must call [`Growth::check`] between them.
+//! and to [get](State::read_value) the values from the disk. [`execute`] then cannot fail. Neither
+//! phase checks the quota or the prefix limits: the caller must call [`Growth::check`] between them.
 //!
 //! Both phases run on a [`State`]: a single shard, or rows gathered from several. A *row* is a live
 //! key with its value and metadata, like etcd's `KeyValue`.
@@ -74,8 +74,8 @@ pub trait State {
     fn get(&self, key: &[u8]) -> Option<VersionRef<'_>>;
     /// Returns `row` with its value, or `None` if the value must be read from the disk first. After
     /// a `None`, the caller of [`plan`] must discard the result, and retry once the value has
-    /// arrived (R17). A value that `plan` has loaded can always be loaded again by [`execute`].
-    fn load<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>>;
+    /// arrived (R17). A value that `plan` has read can always be read again by [`execute`].
+    fn read_value<'a>(&'a self, row: VersionRef<'a>) -> Option<VersionRef<'a>>;
     /// Visits the keys in `range` that are live at `at` (`None` means latest), in order, until
     /// `visit` returns false or `meter` is exhausted.
     fn scan<'a>(

@@ -12,7 +12,7 @@
 //!
 //! A *visit* is one pass in one shard. It pauses when it has done a turn's [work](crate::work), and
 //! continues in the next turn. It also pauses at a row whose value must first be [read from the
-//! disk](Store::load).
+//! disk](Store::read_value).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -544,7 +544,7 @@ impl OperationRead {
     }
 }
 
-/// Which values a scan loads.
+/// Which values a scan reads.
 struct NeededValues<'f> {
     needs_value: &'f dyn Fn(&VersionRef<'_>) -> bool,
     /// The most rows that the caller can use. No more values than this are prefetched.
@@ -562,14 +562,14 @@ impl NeededValues<'_> {
         meter: &Meter,
         each: &mut dyn FnMut(VersionRef<'a>) -> bool,
     ) -> Option<KeyRange> {
-        let load = |row| if (self.needs_value)(&row) { store.load(row) } else { Some(row) };
+        let read = |row| if (self.needs_value)(&row) { store.read_value(row) } else { Some(row) };
         let mut missing = None;
         let rest = store.scan_metered(range, at, meter, &mut |row| {
-            let Some(loaded) = load(row) else {
+            let Some(with_value) = read(row) else {
                 missing = Some(row.key);
                 return false;
             };
-            each(loaded)
+            each(with_value)
         });
         let Some(key) = missing else { return rest };
         let rest = KeyRange { start: key.to_vec(), end: range.end.clone() };
@@ -580,7 +580,7 @@ impl NeededValues<'_> {
         store.scan_some(&rest, at, self.rows_max.min(PREFETCHED_KEYS_MAX), &mut |row| {
             if (self.needs_value)(&row) {
                 bytes += row.value.len();
-                store.load(row);
+                store.read_value(row);
             }
             bytes < PREFETCHED_BYTES_MAX
         });

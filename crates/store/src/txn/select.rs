@@ -44,7 +44,7 @@ impl<'r, 'a> Selection<'r, 'a> {
         Selection { request, meter, rows: Vec::new(), rows_max, replaces, bytes: 0, bytes_max }
     }
 
-    /// Whether `row` must be loaded before it is added, because the order depends on its value.
+    /// Whether the value of `row` must be read before it is added, because the order depends on it.
     pub fn compares_value_of(&self, row: &VersionRef<'_>) -> bool {
         RowOrder::of(self.request).needs_values()
             && passes_filters(self.request, row.create, row.modified)
@@ -69,12 +69,12 @@ impl<'r, 'a> Selection<'r, 'a> {
 
     /// Like [`Selection::add`], but returns `None` if the order depends on a value that must be
     /// read from the disk first.
-    pub(super) fn load_and_add(
+    pub(super) fn read_and_add(
         &mut self,
         state: &'a impl State,
         row: VersionRef<'a>,
     ) -> Option<bool> {
-        let row = if self.compares_value_of(&row) { state.load(row)? } else { row };
+        let row = if self.compares_value_of(&row) { state.read_value(row)? } else { row };
         Some(self.add(row))
     }
 

@@ -1,5 +1,5 @@
 //! Validates the operations on a transaction's chosen branches, before anything is modified. Also
-//! measures the response and loads its values, so that execution cannot fail.
+//! measures the response and reads its values, so that execution cannot fail.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -19,8 +19,8 @@ use crate::types::{KeyRange, LeaseId, Revision};
 use crate::work::Meter;
 
 /// Validates the operations on the chosen branches, and checks the size of their response and the
-/// work of building it. Also loads the values that execution needs. If one was not in memory, even
-/// `Ok` must be discarded (see `State::load`).
+/// work of building it. Also reads the values that execution needs. If one was not in memory, even
+/// `Ok` must be discarded (see `State::read_value`).
 pub fn check(
     state: &impl State,
     txn: &pb::TxnRequest,
@@ -51,7 +51,7 @@ pub fn check_put(state: &impl State, put: &pb::PutRequest) -> Result<(), TxnErro
 }
 
 /// Validates the operations on the chosen branches against the state before the transaction. Also
-/// loads the values that `ignore_value` keeps, and checks their total size.
+/// reads the values that `ignore_value` keeps, and checks their total size.
 fn check_operations(
     state: &impl State,
     txn: &pb::TxnRequest,
@@ -73,7 +73,7 @@ fn check_operations(
                 }
                 // Execution needs the existing value.
                 if let Some(row) = state.get(&put.key) {
-                    state.load(row);
+                    state.read_value(row);
                 }
             }
             // `has_duplicates` rejects most puts of a key that the transaction also deletes. As in
@@ -148,7 +148,7 @@ fn check_response(
     })
 }
 
-/// Performs a transaction's reads without its writes, to measure the response and load its values.
+/// Performs a transaction's reads without its writes, to measure the response and read its values.
 struct DryRun<'a, S> {
     state: &'a S,
     meter: &'a Meter,
@@ -179,11 +179,11 @@ impl<S: State> DryRun<'_, S> {
                 }
                 // If a value is not in memory, continue the scan, so that this attempt requests the
                 // other values too (R17).
-                selection.load_and_add(state, row).unwrap_or(true)
+                selection.read_and_add(state, row).unwrap_or(true)
             });
             let (rows, _more) = selection.into_response();
             for row in rows {
-                self.size.add_and_load(state, row);
+                self.size.add_and_read(state, row);
             }
         }
         self.size.bytes += self.puts.bytes_in(request, &keys, meter);
@@ -194,7 +194,7 @@ impl<S: State> DryRun<'_, S> {
         if delete.prev_kv {
             let keys = KeyRange::from_request(&delete.key, &delete.range_end);
             for part in self.written.outside(&keys) {
-                state.scan(&part, None, meter, &mut |row| self.size.add_and_load(state, row));
+                state.scan(&part, None, meter, &mut |row| self.size.add_and_read(state, row));
             }
         }
         self.written.add(&delete.key, &delete.range_end);
@@ -219,7 +219,7 @@ impl<S: State> DryRun<'_, S> {
                 value_bytes = previous.value.len();
             }
             if put.prev_kv && !self.written.contains(&put.key) {
-                self.size.add_and_load(self.state, previous);
+                self.size.add_and_read(self.state, previous);
             }
         }
         self.written.add(&put.key, b"");
@@ -233,13 +233,13 @@ struct ResponseSize {
 }
 
 impl ResponseSize {
-    /// Counts `row` and loads its value. Beyond `bytes_max`, loads nothing and returns false.
-    fn add_and_load(&mut self, state: &impl State, row: VersionRef<'_>) -> bool {
+    /// Counts `row` and reads its value. Beyond `bytes_max`, reads nothing and returns false.
+    fn add_and_read(&mut self, state: &impl State, row: VersionRef<'_>) -> bool {
         self.bytes += row_bytes(&row);
         if self.bytes > self.bytes_max {
             return false;
         }
-        state.load(row);
+        state.read_value(row);
         true
     }
 }

@@ -88,7 +88,7 @@ fn keys<'v>(
         } else {
             value.clear();
             match &mut reader {
-                Some(reader) => reader.read_loaded(version, |it| it.put_value(&mut value))?,
+                Some(reader) => reader.read_with(version, |it| it.put_value(&mut value))?,
                 None => version.put_value(&mut value),
             }
         }

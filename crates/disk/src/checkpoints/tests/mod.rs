@@ -207,7 +207,7 @@ pub(super) fn write(
 
 pub(super) fn value(found: &StoredCheckpoint, number: usize) -> Option<u8> {
     let latest = found.checkpoint.latest(key(number).as_bytes());
-    let first = found.checkpoint.reader().read_loaded(latest?, |version| version.value.bytes()[0]);
+    let first = found.checkpoint.reader().read_with(latest?, |version| version.value.bytes()[0]);
     Some(first.expect("an intact value"))
 }
 

@@ -143,7 +143,7 @@ impl Upload {
                 let encode = |value: &[u8]| [&(value.len() as u32).to_le_bytes(), value].concat();
                 let found = checkpoint.version_at(key, *id);
                 let read = found.and_then(|it| {
-                    checkpoint.reader().read_loaded(it, |it| encode(it.value.bytes())).ok()
+                    checkpoint.reader().read_with(it, |it| encode(it.value.bytes())).ok()
                 });
                 Ok(UploadStep::Send(read.unwrap_or_else(|| encode(&[])).into()))
             }

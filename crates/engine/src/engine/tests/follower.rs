@@ -448,7 +448,7 @@ fn a_follower_that_has_lost_a_value_asks_its_peers() {
     let build = before.build.take().expect("a requested build");
     let checkpoint = build_checkpoint_with(&build, |file| file[100] ^= 1);
     let version = checkpoint.latest(b"a").expect("a key");
-    checkpoint.reader().read_loaded(version, |_| ()).expect_err("a flipped bit");
+    checkpoint.reader().read_with(version, |_| ()).expect_err("a flipped bit");
     // The next checkpoint has saved what it could.
     let checkpoint = Some(checkpoint);
     let checkpoint =

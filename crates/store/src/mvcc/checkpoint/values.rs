@@ -187,7 +187,7 @@ impl ValueReader<'_> {
     }
 
     /// Calls `read` with `version` and its value.
-    pub fn read_loaded<T>(
+    pub fn read_with<T>(
         &mut self,
         version: VersionRef<'_>,
         read: impl FnOnce(VersionRef<'_>) -> T,

@@ -1,4 +1,4 @@
-//! Tests of values in segments: how they are written, cleaned, loaded and repaired.
+//! Tests of values in segments: how they are written, cleaned, read and repaired.
 
 use std::mem::take;
 
@@ -72,10 +72,10 @@ impl Member {
         rows
     }
 
-    /// Loads the value of `key` in the way that a core does.
+    /// Reads the value of `key` in the way that a core does.
     fn get(&mut self, key: u16) -> Result<Vec<u8>, ReadError> {
         loop {
-            let found = self.store.load(self.latest(key)).map(|it| it.value.bytes().to_vec());
+            let found = self.store.read_value(self.latest(key)).map(|it| it.value.bytes().to_vec());
             let Some(mut missing) = self.store.end_attempt() else { return Ok(found.unwrap()) };
             self.store.hold(missing.reads.remove(0).run()?);
         }
@@ -271,27 +271,27 @@ fn attempts_converge_without_a_cache_and_adjacent_values_share_a_read() {
     member.checkpoint();
     member.checkpoints.disk.take_reads();
     let attempt = |member: &mut Member| {
-        let is_loaded = |key: &u16| {
-            let loaded = member.store.load(member.latest(*key));
-            loaded.is_some_and(|it| it.value.bytes() == value((*key).into()))
+        let is_read = |key: &u16| {
+            let read = member.store.read_value(member.latest(*key));
+            read.is_some_and(|it| it.value.bytes() == value((*key).into()))
         };
-        ((1..=3_000).filter(is_loaded).count(), read_missing(&mut member.store))
+        ((1..=3_000).filter(is_read).count(), read_missing(&mut member.store))
     };
     assert_eq!([(); 3].map(|()| attempt(&mut member)), [(0, 205), (2_048, 96), (3_000, 0)]);
     assert_eq!(member.checkpoints.disk.take_reads(), 205 + 96);
-    assert_eq!(member.store.load(member.latest(1)), None, "the values were released");
+    assert_eq!(member.store.read_value(member.latest(1)), None, "the values were released");
 }
 
 #[test]
 fn the_cache_holds_the_latest_values_and_those_that_were_read() {
     let mut member = Member::new(1 << 20, [1, 1]);
     member.checkpoint();
-    let is_loaded = |store: &Store, at| {
-        store.load(store.get_at(&[0, 1], Revision(at)).expect("live")).is_some()
+    let is_read = |store: &Store, at| {
+        store.read_value(store.get_at(&[0, 1], Revision(at)).expect("live")).is_some()
     };
-    assert_eq!([1, 2].map(|at| is_loaded(&member.store, at)), [false, true]);
+    assert_eq!([1, 2].map(|at| is_read(&member.store, at)), [false, true]);
     assert_eq!([(); 2].map(|()| read_missing(&mut member.store)), [1, 0]);
-    assert!(is_loaded(&member.store, 1));
+    assert!(is_read(&member.store, 1));
 }
 
 #[test]
