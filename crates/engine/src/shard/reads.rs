@@ -145,7 +145,7 @@ impl Shard {
         let wanted = found.min(rows_max);
         rows.more = wanted < found && !request.count_only;
         let ScanEnd { fits, next } = if rows_max > 0 && txn::is_sorted_or_filtered(request) {
-            let fits = if found.min(txn::read_max(request)) <= limits.keys {
+            let fits = if found <= limits.keys {
                 self.add_sorted_or_filtered(request, keys, at, coverage, limits, &mut rows)
             } else {
                 false
@@ -218,21 +218,18 @@ impl Shard {
         rows: &mut Rows,
     ) -> bool {
         let mut response = pb::RangeResponse::default();
-        let most = txn::read_max(request);
         let needs_values = RowOrder::of(request).needs_values();
         let mut bytes = 0;
-        let mut found = 0;
         let next = self.store.scan_some(keys, at, 2 * limits.keys, &mut |version| {
             if txn::passes_filters(request, version.create, version.modified) {
                 let version =
                     if needs_values { version } else { txn::visible_row(request, version) };
                 bytes += version.kv_len();
-                found += 1;
                 response.kvs.extend(self.store.read_with(version, |row| row.to_kv()));
             }
-            bytes <= limits.bytes && found < most
+            bytes <= limits.bytes
         });
-        if bytes > limits.bytes || (next.is_some() && found < most) {
+        if bytes > limits.bytes || next.is_some() {
             return false;
         }
         if coverage == Coverage::Whole {
