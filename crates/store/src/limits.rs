@@ -5,7 +5,8 @@
 /// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Writes in a full chunk of a large revision (R12). Applying them takes a few milliseconds.
+    /// The maximum number of writes in one chunk of a large revision (R12). Applying that many
+    /// takes a few milliseconds. `redo::CHUNK_BYTES` also limits a chunk's size.
     pub chunk_writes: usize,
     /// The next part of a large revision (R12) is proposed only while fewer than this many bytes
     /// are in flight, so that heartbeats do not queue behind the parts.

@@ -104,7 +104,7 @@ pub(super) fn get(from: &mut Reader<'_>) -> Result<RaftMessage, DecodeError> {
         message.context = Field::get(from)?;
     }
     if mask & ENTRIES != 0 {
-        // Copy the data, so that a long-lived entry does not keep its whole frame in memory.
+        // `get` copies the data, so that a long-lived entry does not keep its frame in memory.
         message.entries = Vec::<CommittedEntry>::get(from)?.into_iter().map(Entry::from).collect();
     }
     Ok(message)

@@ -281,7 +281,7 @@ pub(super) struct Storage {
     evicted_term: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Members that need evicted entries.
+    /// Members that need evicted entries. A `RefCell`, because raft-rs calls `snapshot` on `&self`.
     behind: RefCell<BTreeSet<u64>>,
 }
 

@@ -292,9 +292,9 @@ impl Claims {
         self.held.remove(&number);
     }
 
-    /// Returns one of these claims that blocks claim `number` of operation `id`. Prefers the last
-    /// claim that waits ahead of `number`. Of all blockers, that claim will probably be released
-    /// last, so waiting for it saves rechecks.
+    /// Returns one of these claims that blocks claim `number` of operation `id` (`None` for a
+    /// single-shard write). Waiting claims block only a `First` claim. The last one ahead of
+    /// `number` is preferred: it will probably be released last, so waiting for it saves rechecks.
     fn blocker(&self, id: Option<ClaimId>, kind: ClaimKind, number: u64) -> Option<u64> {
         let earlier = match kind {
             ClaimKind::First => self.waiting.range(..number).next_back(),

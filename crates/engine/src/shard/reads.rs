@@ -1,6 +1,9 @@
 //! Reads from one shard at one revision: ranges, history, and rows for cross-shard transactions.
 //! Range rows are encoded directly into the response.
 //!
+//! A range is read in one *step* (one item of a turn's work) if it fits in [`ReadLimits`]. A larger
+//! one fails with [`RangeTooLarge`], and is then read in *slices*, one per step.
+//!
 //! If a value is [not in memory](cored_store::mvcc::Store::read_value), the read continues in order
 //! to find the other values that it lacks. Its result is then incomplete, and it runs again once
 //! those values have been read from the disk (R17).
@@ -29,11 +32,11 @@ const LARGE_ROW_BYTES: usize = 4 << 20;
 /// A history read skips at most this many versions of keys outside its range.
 const SKIPPED_MAX: usize = 1 << 16;
 
-/// Limit on the steps (keys read) to count the keys of a range. Only a count at a past revision
-/// needs many steps, because it must undo the changes made since then. This many take 1 to 2 ms.
-/// They suffice to undo about 60,000 creations and deletions in the in-memory layers, or 15,000
-/// writes to the range in the checkpoint.
-const COUNT_STEPS_MAX: usize = 16 << 10;
+/// Limit on the cost of counting a range's keys, in key reads. This many take 1 to 2 ms. Only a
+/// count at a past revision is expensive, because it must undo the changes made since then. The
+/// limit suffices to undo about 60,000 creations and deletions in the in-memory layers (four cost
+/// one key read), or 15,000 writes to the range in the checkpoint.
+const COUNT_COST_MAX: usize = 16 << 10;
 
 /// The tag of `RangeResponse.kvs`: field 2, length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
@@ -48,7 +51,7 @@ pub struct Rows {
     pub count: i64,
     pub more: bool,
     /// The cost of counting, in keys read.
-    pub count_steps: usize,
+    pub count_cost: usize,
 }
 
 /// The range is too large to read in one step.
@@ -130,18 +133,17 @@ impl Shard {
         if rows_max > 0 || coverage == Coverage::Whole {
             self.sampler.record(&keys.start);
         }
-        let mut steps = COUNT_STEPS_MAX;
-        let Some(found) = self.store.count_within(keys, at, &mut steps) else {
-            // Counting takes too long for one step, so the client's core will count the keys in
-            // slices. Seed the remembered count with 0 keys for the empty range at `keys.start`.
-            // Each `Length` slice then adds its range and count, so that later pages need not count
-            // again.
+        let mut budget = COUNT_COST_MAX;
+        let Some(found) = self.store.count_within(keys, at, &mut budget) else {
+            // Counting exceeds its limit, so the client's core will count the keys in slices. The
+            // store caches counts, so that later pages need not count again. Start that cache entry
+            // as the empty range at `keys.start`; each `SliceOutput::Length` slice extends it.
             let start = KeyRange { start: keys.start.clone(), end: Some(keys.start.clone()) };
             self.store.remember_count(start, at, 0);
             return Err(RangeTooLarge { count: None });
         };
         let count = found as i64;
-        let mut rows = Rows { count, count_steps: COUNT_STEPS_MAX - steps, ..Rows::default() };
+        let mut rows = Rows { count, count_cost: COUNT_COST_MAX - budget, ..Rows::default() };
         let wanted = found.min(rows_max);
         rows.more = wanted < found && !request.count_only;
         let ScanEnd { fits, next } = if rows_max > 0 && txn::is_sorted_or_filtered(request) {

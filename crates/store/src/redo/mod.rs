@@ -154,7 +154,7 @@ pub fn is_internal_alarm(kind: i32) -> bool {
     matches!(kind, FULL_MEMBER | standby::ALARM)
 }
 
-/// Users or roles by name, each with its new record, or `None` if it was deleted.
+/// Users or roles by name, each with its new value, or `None` if it was deleted.
 pub type Changes<T> = Vec<(Bytes, Option<T>)>;
 
 /// A change to the listed users and roles. A checkpoint stores the whole auth state as one change

@@ -1,8 +1,8 @@
 //! The io_uring backend: one ring per log, with an eventfd that signals completions.
 //!
-//! No buffers or files are registered with the kernel, so the memlock limit does not matter. The
-//! ring is set up without the `*_TASKRUN` flags, so completions appear without a system call and
-//! the ring can be created on one thread and used on another.
+//! No buffers or files are registered with the kernel, so only the ring itself can count toward the
+//! memlock limit. The ring is set up without the `*_TASKRUN` flags, so completions appear without a
+//! system call and the ring can be created on one thread and used on another.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -38,7 +38,7 @@ const REQUIRED_OPCODES: [(u8, &str); 7] = [
 pub(super) struct Ring {
     ring: IoUring,
     wake: OwnedFd,
-    /// Submitted operations whose completion has not been returned yet.
+    /// Started operations whose completion has not been returned yet, submitted or still queued.
     in_flight: usize,
     /// When the kernel started rejecting submissions.
     rejected_since: Option<Instant>,
@@ -82,7 +82,7 @@ impl Ring {
         };
         match error.raw_os_error() {
             Some(libc::EINTR) => Ok(()),
-            // The kernel is temporarily out of memory.
+            // The kernel is temporarily out of memory, or its completion queue is full.
             Some(libc::EAGAIN | libc::EBUSY) => {
                 let since = self.rejected_since.get_or_insert_with(Instant::now);
                 if since.elapsed() < SUBMIT_TIMEOUT { Ok(()) } else { Err(error) }

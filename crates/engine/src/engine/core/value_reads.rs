@@ -12,7 +12,7 @@
 //! sending disk reads. A large operation therefore delays a small one by about one disk read.
 //! Within a queue, the oldest operation sends all its reads first, so only about as many small
 //! operations hold values as there are reads in flight. The large operations together may hold
-//! `Limits::held_value_bytes` of values.
+//! `Limits::held_value_bytes` of values, but one that runs alone may exceed that.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -78,6 +78,8 @@ impl ParkedOperation {
     }
 }
 
+/// One core's operations that wait for values, and the scheduling of their disk reads.
+///
 /// Invariants:
 /// - An operation is in `parked` while it has reads that are unsent or in flight, and then moves to
 ///   `ready`.

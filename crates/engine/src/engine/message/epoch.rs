@@ -26,7 +26,7 @@ pub enum Message {
     /// The receiver applies these records (R8). This and the earlier messages together contain all
     /// records for its shards up to position `upto`.
     Apply { records: Vec<Records>, upto: Position },
-    /// The receiver runs a turn when W reaches the control record at `at`.
+    /// The receiver runs a turn when W reaches the control record at `at`, to apply it promptly.
     Wake { at: Position },
     /// The receiver serves clients once W has reached `at` (R15).
     Open { at: Position },

@@ -164,9 +164,9 @@ pub enum ShardsReply {
         records: Vec<(VersionId, Bytes)>,
         /// The core has now sent all its records before this version ID.
         next: VersionId,
-        /// Whether any of the core's keys is live at the digest's revision. The coordinator needs
-        /// this only at the end, and only if the store has been compacted. It is therefore computed
-        /// only in that case, for the core's last reply, and is false otherwise.
+        /// Whether any of the core's keys is live at the digest's revision. If none is on any core,
+        /// etcd hashes other versions. Computed only for the core's last reply, and only if the
+        /// compaction revision is below the digest's; false otherwise.
         live: bool,
     },
     Corrupt,

@@ -96,7 +96,7 @@ impl RangeMoves {
     }
 
     /// Once per second, passes the measured load to the balancer. A follower sends it to the leader
-    /// instead. Also publishes which core, if any, owns all keys.
+    /// instead. Also publishes the core that owns all keys, if the range map has only one range.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
         // The core that owns all keys, or `usize::MAX` if the range map has several ranges.
@@ -118,11 +118,11 @@ impl RangeMoves {
 
     /// Asks the balancer for a move, if a decision is due, and plans that move.
     ///
-    /// `sends_much` is set if a lot of data is not checkpointed yet. A move would have to send that
+    /// `is_costly` is set if a lot of data is not checkpointed yet. A move would have to send that
     /// data, and requests for the range would wait meanwhile, so this returns `Balance::Checkpoint`
-    /// instead. It does so only once per series of moves: under constant writes, `sends_much` may
+    /// instead. It does so only once per series of moves: under constant writes, `is_costly` may
     /// be set again after every checkpoint, and nothing would ever move.
-    pub fn balance(&mut self, core: &mut Core, sends_much: bool) -> Balance {
+    pub fn balance(&mut self, core: &mut Core, is_costly: bool) -> Balance {
         if !self.is_due || self.has_move() || !core.is_leading() || core.is_stopping() {
             return Balance::Nothing;
         }
@@ -132,7 +132,7 @@ impl RangeMoves {
             self.has_requested_checkpoint = false;
             return Balance::Nothing;
         };
-        if sends_much && !self.has_requested_checkpoint {
+        if is_costly && !self.has_requested_checkpoint {
             self.has_requested_checkpoint = true;
             return Balance::Checkpoint;
         }
@@ -179,6 +179,7 @@ impl RangeMoves {
         let RangeMove { range, to, .. } =
             &self.current.as_ref().expect("a running move").range_move;
         let at = core.log_control(Control::Move { range: range.clone(), to: *to });
+        // Run a turn when W reaches the record, so that the hand-over starts.
         core.waiting.push(at, WaitAction::Turn);
     }
 

@@ -45,8 +45,8 @@ pub struct CrossShardTransactions {
 struct CrossShardTransaction {
     claims: Claims,
     /// The claims, with their lanes, in ascending key order.
-    parts: Vec<(LaneId, Claim)>,
-    /// The `parts` that remain to be queried in the current pass over the shards. One pass
+    shard_claims: Vec<(LaneId, Claim)>,
+    /// The `shard_claims` that remain to be queried in the current pass over the shards. One pass
     /// evaluates the compares, if there are any. The next reads the rows for the chosen branches.
     left: std::vec::IntoIter<(LaneId, Claim)>,
     queried_lane: LaneId,
@@ -108,8 +108,7 @@ impl CrossShardTransactions {
         needed_bytes as u64 <= usage.spare_memory_bytes()
     }
 
-    /// Starts a transaction, or forwards it if the range map says that another core's lane must log
-    /// it.
+    /// Starts a transaction, or sends it to another core if that core's lane must log it.
     fn start(&mut self, core: &mut Core, origin: Origin, request: Request, fx: &mut Effects) {
         // On a standby, reject a write now rather than in `execute`. Imports ignore latches, so the
         // last import could change keys that the transaction has read, and promote the standby. The
@@ -126,8 +125,8 @@ impl CrossShardTransactions {
         };
         let footprint = Footprint::of(&txn);
         core.turn.meter.spend(footprint.ranges.len(), 0);
-        let parts = parts_of(core, &footprint);
-        let lowest = parts.iter().map(|(lane, _)| *lane).min().unwrap_or(LaneId(0));
+        let shard_claims = claims_of(core, &footprint);
+        let lowest = shard_claims.iter().map(|(lane, _)| *lane).min().unwrap_or(LaneId(0));
         let to = core.core_of(lowest);
         if to != core.id {
             // Ranges have moved since this core was chosen.
@@ -139,13 +138,13 @@ impl CrossShardTransactions {
         if has_range_delete(&request) {
             self.deleting.insert(op, 0);
         }
-        let left = parts.clone().into_iter();
+        let left = shard_claims.clone().into_iter();
         let mut limits = origin.id.allowance.restrict(&txn, core.limits);
         limits.deleted_key_bytes = core.order.usage().deleted_key_bytes();
         let reads = Arc::new(TxnReads::new(txn, footprint, limits));
         let running = CrossShardTransaction {
             claims,
-            parts,
+            shard_claims,
             left,
             queried_lane: lowest,
             origin,
@@ -233,7 +232,7 @@ impl CrossShardTransactions {
         if running.left.as_slice().is_empty() {
             let needs_another_pass = Arc::make_mut(&mut running.reads).choose_branches();
             if needs_another_pass {
-                running.left = running.parts.clone().into_iter();
+                running.left = running.shard_claims.clone().into_iter();
             }
         }
         let Some((lane, claim)) = running.left.next() else {
@@ -267,10 +266,9 @@ impl CrossShardTransactions {
         let lane = claims.lowest_lane();
         let lane_index = core.lane_index(lane);
         let growth = std::mem::take(&mut Arc::make_mut(reads).growth);
-        // The evaluation gets half of a transaction's work limit, because sorting the largest
-        // allowed response needs nearly that much. This is a lot for a single turn. But the
-        // evaluation visits only rows that are already gathered, which is several times as fast as
-        // scanning a shard.
+        // The evaluation may use half of `txn_work_keys`, because sorting the largest allowed
+        // response needs nearly that much. One turn can afford this, because visiting gathered rows
+        // is several times as fast as scanning a shard.
         let meter = Meter::new(core.limits.txn_work_keys / 2);
         let (txn, plan, mut state) = Arc::unwrap_or_clone(std::mem::take(reads)).finish(&meter);
         // If the transaction fails or writes nothing, its reply waits for `seen`, the highest
@@ -318,18 +316,20 @@ impl CrossShardTransactions {
 /// Splits a footprint (the key ranges and leases that a transaction may touch) into non-overlapping
 /// claims in ascending key order, each with its lane. Consecutive ranges in one lane share a claim.
 /// The first claim also latches the leases to which the transaction may attach keys.
-fn parts_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
-    let mut parts: Vec<(LaneId, Claim)> = Vec::new();
+fn claims_of(core: &Core, footprint: &Footprint) -> Vec<(LaneId, Claim)> {
+    let mut shard_claims: Vec<(LaneId, Claim)> = Vec::new();
     for range in &footprint.ranges {
-        for (chunk, lane) in core.control.map.split(range) {
-            match parts.last_mut() {
-                Some((last, claim)) if *last == lane => claim.ranges.push(chunk),
-                _ => parts.push((lane, Claim { ranges: vec![chunk], ..Claim::default() })),
+        for (subrange, lane) in core.control.map.split(range) {
+            match shard_claims.last_mut() {
+                Some((last, claim)) if *last == lane => claim.ranges.push(subrange),
+                _ => {
+                    shard_claims.push((lane, Claim { ranges: vec![subrange], ..Claim::default() }))
+                }
             }
         }
     }
-    if let Some((_, first)) = parts.first_mut() {
+    if let Some((_, first)) = shard_claims.first_mut() {
         first.binds.clone_from(&footprint.leases);
     }
-    parts
+    shard_claims
 }

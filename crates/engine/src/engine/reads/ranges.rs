@@ -132,7 +132,7 @@ impl RangeReads {
             ShardReadReply::Rows(rows, key_set) => {
                 read.is_too_large |= rows.is_err();
                 // Each page of a list starts at a different key, so the count of its first part
-                // would never be reused.
+                // would never be reused. A count-only request is not a page.
                 let is_reusable = index > 0 || read.request.count_only;
                 part.state = match rows {
                     Ok(rows) if matches!(part.state, PartState::Reading) => PartState::Read(rows),

@@ -204,7 +204,7 @@ fn read_part(core: &mut Core, index: usize, range: &KeyRange, read: &ShardRead) 
 /// budget if even counting its keys hit the limit, and otherwise a quarter.
 fn spend_range(meter: &mut TurnMeter, rows: &Result<Rows, RangeTooLarge>) {
     match rows {
-        Ok(rows) => meter.spend(rows.rows + rows.count_steps, rows.kvs.len()),
+        Ok(rows) => meter.spend(rows.rows + rows.count_cost, rows.kvs.len()),
         Err(RangeTooLarge { count: Some(_) }) => meter.spend(ReadLimits::RANGE.keys / 4, 0),
         Err(RangeTooLarge { count: None }) => meter.spend(ReadLimits::RANGE.keys, 0),
     }

@@ -12,7 +12,7 @@ fn a_large_move_waits_for_one_checkpoint() {
     let core = &mut node.engines[0].core;
     let mut moves = RangeMoves::new(core);
     let mut other = RangeMoves::new(core);
-    let mut run_one_second = |moves: &mut RangeMoves, sends_much| {
+    let mut run_one_second = |moves: &mut RangeMoves, is_costly| {
         let keys = (0..100).map(|n| format!("k{n:02}").into()).collect();
         moves.loads.core_reported(
             CoreId(0),
@@ -23,7 +23,7 @@ fn a_large_move_waits_for_one_checkpoint() {
         moves.loads.core_reported(CoreId(1), 25_000, 400_000, Vec::new());
         core.advance(core.now_ms() + 1000);
         moves.tick(core, &mut Effects::default());
-        moves.balance(core, sends_much)
+        moves.balance(core, is_costly)
     };
     let mut outcomes = Vec::new();
     while outcomes.last() != Some(&Balance::Move) {

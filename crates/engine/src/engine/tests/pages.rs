@@ -134,7 +134,7 @@ fn count(shard: &mut Shard, start: &str, at: Revision) -> Result<(i64, usize), R
     let request = pb::RangeRequest { limit: 10, ..everything() };
     let keys = KeyRange { start: start.into(), end: None };
     let rows = shard.range(&request, &keys, at, Coverage::Whole, ReadLimits::RANGE)?;
-    Ok((rows.count, rows.count_steps))
+    Ok((rows.count, rows.count_cost))
 }
 
 #[test]

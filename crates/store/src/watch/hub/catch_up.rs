@@ -1,6 +1,7 @@
 //! Watcher catch-up. A watcher reads history in chunks, then registers with the shards and becomes
-//! live. If its client is too slow, it is unregistered and starts over. Each step gives the watcher
-//! a new number (`renumber`), so that replies to an earlier step are ignored.
+//! live. A watcher whose client is too slow is unregistered, and later catches up from its next
+//! revision. Each change of phase before it is live gives the watcher a new number (`renumber`), so
+//! that stale replies are ignored.
 
 use std::ops::RangeInclusive;
 
@@ -344,7 +345,7 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Starts queued reads until the budget is used up or no client has memory left.
+    /// Starts queued reads while the turn's budget, `READS_MAX` and the clients' shares allow it.
     pub(super) fn start_reads(&mut self, out: &mut Vec<Action>) {
         self.queue_next_assembly();
         while self.reads.len() < self.read_budget.reads_max()
