@@ -1,5 +1,8 @@
 //! The checkpoint manifest: revision, per-lane cuts, control state, blocks and segments.
 //!
+//! A *block* holds a sorted run of the index, and a *segment* holds values. The manifest describes
+//! each one and says where it is. `file` is the number of the checkpoint that wrote it.
+//!
 //! ```text
 //! offset  size  field, little-endian
 //!      0     8  magic       "coredman"
@@ -10,7 +13,7 @@
 //!     32     8  cluster     the cluster ID
 //!     40     8  member      the ID of the member that holds the checkpoint
 //!     48     8  revision    the checkpoint contains everything up to this revision
-//!     56     8  compacted   revision of the last compaction; -1 if there was none
+//!     56     8  compacted   history below this revision is omitted; -1 if never compacted
 //!     64     …  cuts        count (4), then for each lane the index (8) and term (8) of the last
 //!                           entry that the checkpoint contains
 //!      .     …  control     length (4), then the redo records that rebuild the control state
@@ -56,7 +59,9 @@ use crate::lane::Cut;
 
 const MAGIC: &[u8; 8] = b"coredman";
 const CRC_AT: usize = 8;
+/// The checksum covers everything from this offset on.
 const COVERED_FROM: usize = 12;
+/// The offset of the field `bytes`.
 const BYTES_AT: usize = 16;
 const HEAD_BYTES: usize = 24;
 /// The smallest encoded sizes of a block entry and a segment entry.
@@ -78,7 +83,8 @@ pub struct Manifest {
     pub at: Revision,
     /// The number of control records up to the checkpoint's [position](Manifest::position).
     pub others: u64,
-    /// The revision of the last compaction.
+    /// The blocks omit the history below this revision. It is the revision of the last compaction,
+    /// or a lower one that a read had pinned.
     pub compacted: Revision,
     /// For each lane, the last entry up to which the checkpoint contains every record.
     pub cuts: Vec<Cut>,
@@ -114,8 +120,8 @@ impl Manifest {
 
     /// The release whose formats the checkpoint uses. The checkpoint must not be sent to a member
     /// that runs an older release. The result is normally the cluster version in the checkpoint. If
-    /// the checkpoint was taken in the state `Downgrade::Begun`, the result is this binary's
-    /// release, because the log after the checkpoint may still hold the newer formats.
+    /// a downgrade had only just begun (`Downgrade::Begun`), the result is this binary's release,
+    /// because the log after the checkpoint may still hold the newer formats.
     pub fn release(&self) -> Release {
         release_of(&self.control)
     }

@@ -29,7 +29,8 @@ const VERSION: u32 = 1;
 /// Alignment of the manifest, and of each block and segment.
 pub const ALIGN_BYTES: u64 = 4096;
 
-/// The number of leading bytes that [`Snapshot::has_magic`] and [`Snapshot::manifest_bytes`] need.
+/// The size of the header, which precedes the manifest. [`Snapshot::has_magic`] and
+/// [`Snapshot::manifest_bytes`] need only the header.
 pub const HEAD_BYTES: usize = 4096;
 
 /// The layout of a backup stream.
@@ -37,6 +38,7 @@ pub const HEAD_BYTES: usize = 4096;
 pub struct Snapshot {
     /// The manifest, with offsets relative to the stream.
     pub manifest: Manifest,
+    /// The size of the whole stream, without the SHA-256.
     pub bytes: u64,
 }
 
@@ -60,7 +62,7 @@ impl Snapshot {
         Snapshot { manifest, bytes: at }
     }
 
-    /// Encodes everything before the first block.
+    /// Encodes everything before the first block: the header and the padded manifest.
     pub fn head(&self) -> Vec<u8> {
         let manifest = self.manifest.encode();
         let mut out = Vec::with_capacity(HEAD_BYTES + manifest.len() + HEAD_BYTES);

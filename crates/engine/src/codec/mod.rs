@@ -12,8 +12,9 @@
 //! outcome     on success: 0, revision, body. On failure: the error, whose tag is never 0
 //! ```
 //!
-//! Raft messages omit sender and recipient, which the connection implies. Passwords are only ever
-//! sent as hashes.
+//! A Raft message's *kind* is its message type, and its *mask* says which fields are present. It
+//! omits sender and recipient, which the connection implies. Passwords are only ever sent as
+//! hashes.
 
 mod raft;
 
@@ -71,7 +72,8 @@ variants! { ReplyBody {
     never LargeRange Slice Defragmented CheckpointFailed Roster,
 } }
 
-// Tag 0 is reserved for successful responses.
+// Tag 0 is reserved for successful responses. The errors after `flat` have no tag of their own:
+// each is encoded as the enum that it wraps, so the tags of those enums must differ from these.
 variants! { Error {
     5 LeaseExists,
     6 NoSpace,
@@ -110,9 +112,9 @@ fields! {
     }
 }
 
-/// A request's `Allowance` is encoded in six bits of its request number, from this bit up. Request
-/// numbers never grow large enough to use those bits. Release 0.4 does not enforce the allowance,
-/// but returns the bits unchanged with the reply.
+/// A request's `Allowance`, which limits its response size and its scans, is encoded in six bits of
+/// its request number, from this bit up. Request numbers never grow large enough to use those bits.
+/// Release 0.4 does not enforce the allowance, but returns the bits unchanged with the reply.
 const ALLOWANCE_SHIFT: u32 = 55;
 
 impl Field for RequestId {
@@ -146,7 +148,7 @@ mod outcome {
     pub fn get(from: &mut Reader<'_>) -> Result<Result<Reply, Error>, DecodeError> {
         match from.byte()? {
             0 => Reply::get(from).map(Ok),
-            number => Error::get_fields(number, from).map(Err),
+            tag => Error::get_fields(tag, from).map(Err),
         }
     }
 }
@@ -182,9 +184,9 @@ pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if matches!(message, PeerMessage::Priority { .. }) && !release.knows(MESSAGES, message.tag()) {
         return;
     }
-    let from = out.len();
+    let tag_at = out.len();
     message.put(out);
-    release.check(MESSAGES, out[from]);
+    release.check(MESSAGES, out[tag_at]);
     match message {
         PeerMessage::Forward { request, .. } => release.check(REQUESTS, request.tag()),
         PeerMessage::Reply { reply: Ok(reply), .. } => {

@@ -32,6 +32,7 @@ pub struct ControlState {
     pub leases: lease::Table,
     pub alarms: Alarms,
     pub auth: Arc<auth::Store>,
+    /// The tenants' limits, per user and per key prefix.
     pub limits: tenants::Table,
     /// Member names and client URLs, by member ID.
     pub published: BTreeMap<u64, pb::Member>,
@@ -83,6 +84,7 @@ impl ControlState {
     /// cluster is a standby. A standby's keys change only through imports from its source. Reads
     /// are always allowed.
     pub fn rejection(&self, request: &Request) -> Option<Error> {
+        // `cost_bytes` is `None` for a read-only transaction.
         if self.standby.is_active
             && matches!(request, Request::Put(_) | Request::Txn(_) | Request::DeleteRange(_))
             && request.cost_bytes().is_some()

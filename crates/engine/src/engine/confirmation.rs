@@ -34,7 +34,7 @@ pub struct ConfirmationRounds {
 }
 
 impl ConfirmationRounds {
-    /// Queues a core's requests up to `upto` for the next round.
+    /// Queues the requests of core `from`, up to the sequence number `upto`, for the next round.
     pub fn request(&mut self, core: &mut Core, from: CoreId, upto: u64) {
         self.waiting.push((from, upto));
         core.want_turn();

@@ -62,12 +62,15 @@ impl Defragmentation {
         }
     }
 
-    /// Called when `built` replaces `previous`. Returns the result, unless another step is needed.
+    /// Called when `built` replaces `previous`. Returns the result, or `None` if the
+    /// defragmentation continues. Either checkpoint may be *partial*: an intermediate result of a
+    /// build, which then continues. Only a complete checkpoint ends a step.
     pub fn end_step(
         &mut self,
         previous: Option<&Checkpoint>,
         built: &Checkpoint,
     ) -> Option<DefragmentResult> {
+        // A complete `previous` is the checkpoint with which this step began.
         if let Some(previous) = previous
             && !previous.is_partial()
         {
@@ -88,6 +91,8 @@ impl Defragmentation {
         let has_removed = old_files.any(|file| {
             (is_first || file.checkpoint <= through) && !built.files().contains_key(file)
         });
+        // If a file was removed, another step follows, so that the file is deleted before the
+        // clients get their replies. The first step defragments all files, so any file counts.
         if has_removed || (is_first && built.is_fragmented(through)) {
             return None;
         }

@@ -10,16 +10,15 @@
 //!          cut can therefore be beyond n
 //! core 0   sends Freeze(n) to all cores
 //! cores    freeze their shards' versions up to n, and return the frozen layers and the lanes' cuts
-//! thread   builds the checkpoint from the frozen layers and the previous checkpoint
+//! thread   builds the checkpoint in the background, from the frozen layers and the previous one
 //! core 0   sends Swap to all cores
 //! cores    replace their shards' frozen layers and the previous checkpoint with the new
 //!          checkpoint, and recycle their logs
 //! ```
 //!
-//! If many blocks have changed, the build runs in steps, so that the index is not in memory twice.
-//! Each step but the last returns a *partial* checkpoint, in which only some of the changed blocks
-//! are replaced. The cores swap in a partial checkpoint too, but keep their frozen layers and logs.
-//! The build then continues.
+//! If many blocks have changed, the build replaces only some of them at a time, so that the index
+//! is not in memory twice. Each intermediate result is a *partial* checkpoint. The cores swap in a
+//! partial checkpoint too, but keep their frozen layers and logs. The build then continues.
 //!
 //! No step needs a quorum or depends on the member's role. `Freeze` and `Swap` wait only for keys
 //! in transit between two shards. A failed build is retried after a few seconds. At shutdown, a

@@ -1,5 +1,9 @@
 //! Decides when a checkpoint is due. The policy is arithmetic on sizes and times: it has no access
 //! to a core, and sends no messages.
+//!
+//! *New versions* are the key versions that are in memory and not yet in a checkpoint. *Growth* is
+//! their memory, and the bytes written to the logs. A checkpoint's *blocks* hold its index, and its
+//! *freeze* is the moment that fixes its contents.
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
@@ -39,8 +43,8 @@ const FULL_LOG_BYTES: u64 = 16 << 20;
 /// move. Sending this much to another core takes about a second.
 const MOVED_BYTES_MAX: u64 = 512 << 20;
 
-/// For `EARLY_BYTES_PER_MS`, clients count as writing once the logs have grown by this much since
-/// the last freeze.
+/// Clients count as writing once the logs have grown by this much since the last freeze.
+/// `Reason::EarlyForLogs` depends on the time since then; see `EARLY_BYTES_PER_MS`.
 const WRITING_LOG_BYTES: u64 = 1 << 20;
 
 /// A checkpoint is due when new versions use 1/6 of the memory available to them. The 6 is 3 × 2:
@@ -239,7 +243,8 @@ impl Policy {
         collectable > self.compacted
     }
 
-    /// Whether [`SHRINK_INTERVAL_MS`] has passed since the last checkpoint.
+    /// Whether a checkpoint may start only to free disk space or memory: [`SHRINK_INTERVAL_MS`] has
+    /// passed since the last checkpoint.
     pub fn may_shrink(&self, now_ms: u64) -> bool {
         now_ms >= self.shrink_at_ms
     }
@@ -266,6 +271,8 @@ impl Policy {
         self.latest.block_bytes + self.grown.log_bytes <= QUICK_MAX_BYTES
     }
 
+    /// Whether the memory pressure requires throttling writes. `Usage::is_short_of_memory` holds
+    /// only at a higher pressure.
     pub fn is_memory_short(&self) -> bool {
         self.memory.pressure >= Pressure::Moderate
     }

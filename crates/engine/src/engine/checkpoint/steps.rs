@@ -52,17 +52,17 @@ pub fn swap(
     if checkpoint.is_partial() {
         return core.send(from, Message::Swapped { dropped }, fx);
     }
-    let is_copied = core.order.checkpoints().is_copied(core.now_ms());
+    let is_peer_copying = core.order.checkpoints().is_copied(core.now_ms());
     let has_too_many = core.order.lanes().entry_bytes() > copied_bytes_max;
     for state in &mut core.lanes {
         let index = cuts[usize::from(state.lane().0)].index;
         let older = std::mem::replace(&mut state.checkpoint_index, index);
-        // `evict_entries` drops the entries up to `older_checkpoint_index` even if a peer lacks
-        // them. Unless too many entries are in memory, that field stays unchanged in two cases:
+        // Advancing `older_checkpoint_index` lets `evict_entries` drop entries that a peer lacks.
+        // In these two cases, it advances only if too many entries are in memory:
         // - A peer is copying a checkpoint, and will need the entries after that checkpoint.
         // - This checkpoint is early. Early checkpoints are so frequent that even a briefly paused
         //   peer would lose the entries that it needs.
-        if !(is_copied || is_early) || has_too_many {
+        if !(is_peer_copying || is_early) || has_too_many {
             state.older_checkpoint_index = older;
         }
     }
@@ -111,8 +111,8 @@ pub fn evict_entries(core: &mut Core) {
     }
 }
 
-/// Handles `PeerMessage::NeedsCheckpoint`: `member` has evicted the lane's entries up to `kept`,
-/// and believes that this member still needs them.
+/// Handles `PeerMessage::NeedsCheckpoint`: `member` keeps only the lane's entries after index
+/// `kept`, and believes that this member still needs earlier ones.
 pub fn on_truncation(core: &mut Core, member: u64, lane: LaneId, kept: u64, fx: &mut Effects) {
     let group = &core.lane(lane).group;
     if group.commit_index() < kept {

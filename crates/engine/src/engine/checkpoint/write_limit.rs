@@ -3,11 +3,14 @@
 //! Until a build finishes, memory and the log hold both the versions being checkpointed and those
 //! written since. Crash recovery must fit all of them in memory, so writes slow down as the total
 //! nears a maximum. The maximum is soft, because the rate never falls below `WRITE_BYTES_MIN`.
+//!
+//! `due` is the growth that triggers a checkpoint. `frozen` is the growth up to the current build's
+//! freeze, which this checkpoint will cover, and `grown` is the growth since that freeze.
 
 use crate::engine::message::checkpoint::Growth;
 use crate::engine::requests::backpressure::WRITE_BYTES_MIN;
 
-/// Minimum headroom for the logs beyond the size that makes a checkpoint due.
+/// During a build, the logs may exceed the size that makes a checkpoint due by at least this much.
 const LOG_HEADROOM_BYTES: u64 = 64 << 20;
 
 /// The write rate is set so that the remaining memory and log space last this long. A higher value
@@ -19,15 +22,12 @@ const HEADROOM_MS: u64 = 2_000;
 /// Returns the per-core write limit during a build: the rate that would use up the remaining memory
 /// or log space in [`HEADROOM_MS`]. Writes slow down gradually but never stop. Returns `None` while
 /// `grown` is below half of the growth allowed during this build, in both memory and log space.
-///
-/// `due` is the growth that triggers a checkpoint. `frozen` is the growth up to the current build's
-/// freeze, which this checkpoint will cover, and `grown` is the growth since that freeze.
 pub fn bytes_per_s(due: Growth, frozen: Growth, grown: Growth, cores: u16) -> Option<u64> {
     let Growth { log_bytes, memory_bytes } = grown;
     // Frozen and new versions together may use 3 × `due`, and the new ones alone 1.5 × `due`.
     let memory_max = (due.memory_bytes.saturating_mul(3).saturating_sub(frozen.memory_bytes))
         .min(due.memory_bytes.saturating_add(due.memory_bytes / 2));
-    // Frozen and new logs together may use 2 × `due`, or `due` plus the headroom if that is more.
+    // Frozen and new logs together may use 2 × `due`, or `due` + `LOG_HEADROOM_BYTES` if more.
     let log_max = due.log_bytes.saturating_add(due.log_bytes.max(LOG_HEADROOM_BYTES));
     let log_max = log_max.saturating_sub(frozen.log_bytes);
     if memory_bytes < memory_max / 2 && log_bytes < log_max / 2 {

@@ -1,5 +1,10 @@
 //! The automatic compaction schedule, with etcd's two modes: periodic and revision.
 //!
+//! Periodic mode retains the history of the last *period* of time, and revision mode retains a
+//! number of revisions. At regular intervals, a *check* decides whether to compact. In periodic
+//! mode, each check also records the current revision as a *sample*, and a compaction uses the
+//! oldest sample.
+//!
 //! The caller passes in the time and the current revision, runs the compaction, and reports the
 //! result. Followers keep their schedule up to date, so that a new leader continues where the old
 //! one left off.

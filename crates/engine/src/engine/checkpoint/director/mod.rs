@@ -1,5 +1,9 @@
 //! The coordinator's side of the checkpoint protocol: drives all cores through the steps that the
 //! parent module lists. [`triggers`] has the events that start a checkpoint.
+//!
+//! While the lanes' cuts are *held*, they do not advance. A read that takes several turns *pins*
+//! its revision. A checkpoint keeps the versions that such a read needs, even if they are
+//! compacted. Those versions are *pinned garbage*.
 
 mod triggers;
 
@@ -55,8 +59,8 @@ pub struct CheckpointDirector {
     defragmentation: Option<Defragmentation>,
     /// A defragmentation and its result, while the cores swap in its last checkpoint.
     finished_defragmentation: Option<(Defragmentation, DefragmentResult)>,
-    /// The value last passed to `Pins::set_behind`: whether a checkpoint keeps compacted versions
-    /// for pinned reads. Stays set until a checkpoint without those versions is complete.
+    /// Whether the latest checkpoint or the one in progress has pinned garbage, as last passed to
+    /// `Pins::set_behind`. Stays set until a checkpoint without such garbage is complete.
     has_pinned_garbage: bool,
     shutdown: Shutdown,
 }
@@ -66,7 +70,7 @@ pub struct CheckpointDirector {
 struct Properties {
     /// See [`Reason::is_early`].
     is_early: bool,
-    /// Whether the checkpoint keeps compacted versions for pinned reads.
+    /// Whether the checkpoint has pinned garbage.
     keeps_pinned: bool,
     /// During a downgrade, whether the older release can read the checkpoint.
     has_older_formats: bool,
@@ -126,8 +130,8 @@ impl CheckpointDirector {
     /// Whether shutdown may complete: all cores have sent their final growth report, and shutdown
     /// is not waiting for a checkpoint.
     pub fn is_quiet(&self, cores: u16) -> bool {
-        let is_idle = self.shutdown.deadline_ms.is_none() || self.stage.is_idle();
-        is_idle && self.shutdown.final_reports == cores
+        let is_done_waiting = self.shutdown.deadline_ms.is_none() || self.stage.is_idle();
+        is_done_waiting && self.shutdown.final_reports == cores
     }
 
     /// The progress, in percent, up to which the build runs without pausing between its writes. It
@@ -249,10 +253,9 @@ impl CheckpointDirector {
         if *missing > 0 {
             return;
         }
-        // The checkpoint's membership must be at least as new as lane 0's cut. A membership has no
-        // position (R14), so the state at the checkpoint's position does not guarantee that. When
-        // the freeze began, lane 0 may have committed a membership below its cut that this core had
-        // not switched to yet. The membership is therefore read only now.
+        // The membership is read here and not in `freeze`, because it must be at least as new as
+        // lane 0's cut. A membership has no position (R14), so `freeze` may have run before this
+        // core switched to a committed membership below that cut.
         let mut members = Vec::new();
         let configuration = (*core.members.configuration).clone();
         redo::encode(&mut members, &Record::Members(configuration), *release);

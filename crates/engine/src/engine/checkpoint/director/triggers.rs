@@ -42,16 +42,17 @@ impl CheckpointDirector {
 
     /// Tells `Pins` whether a checkpoint keeps compacted versions for pinned reads. If the quota is
     /// reached or the memory pressure is high, also revokes the pins that keep garbage from being
-    /// collected. A client's write that reaches the quota revokes those pins too, but that is not
-    /// enough: this member may be receiving no such writes.
+    /// collected.
     fn update_pins(&mut self, core: &Core) {
+        // The latest checkpoint keeps such versions until the one in progress has replaced it.
         let awaits_replacement = self.has_pinned_garbage && !self.stage.is_idle();
         let has_pinned_garbage = self.properties.keeps_pinned || awaits_replacement;
         if has_pinned_garbage != self.has_pinned_garbage {
             self.has_pinned_garbage = has_pinned_garbage;
             core.order.pins().set_behind(has_pinned_garbage);
         }
-        // A request for 0 bytes revokes pins only if the store is already at its quota.
+        // With 0 bytes, this revokes pins only if the store is already at its quota. A client's
+        // write makes the same check, but this member may be receiving no such writes.
         core.order.usage().make_space(0);
         if self.policy.memory.pressure >= Pressure::High {
             core.order.pins().give_way();
@@ -92,8 +93,8 @@ impl CheckpointDirector {
     }
 
     /// Called repeatedly while the disk is full. Starts a defragmentation, whose checkpoints free
-    /// the logs and the garbage. If the disk has just become full (`is_new`), it always does so.
-    /// Later calls do so only if there is something to free and no checkpoint is in progress.
+    /// the logs and the garbage. Unless the disk has just become full (`is_new`), starts one only
+    /// if there is something to free and no checkpoint is in progress.
     pub fn disk_full(&mut self, core: &mut Core, is_new: bool, fx: &mut Effects) {
         let collectable = core.order.pins().limit_collection(core.control.compacted);
         let may_retry = self.policy.may_retry_defragmentation(core.now_ms());
