@@ -1,5 +1,6 @@
-//! The leader's state machine for upgrading and downgrading the [`ClusterVersion`]. In a downgrade,
-//! `begun` tells the cores to write only the older formats, and `written` means that they all do.
+//! The leader's state machine for upgrading and downgrading the [`ClusterVersion`]. A downgrade has
+//! two stages. `begun` tells the cores to write only the older formats. `written` marks the point
+//! in the log from which all records are in those formats.
 //!
 //! ```text
 //! state          condition                                 next state
@@ -29,7 +30,8 @@ pub struct VersionChanges {
 }
 
 impl VersionChanges {
-    /// Logs the next version once its precondition holds.
+    /// Logs the next version once its precondition holds. `releases` has the release that each
+    /// member runs, by member ID.
     pub fn tick(
         &mut self,
         core: &mut Core,

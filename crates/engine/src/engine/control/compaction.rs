@@ -21,6 +21,7 @@ pub struct Compaction {
     /// For each core, the revision up to which it has collected the garbage. Versions that pinned
     /// reads still need may remain.
     collected: Vec<Revision>,
+    /// `None` if automatic compaction is disabled.
     pub schedule: Option<AutoCompact>,
 }
 
@@ -75,6 +76,7 @@ impl Compaction {
         }
     }
 
+    /// Logs a compaction at revision `at`, unless `at` is already compacted or is in the future.
     fn log(
         &mut self,
         core: &mut Core,
@@ -82,11 +84,11 @@ impl Compaction {
         at: Revision,
         then: OnEffect,
     ) -> Result<(), Error> {
-        let watermark = core.revision();
+        let current = core.revision();
         if at <= self.latest {
             return Err(TxnError::Compacted.into());
         }
-        if at > watermark {
+        if at > current {
             return Err(TxnError::FutureRevision.into());
         }
         self.latest = at;

@@ -1,5 +1,8 @@
 //! Incremental removal of old versions after a compaction. The shards decide which versions are
 //! garbage.
+//!
+//! A read that lasts several turns *pins* its revision in `Pins`, which all cores share. Garbage
+//! that is visible at a pinned revision stays until the pin is released or revoked.
 
 use cored_store::types::CoreId;
 
@@ -13,11 +16,11 @@ const COLLECT_BUDGET: usize = 512;
 pub struct GarbageCollection {
     /// Whether there may be garbage.
     pub is_due: bool,
-    /// Whether some garbage was kept because pinned reads still need it.
+    /// Whether a pin has limited the latest pass. The next tick then schedules another pass.
     is_pinned: bool,
     /// The value last passed to `Pins::set_behind`: whether this core keeps garbage for pinned
-    /// reads, in which case the store may exceed its quota. The flag is cleared only on the tick
-    /// after that garbage is gone, when the quota's count of the bytes in use has dropped too.
+    /// reads. While it does, the store may exceed its quota. The flag is cleared only on the tick
+    /// after that garbage is removed, so that the quota's count of bytes in use has dropped first.
     is_behind: bool,
     /// The number of versions removed since startup.
     pub collected: u64,

@@ -19,8 +19,8 @@ use crate::request::{Error, ReplyBody, TimeToLiveReply};
 /// Maximum number of leases whose remaining TTL `log_remaining` logs in one tick.
 const REMAINING_MAX: usize = 1000;
 
-/// The default limit on the leases of a user who may write no key. Such a user cannot attach keys
-/// to a lease, and must not be able to use up the other users' quota with empty leases.
+/// The default limit on the leases of a user without write permission. Such a user cannot attach
+/// keys to a lease, and must not be able to use up the other users' quota with empty leases.
 const READERS_LEASES_MAX: usize = 1000;
 
 /// The leader's lease state.
@@ -37,7 +37,8 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Called on becoming leader. Each lease restarts from its last logged remaining TTL.
+    /// Called on becoming leader, and when a standby is promoted. Each lease restarts from its last
+    /// logged remaining TTL.
     pub fn begin(&mut self, core: &Core) {
         self.ends.clock = Clock::of(&core.control.leases, core.now_ms());
     }
@@ -50,6 +51,8 @@ impl Leases {
         self.ends.leave();
     }
 
+    /// Grants a lease. If `user` has a lease limit, a `LeaseOwner` record follows the grant, so
+    /// that the lease counts toward that limit.
     pub fn grant(
         &mut self,
         core: &mut Core,
@@ -62,7 +65,6 @@ impl Leases {
             // The earlier grant may not be committed yet, so the error waits until it is (R1).
             return core.reply_after_writes(origin, Err(Error::LeaseExists));
         }
-        // A lease's owner is recorded only if that user has a limit.
         let mut owner = None;
         if let Some(user) = user
             && let Some(max) = leases_max(core, &user)
@@ -123,8 +125,8 @@ impl Leases {
     /// would resume from the shorter TTL.
     pub fn keep_alive(&mut self, core: &mut Core, origin: Origin, leases: &[LeaseId]) {
         if core.control.alarms.is_fenced() {
-            // A standby has fenced this cluster in order to take over. The standby will expire the
-            // leases from then on, and would never learn of this renewal.
+            // A standby has fenced this cluster: it has raised an alarm here in order to take over.
+            // The standby will then expire the leases, and would never learn of this renewal.
             return core.reply_state(origin, Err(Error::Corrupt));
         }
         let mut to_log = Vec::new();

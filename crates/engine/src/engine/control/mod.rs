@@ -4,7 +4,7 @@
 //! ```text
 //! who          does
 //! core 0       takes the next position, logs the record in lane 0, and appends it to the feed
-//! each core    applies the feed up to W before it handles any input
+//! each core    applies the feed up to the watermark W before it handles any input
 //! core 0       responds to the client once W has reached the record's position
 //! ```
 //!
@@ -20,6 +20,8 @@
 //! cluster_version   decides which formats may be written
 //! tenants           tracks the limits per user and prefix
 //! ```
+//!
+//! A record is *in effect* on a core once that core has applied it.
 //!
 //! All but `gc` and `tenants` run on core 0. Each core applies the records in
 //! `dispatch::control_records`.

@@ -54,7 +54,7 @@ impl ProposedState {
         changes
     }
 
-    /// Clears the alarms of this kind, for the members that `is_over` selects.
+    /// Clears the alarms of type `kind` for each member whose ID satisfies `is_over`.
     pub fn clear(
         &mut self,
         core: &mut Core,
@@ -127,9 +127,11 @@ impl ProposedState {
         }
     }
 
-    /// Whether `new` may be raised. `ALARMS_MAX` must not block the alarms that protect the data,
-    /// so it does not apply to a takeover's fence (unless the cluster is already fenced), or to
-    /// `NOSPACE` or `CORRUPT` for an actual member. An alarm that is already raised needs no room.
+    /// Whether `new` may be raised. `ALARMS_MAX` does not apply to an alarm that is already raised,
+    /// or to the alarms that protect the data:
+    ///
+    /// - `NOSPACE` or `CORRUPT` for an actual member.
+    /// - The first *fence*: the alarm with which a standby stops writes here in order to take over.
     fn has_room_for(&self, core: &Core, new: pb::AlarmMember) -> bool {
         if self.alarms.logged().count() < ALARMS_MAX {
             return true;
@@ -144,8 +146,9 @@ impl ProposedState {
         (is_member && stops_writes) || is_raised
     }
 
-    /// Changes users or roles, if the client is permitted to. Permission is checked against all
-    /// changes logged so far, so the reply must wait until they are in effect.
+    /// Changes users or roles, if the caller `by` is permitted to. Permission is checked against
+    /// all changes logged so far, so the reply must wait until they are in effect. If some are
+    /// pending, a request that changes nothing logs a no-op, and its reply waits for that record.
     pub fn change_auth(
         &mut self,
         core: &mut Core,
@@ -155,9 +158,9 @@ impl ProposedState {
         command: &auth::Command,
     ) {
         let mut permitted = self.auth.check_admin(by);
-        // A follower of release 0.4 forwards this request with its own permit instead of the
-        // caller's. That permit does not show whether the caller's password has changed since the
-        // caller authenticated, so check the principal for that.
+        // The caller's permit (R13) normally shows whether its password has changed since it
+        // authenticated. A follower of release 0.4 forwards this request with the member's own
+        // permit instead, so check the caller's credential here.
         if permitted.is_ok() && origin.id.permit == Permit::MEMBER {
             permitted = self.auth.check_credential(by);
         }
@@ -175,15 +178,15 @@ impl ProposedState {
             Err(rejection) => (Control::NoOp, Err(rejection.into())),
         };
         if control == Control::NoOp && records.is_empty() {
-            // Nothing needs to be logged. But the request may duplicate an earlier change, whose
-            // reply is still waiting for writes that were admitted before that change. This reply
-            // must wait for those writes too (R13).
+            // The request may duplicate an earlier change, whose reply is still waiting for writes
+            // that were admitted before that change. This reply must wait for them too (R13).
             return core.reply_after_writes(origin, reply);
         }
         records.log(core, control, OnEffect::Reply(origin, reply));
     }
 
-    /// Sets or removes limits of users and prefixes, unless they would take too much memory.
+    /// Sets or removes limits of users and prefixes. The change is rejected if it grows the table
+    /// of limits and the table then takes too much memory.
     pub fn change_limits(
         &mut self,
         core: &mut Core,

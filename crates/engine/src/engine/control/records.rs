@@ -29,7 +29,7 @@ pub enum OnEffect {
     Nothing,
 }
 
-/// The records that some core has not applied yet.
+/// The records logged through [`ControlRecords::log`] that some core has not applied yet.
 #[derive(Default)]
 pub struct ControlRecords {
     pending: BTreeMap<Position, PendingRecord>,

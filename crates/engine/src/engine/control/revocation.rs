@@ -4,18 +4,20 @@
 //! ```text
 //! round    action
 //! Leases   latch the leases in all shards, so that no more keys can be attached to them
-//! Query    ask all shards for the leases' keys. If there are too many keys, the last leases of
-//!          the batch wait for the next operation
+//! Query    ask all shards for the leases' keys. If there are too many keys, the last leases
+//!          wait for the next operation
 //! Keys     latch those keys, if any, and list them again, since some may have been deleted
 //! (end)    log the revocations, and hold all latches until W has passed those records
 //! ```
 //!
+//! A *claim* is a request to one shard for latches or keys. A round issues its claims one by one.
+//!
 //! Leases are queued by `take_expired`, which runs every turn, or by `revoke`. No lease expires
 //! during a `CORRUPT` alarm or on a standby.
 //!
-//! Each lease's keys are deleted in one revision of their own, unless there are too many. Revoking
-//! a lease without keys takes no revision. A revoking client needs write permission for all of the
-//! lease's keys. The permission is checked once the keys are listed.
+//! An operation deletes each lease's keys in a separate revision. Revoking a lease without keys
+//! takes no revision. A revoking client needs write permission for all of the lease's keys. The
+//! permission is checked once the keys are listed.
 //!
 //! Only one operation runs at a time; leases queued meanwhile wait for the next. To keep turns
 //! short, a lease with very many keys takes several operations: each deletes a batch, and the last
@@ -95,11 +97,12 @@ struct PendingRevocation {
     id: LeaseId,
     revoker: Option<Revoker>,
     keys: Vec<Bytes>,
-    /// Whether the lease may have more keys than `keys`, which later operations delete.
+    /// Whether the lease may have more keys than `keys`, which later operations delete. Once set,
+    /// it stays set, because the `Keys` round lists only the keys that it has latched.
     has_more: bool,
 }
 
-/// A step of the operation.
+/// A round of the operation.
 ///
 /// Keys are listed only once the leases are latched in all shards. The reason is that a cross-shard
 /// transaction that attaches keys to a lease latches the lease only in its first shard. Until this
@@ -124,7 +127,8 @@ impl RevokeOperation {
         }
     }
 
-    /// Starts a round that lists the keys of all leases, discarding earlier results.
+    /// Starts a round that lists the keys of all leases, discarding earlier results. Returns what
+    /// the round's claims request from the shards.
     fn start_round(&mut self, round: Round) -> Want {
         self.round = round;
         self.listed = self.leases.len();
@@ -162,6 +166,7 @@ impl LeaseRevocations {
         !self.ending.is_empty()
     }
 
+    /// Whether no operation is running. Leases may still be queued.
     pub fn is_idle(&self) -> bool {
         self.operation.is_none()
     }
@@ -180,6 +185,7 @@ impl LeaseRevocations {
         self.waiting.push_back((lease, revoker));
     }
 
+    /// Queues a client's revocation of `lease`.
     pub fn revoke(&mut self, core: &mut Core, by: Revoker, lease: LeaseId) {
         let origin = by.origin;
         if !core.control.leases.contains(lease) {
@@ -234,6 +240,7 @@ impl LeaseRevocations {
         self.operation.as_ref().is_some_and(|operation| operation.claims.op == op)
     }
 
+    /// Called when a shard has granted the operation's current claim.
     pub fn claimed(&mut self, core: &mut Core, result: ClaimResult, fx: &mut Effects) {
         let operation = self.operation.as_mut().expect("a running operation");
         match result {
@@ -247,8 +254,8 @@ impl LeaseRevocations {
         self.next_claim(core, fx);
     }
 
-    /// Issues the next claim, which is a request to one shard for latches or keys. Once all claims
-    /// of a round are granted, starts the next round, or logs the revocations after the last one.
+    /// Issues the next claim. Once all claims of a round are granted, starts the next round. After
+    /// the last round, logs the revocations.
     fn next_claim(&mut self, core: &mut Core, fx: &mut Effects) {
         let operation = self.operation.as_mut().expect("a running operation");
         if operation.claims.claim_next(core, fx) {
@@ -381,9 +388,9 @@ fn key_steps(core: &Core, mut keys: Vec<Bytes>, want: &Want) -> Vec<ClaimStep> {
     keys.sort_unstable();
     let mut steps: Vec<ClaimStep> = Vec::new();
     let mut rest = &keys[..];
-    for (chunk, lane) in core.control.map.split(&KeyRange::all()) {
-        let (inside, behind) = rest.split_at(rest.partition_point(|key| chunk.contains(key)));
-        rest = behind;
+    for (owned, lane) in core.control.map.split(&KeyRange::all()) {
+        let (inside, after) = rest.split_at(rest.partition_point(|key| owned.contains(key)));
+        rest = after;
         let [first, ..] = inside else { continue };
         let mut range = KeyRange::single(&inside[inside.len() - 1]);
         range.start = first.to_vec();

@@ -34,8 +34,9 @@ const FAST_RETRIES_MAX: usize = 30;
 
 #[derive(Default)]
 pub struct CorruptionHandler {
-    /// The number of attempts to transfer the leadership, and when the next one is due.
+    /// The number of attempts to transfer the leadership.
     transfers: usize,
+    /// When the next attempt is due.
     transfer_due_ms: u64,
     /// Whether the checkpoint is corrupt.
     pub is_corrupt: bool,
@@ -85,8 +86,9 @@ impl Coordinator {
         let others: Vec<u64> =
             core.members.others().filter(|member| core.members.is_voter(*member)).collect();
         if !others.is_empty() && *transfers < TRANSFERS_MAX {
-            // The first attempt goes to the best successor. That member may be corrupt too and pass
-            // the leadership back, so later attempts try each voter in turn.
+            // The first attempt goes to the best successor (`None`). That member may be corrupt too
+            // and transfer the leadership back, so later attempts rotate through the voters. If the
+            // chosen voter is unresponsive, the attempt goes to the best successor again.
             let next = others[*transfers % others.len()];
             let to =
                 if *transfers > 0 && core.lanes[0].has_responded(next) { Some(next) } else { None };

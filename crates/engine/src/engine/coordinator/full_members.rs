@@ -10,14 +10,17 @@
 //! any member's memory is full         the leader raises an alarm for that member
 //! ```
 //!
-//! An alarm rejects the writes that need space, and the leader clears it once a quorum has disk
-//! space and the member no longer reports full memory. Deletions are still allowed. Every member
-//! must apply them, so the member with the least memory determines how large a deletion may be.
+//! The alarm is [`FULL_MEMBER`], which clients see as `NOSPACE`. While it is raised, writes that
+//! grow the store are rejected, but deletions are allowed. The leader clears it once a quorum has
+//! disk space and the member no longer reports full memory.
+//!
+//! Every member must apply a deletion, so the member with the least memory determines how large a
+//! deletion may be. Each report therefore includes the member's limit on the index size.
 //!
 //! Disk and memory are treated differently because of how a member recovers. A member whose disk
 //! stays full keeps logging into its reserved space. Once that is used up, a log write fails and
 //! the process exits, but it can restart as soon as the disk has space. A member whose keys do not
-//! fit in its memory could not restart at all, so full memory on a single member is enough to stop
+//! fit in its memory could not restart at all, so full memory on any one member is enough to stop
 //! writes.
 
 use std::collections::BTreeMap;
@@ -42,7 +45,7 @@ const MEMORY_SILENT_MS: u64 = 5_000;
 /// Delay before another leadership transfer is attempted. The target may be unable to lead.
 const TRANSFER_RETRY_MS: u64 = 10_000;
 
-/// What one member has run out of.
+/// The state of one member's disk and memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SpaceReport {
     pub is_disk_full: bool,
@@ -78,6 +81,7 @@ pub struct SpaceReports {
     since_ms: u64,
 }
 
+/// What the leader knows about one member's disk, or about its memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Space {
     Free,
@@ -131,6 +135,7 @@ impl SpaceReports {
 }
 
 impl OwnSpace {
+    /// Sends the report to the leader if the report or the leader has changed, or a resend is due.
     fn report(&mut self, core: &Core, fx: &mut Effects) {
         let leader = match core.lanes[0].group.leader() {
             Some(leader) if leader != core.members.id => leader,
@@ -233,9 +238,9 @@ impl Coordinator {
         let free = count(Space::Free);
         let quorum = core.members.quorum();
         if free >= quorum {
-            // A quorum has disk space, so no alarm is needed for a disk. But disk and memory share
-            // one kind of alarm, so keep a member's alarm while its memory is full or it has not
-            // reported yet.
+            // A quorum has disk space, so the alarms for full disks can be cleared. Full memory
+            // raises the same alarm, which therefore stays while the member's memory is `Full` or
+            // `Unknown`.
             let is_over =
                 |member| matches!(spaces.memory(member, now_ms), Space::Free | Space::Silent);
             proposed.clear(core, records, FULL_MEMBER, is_over);

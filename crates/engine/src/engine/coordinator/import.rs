@@ -17,7 +17,7 @@ use crate::engine::{core::Core, message::Origin, turn::Effects};
 use crate::request::{Error, Import, ReplyBody};
 use crate::route::ClaimId;
 
-/// How long after a takeover a lease with a TTL of 0 expires. A lease is imported with that TTL if
+/// How long after promotion a lease with a TTL of 0 expires. A lease is imported with that TTL if
 /// it no longer exists at the source. The delay lets the cluster serve the source's last revision
 /// before the deletion of the lease's keys creates a new revision.
 const ENDED_LEASE_MS: u64 = 1000;
@@ -33,6 +33,7 @@ impl Imports {
         self.running.as_ref().is_some_and(|claims| claims.op == op)
     }
 
+    /// Continues applying a large revision (R12), if the running import contains one.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) -> OperationProgress {
         let Some(claims) = &mut self.running else { return OperationProgress::Waits };
         let is_applied = claims.proceed(core, fx);
@@ -43,6 +44,7 @@ impl Imports {
         OperationProgress::Ended
     }
 
+    /// Called when a shard has applied its share of the running import.
     pub fn on_applied(&mut self, core: &mut Core) -> OperationProgress {
         let Some(claims) = &mut self.running else { return OperationProgress::Waits };
         let is_applied = claims.applied(core);
@@ -55,9 +57,11 @@ impl Imports {
 }
 
 impl Coordinator {
-    /// Logs an import's leases, limits, record of the source cluster, and revisions, in that order.
+    /// Logs an import's leases, limits, `SourceRecord` and revisions, in that order.
     /// The leases must precede the revisions, whose keys may be attached to them. Then replaces the
     /// users if the import has any, or else promotes the standby if this is the last import.
+    ///
+    /// Returns `Waits` if the shards must still apply revisions.
     pub fn import(
         &mut self,
         core: &mut Core,
@@ -115,6 +119,7 @@ impl Coordinator {
 
     /// Checks that `import` continues this cluster's history, and can be logged now.
     fn check_import(&self, core: &mut Core, import: &Import) -> Result<(), Error> {
+        // Since the caller's epoch, another leader may have let the source accept writes again.
         if import.epoch != core.epoch() {
             return Err(Error::NoLeader);
         }

@@ -3,9 +3,10 @@
 //! submodules handle corrupt values (`corruption`), full disks and memory (`full_members`), and a
 //! standby's imports (`import`).
 //!
-//! A range move never runs together with an operation over all shards, such as a lease revocation
-//! or `HashKV`. A move's hand-over of keys never runs while a checkpoint freezes or swaps the
-//! shards. In both cases, the work that has to wait starts when the other finishes.
+//! An *operation* here is a [`ShardsOperation`]: work over all shards, such as a lease revocation,
+//! an import or `HashKV`. Operations and range moves wait for each other. Likewise, a move's
+//! *hand-over* (R10), which sends the keys to their new shard, excludes two steps of a checkpoint:
+//! the *freeze* of the versions to write, and the *swap* that replaces them with the checkpoint.
 
 mod corruption;
 mod full_members;
@@ -252,10 +253,11 @@ impl Coordinator {
         // A planned move starts only once no operation is running. New operations therefore queue
         // behind the move, which might otherwise never start. They need not queue while a digest
         // (`HashKV`) is running, because a digest can take long, and blocks the move anyway.
-        let can_move = self.moves.has_move() && !self.operations.has_digest();
+        let yields_to_move = self.moves.has_move() && !self.operations.has_digest();
+        // Listing a lease's keys scans all versions above W, and a large revision adds very many.
         let reads_above_watermark = matches!(operation, ShardsOperation::KeysOf { .. });
         let is_costly = reads_above_watermark && self.await_large_revision(core);
-        if self.moves.is_moving() || can_move || is_costly {
+        if self.moves.is_moving() || yields_to_move || is_costly {
             probe_if("an operation over all shards waits for a move", !is_costly);
             return self.operations.waiting.push_back(operation);
         }
@@ -312,9 +314,8 @@ impl Coordinator {
         true
     }
 
-    /// Does two things that concern large revisions (R12). If the running import contains one,
-    /// sends its next part to the shards. And once the revision in `awaited_large` is no longer
-    /// being applied, starts the operations that `await_large_revision` postponed.
+    /// Continues the running import if it contains a large revision (R12). Also starts the
+    /// postponed operations once the revision in `awaited_large` is no longer being applied.
     pub(super) fn continue_large_revisions(&mut self, core: &mut Core, fx: &mut Effects) {
         let progress = self.imports.proceed(core, fx);
         self.check_ended(core, progress, fx);
@@ -326,7 +327,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether `op` belongs to the coordinator rather than to a transaction.
+    /// Whether the claims `op` belong to a range move, a lease revocation or an import, rather than
+    /// to a transaction. A *claim* is a request to one shard for latches or keys (R9).
     pub(super) fn owns_operation(&self, op: ClaimId) -> bool {
         self.moves.is_operation(op)
             || self.leases.ends.is_operation(op)
@@ -357,6 +359,7 @@ impl Coordinator {
         self.check_ended(core, progress, fx);
     }
 
+    /// Called when core `from` replies to a query of the read-only operation `op`.
     pub(super) fn on_query_reply(
         &mut self,
         core: &mut Core,
@@ -451,6 +454,7 @@ impl Coordinator {
         self.checkpoint.tick(core, &self.releases, fx);
     }
 
+    /// Called at shutdown. A leader logs the leases' remaining TTLs, and transfers its leadership.
     pub(super) fn stop(&mut self, core: &mut Core) {
         if core.is_leading() {
             self.leases.log_all_remaining(core);

@@ -6,6 +6,8 @@ use cored_store::types::Position;
 
 use crate::order::{Feed, Order};
 
+/// One core's position, and its place in the feed.
+///
 /// Invariants:
 /// - `position` is a value that the watermark W has had, so it never decreases.
 /// - Each control record is returned at most once, in order, and only once `position` has reached
@@ -14,7 +16,8 @@ use crate::order::{Feed, Order};
 pub struct Cursor {
     /// W when this core last loaded it.
     position: Position,
-    /// The last control record that this core has applied or skipped.
+    /// The last control record that this core has applied or skipped. A `Feed` points to one
+    /// record of the feed, which is a linked list.
     feed: Feed,
     /// Coordinator only: the last control record appended to the feed.
     feed_end: Option<Feed>,

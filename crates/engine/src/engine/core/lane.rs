@@ -42,8 +42,9 @@ pub enum MoveRole {
 pub(in crate::engine) struct LaneState {
     pub shard: Shard,
     pub group: Group,
+    /// Tracks the lane's cut for checkpoints (R16).
     pub cuts: Cuts,
-    /// What this member has appended to the lane as leader.
+    /// The records that this member has appended as leader, and that are still in flight.
     pub proposals: Proposals,
     pub latches: Latches<LatchWaiter>,
     pub moving: Option<MoveRole>,
@@ -65,7 +66,7 @@ pub(in crate::engine) struct LaneState {
     pub newer_formats_index: u64,
     /// The shard's bytes in use, as last counted toward the quota.
     pub bytes_in_use: i64,
-    /// Leader only: the number of Raft ticks since each peer last responded.
+    /// Leader only: for each peer, the consecutive Raft ticks at which `has_heard_from` was false.
     silent_ticks: BTreeMap<u64, u32>,
 }
 
@@ -123,6 +124,7 @@ impl LaneState {
 
     /// Updates `replicated_index` on each of the leader's Raft ticks. Unless `keeps_all` is set,
     /// unresponsive members are ignored, so that the entries that only they lack can be evicted.
+    /// The caller sets `keeps_all` while the entries of all lanes fit in their memory budget.
     pub fn update_replicated(&mut self, keeps_all: bool) {
         self.replicated_index = u64::MAX;
         for (member, matched) in self.group.followers() {
@@ -134,18 +136,19 @@ impl LaneState {
         }
     }
 
-    /// Whether `member` has responded in the last two election timeouts. raft-rs's activity flag is
-    /// not enough, because it is reset after every election timeout.
+    /// Whether `member` has responded to this leader in the last two election timeouts.
+    /// `has_heard_from` is not enough, because raft-rs resets it after every election timeout.
     pub fn has_responded(&self, member: u64) -> bool {
         self.group.has_heard_from(member)
             || (self.group.matched(member) > 0 && !self.is_silent(member))
     }
 
-    /// Whether this leader has not heard from `member` for more than an election timeout.
+    /// Whether `has_heard_from(member)` has been false for more than an election timeout.
     pub fn is_silent(&self, member: u64) -> bool {
         self.silent_ticks.get(&member).is_some_and(|ticks| *ticks > ELECTION_TICKS as u32)
     }
 
+    /// Whether this member has no records in flight in the lane.
     pub fn is_quiet(&self) -> bool {
         self.proposals.is_quiet()
     }

@@ -1,6 +1,7 @@
 //! How lane 0's leader wins the other lanes (R5). In each lane, it first asks the other members for
 //! the entries that it lacks. Once its log is as up to date as a quorum's, it campaigns in the term
-//! that it won in lane 0.
+//! that it won in lane 0. Each request to the other members starts a *round*, and rounds repeat
+//! until the lane is won or has a higher term.
 
 use std::collections::BTreeSet;
 
@@ -26,11 +27,12 @@ struct ElectionAttempt {
     /// The members that have responded in this round, and whose logs are not ahead of this
     /// member's.
     not_ahead: BTreeSet<u64>,
-    /// Whether this member has campaigned since it last queried the others.
+    /// Whether this member has campaigned in this round.
     has_campaigned: bool,
 }
 
 impl LaneElection {
+    /// Starts an attempt to win the lane in `term`.
     pub fn begin(&mut self, group: &mut Group, term: u64) {
         // A lane that was won in an earlier term must be won again.
         if group.is_leader() && group.term() < term {
@@ -99,8 +101,8 @@ impl LaneElection {
     }
 
     /// Appends the entries from a peer's response to [`PeerMessage::FetchEntries`]. `previous` is
-    /// the entry before them, and `theirs` is the last entry of the peer's log. If this member's
-    /// log is then as up to date as a voter's, that voter counts toward the quorum for campaigning.
+    /// the entry before them, and `theirs` is the last entry of the peer's log. If the peer is a
+    /// voter and its log is no longer ahead, it counts toward the quorum for campaigning.
     pub fn receive_entries(
         &mut self,
         group: &mut Group,

@@ -18,6 +18,7 @@ impl Lanes {
         Lanes { active: (0..all.len()).collect(), all }
     }
 
+    /// Iterates over all lanes, which makes them all active.
     pub fn iter_mut(&mut self) -> slice::IterMut<'_, LaneState> {
         self.active.clear();
         self.active.extend(0..self.all.len());
