@@ -7,8 +7,8 @@ use cored_store::types::{CoreId, Position};
 #[derive(Default)]
 pub struct Leadership {
     /// The position counter after this core logged the no-ops that follow a membership change. A
-    /// member that reaches this position knows the new membership, so linearizable reads wait for
-    /// it (R14).
+    /// member that reaches this position knows the new membership. The reply to a `ReadIndex`
+    /// request therefore waits for this position (R14).
     pub configured_at: Position,
     /// For each core, the members that lag too far behind in its lanes to take over quickly. The
     /// coordinator tracks all cores. Any other core keeps only its own set, to detect when the set

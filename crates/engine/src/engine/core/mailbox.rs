@@ -68,7 +68,8 @@ impl Core {
         self.mailbox.local.is_empty() && self.mailbox.after_events.is_empty()
     }
 
-    /// Discards the old role's messages that this core has deferred or not yet sent.
+    /// Discards the *epoch-scoped* messages, which do not outlive a role change (R7). This covers
+    /// this core's messages to itself, those in `fx`, and those that wait for a range move.
     pub fn discard_epoch_scoped(&mut self, fx: &mut Effects) {
         self.mailbox.local.retain(|message| !message.is_epoch_scoped());
         fx.mesh.retain(|(_, sent)| !sent.message.is_epoch_scoped());

@@ -7,11 +7,12 @@ use cored_store::redo::Configuration;
 
 use crate::lane::Voters;
 
-/// The latest committed configuration, and this member's place in it.
+/// The latest committed configuration (a version of the membership), and this member's place in it.
 pub struct Membership {
     /// This member's Raft ID.
     pub id: u64,
     pub configuration: Arc<Configuration>,
+    /// The IDs of the voters and of the learners in `configuration`.
     pub voters: Voters,
     /// Whether this member is the only voter, and there are no learners.
     pub is_alone: bool,

@@ -173,8 +173,8 @@ impl Core {
             state.shard.store().check_tallies();
             let is_configured = state.group.is_configured_as(&self.members.voters);
             assert!(is_configured, "a lane and its core have different memberships (R14)");
-            let is_quiet = state.proposals.bound().is_none();
-            assert!(self.is_leading() || is_quiet, "only a leader takes positions");
+            let has_finished_all = state.proposals.bound().is_none();
+            assert!(self.is_leading() || has_finished_all, "only a leader takes positions");
         }
         self.waiting.check();
         assert!(self.has_sent_all(), "a message is left after the turn");
@@ -340,7 +340,8 @@ impl Core {
         }
     }
 
-    /// The cluster version: this core may write and send only formats that this release can read.
+    /// The cluster version, as a release. This core may write and send only formats that the
+    /// release can read.
     pub(super) fn release(&self) -> Release {
         self.control.version.release
     }
@@ -418,6 +419,7 @@ impl Core {
         self.order.usage().changed(0, kept_bytes);
     }
 
+    /// Replies to a request that this core has received.
     pub(super) fn reply(&mut self, id: RequestId, reply: Result<Reply, Error>, fx: &mut Effects) {
         self.replies.reply(id, reply, fx);
     }

@@ -1,5 +1,6 @@
-//! The per-core side of leadership confirmation (R4). It numbers requests in arrival order, and
-//! holds each reply until a quorum has confirmed that this member led when the request arrived.
+//! The per-core side of leadership confirmation (R4). It gives requests *sequence numbers* in
+//! arrival order, and holds each reply until a quorum has confirmed that this member led when the
+//! request arrived.
 //!
 //! A request that took a position needs no confirmation. Its reply waits for the watermark (R1), so
 //! a quorum has accepted its record from this leader, after the request arrived.
@@ -11,7 +12,8 @@ use foldhash::fast::FixedState;
 
 use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 
-/// A core's client requests that are waiting for a reply or a confirmation.
+/// The requests that a core has accepted as leader, and that are waiting for a reply or a
+/// confirmation. A single member registers no requests here.
 ///
 /// Invariant: a request is in `open` until its reply is known. It then moves to `held` if it still
 /// needs a confirmation, and is otherwise forgotten.
@@ -19,9 +21,9 @@ use crate::request::{Error, Reply, ReplyBody, Request, RequestId, Responder};
 pub struct PendingConfirmations {
     /// The sequence number of the latest request. The first request has number 1.
     arrived: u64,
-    /// Confirmation was requested for requests up to `requested` and received for those up to
-    /// `confirmed`.
+    /// The sequence number up to which this core has requested a confirmation.
     requested: u64,
+    /// The sequence number up to which this core has received a confirmation.
     confirmed: u64,
     /// Whether some request needs a confirmation that has not been requested yet.
     needs_confirmation: bool,

@@ -1,5 +1,9 @@
 //! What the leader has appended to a lane but not finished: this turn's batch of records,
 //! uncommitted entries, and positions that still hold back the watermark W (R2).
+//!
+//! A position is *finished* once its record is committed, and applied in all affected shards. A
+//! *flight* tracks one unfinished position. The *bytes in flight* count something else: the entries
+//! that Raft has accepted but not committed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,6 +48,8 @@ struct ProposedEntry {
     bytes: usize,
 }
 
+/// One lane's records, from the turn that appends them until they are finished.
+///
 /// A record moves from `batch` through `queue` to `entries`. Its position stays in `flights` until
 /// the record is both committed and applied.
 ///
@@ -73,8 +79,8 @@ impl Proposals {
         Proposals { limits, ..Proposals::default() }
     }
 
-    /// Drops everything in flight when the epoch ends. Positions in the batch are never logged; the
-    /// next epoch reuses them.
+    /// Drops everything unfinished when the epoch ends. Positions in the batch are never logged;
+    /// the next epoch reuses them.
     pub fn leave(&mut self) {
         *self = Proposals { committed: self.committed, ..Proposals::new(self.limits) };
     }
@@ -107,8 +113,9 @@ impl Proposals {
         }
     }
 
-    /// Appends one part of a large revision as its own entry. All parts must be added together.
-    /// Later entries queue behind them, so the lane's positions still ascend.
+    /// Appends one part of a large revision as its own entry. The caller must add all parts in a
+    /// row. Later entries queue behind them, so the lane's positions still ascend. The revision's
+    /// flight belongs to the last part, so it counts as committed only once all parts are.
     pub fn add_part(&mut self, group: &Group, at: Position, part: Part, chunk: Arc<Chunk>) {
         self.enqueue_batch(group);
         if part.is_last {
@@ -179,8 +186,8 @@ impl Proposals {
         self.enqueue(group, data, None);
     }
 
-    /// Queues an entry and returns its index. Every position in flight that has no entry yet is
-    /// assigned to this entry.
+    /// Queues an entry and returns its index. Every flight that has no entry yet is assigned to
+    /// this entry.
     fn enqueue(&mut self, group: &Group, data: Vec<u8>, part: Option<Arc<Chunk>>) -> u64 {
         let index = match self.queue.back() {
             Some(last) => last.index + 1,

@@ -8,6 +8,10 @@
 //!                position or needs only local data
 //! delivery       the reply goes to the client, or to the member that forwarded the request
 //! ```
+//!
+//! A *forwarded* request is one that another member has sent to this member. A request that this
+//! member has forwarded to the leader is called *sent* here. A reply is *held* for a confirmation,
+//! and a request is *held back* during a leadership transfer.
 
 use std::collections::BTreeMap;
 
@@ -71,14 +75,14 @@ pub struct FollowerRequest {
 /// The progress of a [`FollowerRequest`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequestStage {
-    /// Waiting for a leader to be known.
+    /// Not started: waiting for a leader that accepts requests, or for this core to serve clients.
     Waits,
     /// Waiting for a response from the given member, which was the leader when the request was
-    /// forwarded.
+    /// sent.
     Sent(u64),
     /// Waiting for this member's watermark to reach a position from the leader. A linearizable read
-    /// waits for a confirmed position, which may not have arrived yet. A forwarded request waits
-    /// for the position in the leader's reply.
+    /// waits for a confirmed position, which may not have arrived yet. A sent request waits for the
+    /// position in the leader's reply.
     Reads,
     /// Executing on this member. As on the leader, execution has no timeout.
     Runs,
@@ -129,7 +133,8 @@ impl Replies {
         }
     }
 
-    /// Registers a client request that this member will execute as leader.
+    /// Registers a request that this member will execute as leader, so that [`Self::fail`] covers
+    /// it. Ignores a forwarded request, which [`Self::expect_forwarded`] has registered.
     pub fn expect(&mut self, id: RequestId) {
         if !is_forwarded(id) {
             self.latest_request = self.latest_request.max(id);
@@ -235,7 +240,7 @@ impl Replies {
         Some(waiting.request.clone())
     }
 
-    /// Fails the requests forwarded to members that match `is_lost`. The requests cannot be
+    /// Fails the requests sent to members that match `is_lost`. The requests cannot be
     /// retried, since they may have been executed.
     pub fn fail_sent(&mut self, is_lost: impl Fn(u64) -> bool, fx: &mut Effects) {
         let lost = self.as_follower.extract_if(.., |_, request| match request.stage {
@@ -247,7 +252,7 @@ impl Replies {
         }
     }
 
-    /// Sends the held replies up to sequence number `upto`, which is now confirmed.
+    /// Delivers the held replies up to sequence number `upto`, which is now confirmed.
     pub fn confirmed(&mut self, upto: u64, fx: &mut Effects) {
         self.confirming.confirmed(upto);
         while let Some((id, reply)) = self.confirming.next_confirmed(upto) {
@@ -255,7 +260,7 @@ impl Replies {
         }
     }
 
-    /// Sends all held replies, because this is now the only member.
+    /// Delivers all held replies, because this is now the only member.
     pub fn confirm_all(&mut self, fx: &mut Effects) {
         self.confirmed(self.confirming.arrived(), fx);
     }

@@ -25,16 +25,17 @@ use crate::request::{ReadLimits, Request};
 /// The fixed cost of a step, in key visits, on top of the keys that it actually visits.
 const STEP_KEYS: usize = 4;
 
-/// Copying this many bytes costs as much as reading one key.
+/// Copying this many bytes costs as much as one key visit.
 const BYTES_PER_KEY: usize = 512;
 
 pub enum Work {
     Request(Origin, LaneId, Request),
     /// One shard's part of a cross-shard read, with the core that requested it.
     Read(CoreId, PartRead),
-    /// A step of an operation that latches keys (R9).
+    /// A message of an operation that latches keys (R9).
     Operation(operations::Message),
-    /// Resumes the writes and claims that were waiting for a released latch in this lane's shard.
+    /// Resumes the writes and claims (requests for latches) that were waiting for a released latch
+    /// in this lane's shard.
     Unlatched(LaneId),
 }
 
@@ -44,11 +45,14 @@ pub enum Class {
     /// Requests for one key. Also registrations of watchers, which must not wait behind range reads
     /// because their start revision could be compacted meanwhile.
     Short,
+    /// Reads of key ranges or of history.
     Read,
-    /// The steps of latching operations that have already begun, and so may be blocking other
+    /// The messages of latching operations that have already begun, and so may be blocking other
     /// writes. Also the resumption of the writes that they blocked.
     Latched,
+    /// The other transactions and deletions of this member's clients.
     OwnWrite,
+    /// Like `OwnWrite`, but forwarded by a follower.
     ForwardedWrite,
 }
 

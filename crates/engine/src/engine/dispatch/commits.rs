@@ -72,8 +72,9 @@ impl Engine {
     }
 
     /// Publishes the lowest position that this core is waiting for. Another core wakes this one
-    /// when it advances the watermark that far. The watermark may be there already, so this
-    /// function then reloads it. Returns whether [`Engine::release`] would have nothing to do.
+    /// when it advances the watermark that far. The watermark may have reached the position before
+    /// it was published, so this function reloads the watermark afterward. Returns whether
+    /// [`Engine::release`] would have no action to run.
     pub(crate) fn update_awaited(&mut self) -> bool {
         let core = &mut self.core;
         let coordinator = self.coordinator.as_deref();

@@ -26,7 +26,7 @@ impl Engine {
         let core = &mut self.core;
         let mut revokes_access = false;
         let mut range_move = None;
-        // First, the steps that need the state from before the record.
+        // These steps run before the record changes the control state. Most need the old state.
         match *control {
             // Setting the alarm in a copy shows whether the record changes anything.
             Control::Alarm { member, alarm, on }
@@ -42,6 +42,7 @@ impl Engine {
                 let from = core.control.map.source(range, to);
                 range_move = from.map(|from| RangeMove { range: range.clone(), from, to });
             }
+            // All later records use the older formats. Remember where the newer ones end.
             Control::Version(version) if version.downgrade == Downgrade::Written => {
                 for state in &mut core.lanes {
                     state.newer_formats_index = state.group.commit_index();
@@ -60,6 +61,7 @@ impl Engine {
         core.control.change(control);
         match control {
             Control::Limits(changes) => core.update_tenants(changes),
+            // The users may have changed, and they inherit the default limits.
             Control::Auth(_) if core.control.limits.has_defaults() => core.update_tenants(&[]),
             Control::LeaseOwner { .. } | Control::Revoke(_) => core.meter_leases(),
             _ => {}
@@ -82,8 +84,8 @@ impl Engine {
             // Run a turn to reject a queued membership change whose caller is no longer authorized.
             Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
             Control::Member(_) => members::publish_members(core, fx),
-            // The *fence* has been cleared: the alarm that a standby raises in this cluster to take
-            // over from it. The fence blocked lease renewals, so give clients time to renew.
+            // The *fence* is the alarm that a standby raises in this cluster to take over from it.
+            // It blocks lease renewals, so give clients time to renew once it is cleared.
             Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
                 coordinator.leases.ends.clock.restart(core.now_ms());
             }

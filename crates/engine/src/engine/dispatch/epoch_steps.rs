@@ -14,6 +14,7 @@ impl Engine {
     /// that the logs prove to be committed. An *open* core also serves clients.
     pub(crate) fn check_readiness(&mut self, fx: &mut Effects) {
         if !self.core.is_open() && self.applier.can_serve(&self.core) {
+            // This opens the core itself, and not only its watches.
             self.watches.open(&mut self.core, &mut self.reads, fx);
             // This member can now serve some of the waiting requests itself.
             self.start_waiting(fx);

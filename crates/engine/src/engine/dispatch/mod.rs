@@ -101,8 +101,8 @@ fn on_requests(engine: &mut Engine, from: CoreId, message: requests::Message, fx
             }
         }
         Message::Reply { id, reply } => core.reply(id, reply, fx),
-        // The request was already admitted, so route it again without throttling or registering it
-        // a second time.
+        // The request's keys have moved. Route it again, without throttling or registering it a
+        // second time.
         Message::WrongOwner { id, request } => engine.dispatch(id, request, fx),
     }
 }
@@ -260,8 +260,8 @@ fn on_moves(engine: &mut Engine, from: CoreId, message: moves::Message, fx: &mut
     use moves::Message;
     match message {
         Message::HandOver(range_move) => {
-            let from = range_move.from;
-            engine.core.lane(from).moving = Some(MoveRole::Sending(range_move));
+            let source_lane = range_move.from;
+            engine.core.lane(source_lane).moving = Some(MoveRole::Sending(range_move));
             engine.core.want_turn();
         }
         Message::Chunk { to, chunk, last } => {

@@ -44,7 +44,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
 }
 
 impl Engine {
-    /// Handles a peer message, or forwards it to the core that it is meant for.
+    /// Handles a peer message, or passes it to the core that it is meant for.
     pub(crate) fn peer_message(&mut self, from: u64, message: PeerMessage, fx: &mut Effects) {
         let core = &mut self.core;
         let Some(to) = destination(core, &message) else { return };
@@ -66,6 +66,7 @@ impl Engine {
                     coordinator.on_space_report(core, from, report, fx)
                 });
             }
+            // Release 0.4 sends this instead of `Space`.
             PeerMessage::Disk { is_full } => {
                 let report = SpaceReport { is_disk_full: is_full, ..SpaceReport::default() };
                 self.coordinate(|coordinator, core| {
@@ -77,6 +78,7 @@ impl Engine {
                     coordinator.moves.loads.follower_reported(core, from, load, busy_us)
                 });
             }
+            // Release 0.4 sends this instead of `Load`.
             PeerMessage::Reads(load) => {
                 let busy_us = load.operations.saturating_mul(UNMEASURED_READ_US);
                 self.peer_message(from, PeerMessage::Load { load, busy_us }, fx);

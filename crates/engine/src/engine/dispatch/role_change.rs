@@ -182,6 +182,7 @@ impl Engine {
         }
     }
 
+    /// Makes a former leader continue as a follower, after the cuts that `roll_back` has recorded.
     fn follow(&mut self, fx: &mut Effects) {
         let cuts = self.core.order.roles().cuts();
         if let Some(coordinator) = &mut self.coordinator {

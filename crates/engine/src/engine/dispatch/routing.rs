@@ -1,4 +1,4 @@
-//! Admits client requests, and routes them to the shard, core or member that serves them.
+//! Accepts client requests, and routes them to the shard, core or member that serves them.
 
 use cored_store::types::{CoreId, LaneId};
 
@@ -32,6 +32,8 @@ impl Engine {
             if is_standby_write || matches!(request, Request::Import(_)) {
                 return core.replies.deliver(id, Err(Error::NoLeader), fx);
             }
+            // A leader that is transferring leadership queues the request as a follower does, for
+            // the next leader.
             let waiting =
                 FollowerRequest { request, since_ms: core.now_ms(), stage: RequestStage::Waits };
             core.replies.as_follower.insert(id, waiting);
@@ -50,13 +52,15 @@ impl Engine {
         self.dispatch(id, request, fx);
     }
 
+    /// Tries to start a request in `Replies::as_follower`: on this member, or through the leader.
     fn start_if_possible(&mut self, id: RequestId, fx: &mut Effects) {
         if let Some(request) = self.forwarding.start(&mut self.core, id, fx) {
             self.dispatch(id, request, fx);
         }
     }
 
-    /// Restarts a forwarded request that its receiver has rejected without executing it.
+    /// Restarts a request that this member has forwarded, and that the receiver has rejected
+    /// without executing it.
     pub(super) fn restart(&mut self, id: RequestId, fx: &mut Effects) {
         if !self.core.is_leading() {
             return self.start_if_possible(id, fx);
