@@ -15,7 +15,8 @@ pub struct Health {
     pub id: u64,
     pub members: Vec<pb::Member>,
     pub voters: Vec<u64>,
-    /// The members that the cluster should have. Empty once the membership matches them.
+    /// The progress toward the roster (R18): the state of each member, and of each roster entry
+    /// without a member. Empty once the membership matches the roster.
     pub roster: Vec<RosterEntry>,
     pub leader: Option<u64>,
     /// Why the last leader was lost, or `None` if there has been no leader since startup.

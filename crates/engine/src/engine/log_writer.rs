@@ -1,5 +1,8 @@
 //! Processes the output of this core's Raft groups (raft-rs *readies*): hands their records to the
 //! drive loop for logging, and sends their messages, holding back those that need durable records.
+//!
+//! A *record* here is a record of the WAL: a Raft entry, or a lane's *hard state* (its term, vote
+//! and commit index). To *acknowledge* a ready is to tell its group that its records are durable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ pub struct LogWriter {
     /// Whether the disk was stalled at the last Raft tick; see [`LogWriter::is_stalled`].
     was_stalled: bool,
     comparison: DiskComparison,
-    /// Whether a commit index has advanced since [`LogWriter::tick`] last logged them.
+    /// Whether any commit index has advanced since [`LogWriter::tick`] last logged the indexes.
     has_new_commits: bool,
     /// Whether the final commit indexes have been logged at shutdown.
     has_ended: bool,
@@ -64,7 +67,7 @@ pub struct LaneProgress {
     /// confirmed.
     pub confirmed: Option<u64>,
     pub committed: Vec<CommittedEntry>,
-    /// Whether the group may have more output right away.
+    /// Whether the ready is already acknowledged, so that the group may have more output.
     pub has_more: bool,
 }
 

@@ -1,5 +1,6 @@
-//! A core's periodic work. Unused lanes and idle cores tick only once a second, so that they cost
-//! next to nothing.
+//! A core's periodic work. A *tick* is the drive loop's periodic input to the core. A *Raft tick*
+//! advances the timers of the lanes' Raft groups, and runs in a tick once `raft_tick_ms` has
+//! passed. Unused lanes and idle cores tick only once a second, so that they cost next to nothing.
 
 use crate::engine::{Engine, core::LaneState, members, transfer, turn::Effects};
 
@@ -92,8 +93,8 @@ impl Engine {
             timers.late_heartbeats += 1;
         }
         timers.raft_tick_due_ms = now_ms + timers.raft_tick_ms;
-        let ticks_all = now_ms >= timers.quiet_tick_due_ms;
-        if ticks_all {
+        let is_quiet_tick = now_ms >= timers.quiet_tick_due_ms;
+        if is_quiet_tick {
             timers.quiet_tick_due_ms = now_ms + QUIET_TICKS * timers.raft_tick_ms;
         }
         let entry_bytes_max = if core.order.checkpoints().is_copied(now_ms) {
@@ -107,7 +108,7 @@ impl Engine {
         let is_leading = core.is_leading();
         for index in 0..core.lanes.len() {
             let state = &core.lanes[index];
-            let is_due = state.needs_ticks() || (ticks_all && state.group.is_leader());
+            let is_due = state.needs_ticks() || (is_quiet_tick && state.group.is_leader());
             if !is_due {
                 continue;
             }

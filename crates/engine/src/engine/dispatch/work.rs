@@ -53,7 +53,7 @@ impl Engine {
             let class = work.class();
             let keys = self.run_step(work, fx);
             self.work.charge(class, keys);
-            // The step may have sent its operation's next step to this same core.
+            // The step may have sent its operation's next message to this same core.
             self.run_local(fx);
         }
         if !self.work.is_empty() {

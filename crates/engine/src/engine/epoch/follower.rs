@@ -99,19 +99,19 @@ impl Follower {
         &mut self,
         core: &mut Core,
         lane: LaneId,
-        chunk: &[CommittedEntry],
+        entries: &[CommittedEntry],
         fx: &mut Effects,
     ) {
         assert!(core.follows(), "only followers merge committed entries");
         if self.has_diverged {
             return;
         }
-        if chunk.iter().any(|entry| part_in(&entry.data).is_some()) {
+        if entries.iter().any(|entry| part_in(&entry.data).is_some()) {
             core.order.large_revision().note_part(core.now_ms());
         }
         self.has_new_entries = true;
         let known = self.merge.last_epoch().number;
-        if let Err(OutOfOrder { epoch, last }) = self.merge.push(lane, chunk) {
+        if let Err(OutOfOrder { epoch, last }) = self.merge.push(lane, entries) {
             fx.rare.push(Effect::Contradiction(Contradiction::Epoch { epoch, last }));
             self.has_diverged = true;
         }
@@ -272,6 +272,7 @@ impl Follower {
             core.send_to_all(|| Message::Wake { at }, fx);
         }
         if self.moved > before {
+            // The merge has stopped at a range move, and needs a turn once W has reached it.
             core.send(core.id, Message::Wake { at: self.moved }, fx);
         }
     }
@@ -332,9 +333,9 @@ pub fn resend_committed(core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
         let state = &core.lanes[lane_index];
         let lane = state.lane();
         let cut = cuts[usize::from(lane.0)];
-        let mut chunk = state.group.above(cut.index, usize::MAX).expect("still in memory");
-        chunk.retain(|entry| entry.index <= state.proposals.committed());
-        core.send(CoreId(0), Message::Committed { lane, chunk }, fx);
+        let mut entries = state.group.above(cut.index, usize::MAX).expect("still in memory");
+        entries.retain(|entry| entry.index <= state.proposals.committed());
+        core.send(CoreId(0), Message::Committed { lane, chunk: entries }, fx);
     }
 }
 
@@ -343,13 +344,13 @@ pub fn resend_committed(core: &mut Core, cuts: &[Cut], fx: &mut Effects) {
 pub fn send_committed(
     core: &mut Core,
     lane_index: usize,
-    chunk: Vec<CommittedEntry>,
+    entries: Vec<CommittedEntry>,
     fx: &mut Effects,
 ) {
     let lane = core.lanes[lane_index].lane();
     let term = core.lanes[lane_index].group.term();
-    report_opened(core, lane_index, term, &chunk, fx);
-    core.send(CoreId(0), Message::Committed { lane, chunk }, fx);
+    report_opened(core, lane_index, term, &entries, fx);
+    core.send(CoreId(0), Message::Committed { lane, chunk: entries }, fx);
 }
 
 /// Notifies the coordinator when a lane led by this member commits its barrier, the first entry of

@@ -13,6 +13,9 @@
 //!
 //! Several voters can have the same reason at the same time. If they campaigned simultaneously,
 //! each would vote for itself, so they are staggered by priority and member ID.
+//!
+//! A member that would be a poor leader (`campaigns_late`), for example because it lags, campaigns
+//! early only if the leader's process has exited, and then ranks after the other voters.
 
 use std::cmp::Reverse;
 

@@ -11,9 +11,12 @@
 //! merely replaced still responds: it has either executed the request or rejects it, and a rejected
 //! request goes to the new leader.
 //!
-//! This module also accepts the requests that other members forward, and decides when a restarted
-//! member serves without a leader (R15). [`stop_notices`] tells the other members that this one is
-//! shutting down, and `digests` requests the hashes of their stores.
+//! After a restart, a core is *restored* once it has applied everything that the logs prove to be
+//! committed, and *open* once it serves clients normally. In between, this module decides whether
+//! it serves serializable reads without a leader (R15).
+//!
+//! This module also accepts the requests that other members forward. [`stop_notices`] tells the
+//! other members that this one is shutting down, and `digests` requests the hashes of their stores.
 
 pub mod digests;
 pub mod stop_notices;
@@ -66,18 +69,18 @@ pub struct Forwarding {
     /// interval. The queue is bounded, because the oldest read index is dropped once its reads have
     /// timed out.
     read_indexes: VecDeque<ReadIndex>,
+    /// When the next read index is sent as a retry, if one is still in flight.
     retry_at_ms: u64,
     /// The reads that no read index in flight covers. The next read index takes them.
     unconfirmed: Vec<RequestId>,
     digests: PeerDigests,
     /// The last number used in the ID of a read index or of a request from a peer.
     last_number: u64,
-    /// Since when this member has known no leader. Tracked only from startup until the core opens,
-    /// that is, starts serving clients normally.
+    /// Since when this member has known no leader. Tracked only from startup until the core opens.
     alone_since_ms: Option<u64>,
     /// Whether this core serves serializable reads without a leader, before it has opened.
     serves_alone: bool,
-    /// Whether this member has restored its state and then waited for a leader in vain. It may then
+    /// Whether this core is restored, and its wait for a leader has timed out. It may then
     /// authorize clients with the users from before its restart. Once true, stays true.
     has_waited_alone: bool,
     /// The peers that were found to have exited before this core opened.
@@ -450,7 +453,7 @@ impl Forwarding {
     /// `STALLED_DISK_TIMEOUT_MS`.
     ///
     /// Returns true if the leader has rejected requests since the last tick. The caller must then
-    /// restart the waiting requests.
+    /// start the waiting requests again.
     pub fn tick(&mut self, core: &mut Core, fx: &mut Effects) -> bool {
         let now_ms = core.now_ms();
         if core.order.is_stalled(now_ms) {
@@ -518,7 +521,8 @@ impl Forwarding {
     }
 }
 
-/// The requests that have waited too long for the leader or for a revision.
+/// The requests that have waited too long for the leader or for a revision. A request that is
+/// already executing (`RequestStage::Runs`) has no timeout.
 fn timed_out(core: &Core) -> Vec<RequestId> {
     let now_ms = core.now_ms();
     let last_part_ms = core.order.large_revision().last_part_ms();

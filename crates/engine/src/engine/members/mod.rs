@@ -9,10 +9,10 @@
 //! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and starts the next change
 //! ```
 //!
-//! A new member is *joining*: it has no vote, because it may first have to copy a checkpoint, and
-//! writes would wait for that if the quorum depended on it. It becomes a voter once it has caught
-//! up and the membership records its directory ID. The leader checks both conditions every turn.
-//! Once they hold, it logs a configuration in which the member votes.
+//! A member that is added as a voter, or promoted to one, is first *joining*: it has no vote. It
+//! may have to copy a checkpoint, and writes would wait for that if the quorum depended on it. The
+//! leader checks every turn whether the member has caught up and its directory ID is known. Once
+//! both hold, the leader logs a configuration in which the member votes.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
 //! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
@@ -320,24 +320,24 @@ impl MemberChanges {
         self.proceed(core, fx);
     }
 
-    /// Adds the known directory IDs that `list` is missing, and returns whether there were any. A
-    /// recorded ID never changes. If `list` has no incarnation ID yet, this member's directory ID
-    /// becomes it. A single-member cluster records no IDs.
-    pub fn add_directory_ids(&self, core: &Core, list: &mut Configuration) -> bool {
+    /// Adds the known directory IDs that `configuration` is missing, and returns whether there were
+    /// any. A recorded ID never changes. If `configuration` has no incarnation ID yet, this
+    /// member's directory ID becomes it. A single-member cluster records no IDs.
+    pub fn add_directory_ids(&self, core: &Core, configuration: &mut Configuration) -> bool {
         let Some(own) = self.directory_ids.get(&core.members.id) else { return false };
-        if list.members.len() <= 1 {
+        if configuration.members.len() <= 1 {
             return false;
         }
-        if list.incarnation == 0 {
-            list.incarnation = *own;
+        if configuration.incarnation == 0 {
+            configuration.incarnation = *own;
         }
-        let before = list.directory_ids.len();
-        for member in &list.members {
+        let before = configuration.directory_ids.len();
+        for member in &configuration.members {
             if let Some(directory_id) = self.directory_ids.get(&member.id) {
-                list.directory_ids.entry(member.id).or_insert(*directory_id);
+                configuration.directory_ids.entry(member.id).or_insert(*directory_id);
             }
         }
-        list.directory_ids.len() > before
+        configuration.directory_ids.len() > before
     }
 }
 
@@ -391,7 +391,8 @@ fn changed(core: &Core, change: &MemberChange) -> Result<Configuration, MemberEr
             }
             let had_directory = directory_ids.remove(old).is_some();
             let has_taken_part = had_directory || core.members.is_voter(*old);
-            // A member that has never taken part keeps its ID, unless its URLs change.
+            // A member with neither a directory ID nor a vote has never taken part. It keeps its
+            // member ID, unless its URLs change.
             if has_taken_part || members[index].peer_ur_ls != new.peer_ur_ls {
                 let is_learner = members[index].is_learner;
                 members[index] = pb::Member { is_learner, ..new.clone() };

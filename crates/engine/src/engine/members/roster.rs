@@ -7,9 +7,13 @@
 //! the whole roster has caught up   members outside it are removed one at a time, the leader last
 //! ```
 //!
-//! A roster entry is identified by its peer URLs. The control state holds a roster only until the
-//! membership matches it; at all other times, the membership serves as the roster. This file only
-//! computes the steps, and the parent module logs them.
+//! An *entry* of the roster is identified by its peer URLs. It is *absent* if no member has those
+//! URLs. A member is *leaving* if the roster has no entry for it, and *silent* if it does not
+//! respond to the leader.
+//!
+//! The control state holds a roster only until the membership matches it; at all other times, the
+//! membership serves as the roster. This file only computes the steps, and the parent module logs
+//! them.
 
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::coredpb::roster_entry::State;
@@ -64,9 +68,8 @@ pub fn entries(core: &Core) -> Vec<RosterEntry> {
     entries
 }
 
-/// On the leader, an invitation for each entry whose member is absent or does not respond. Members
-/// that are leaving (not in the roster) are included, because the cluster still needs them if the
-/// roster is wrong.
+/// On the leader, an invitation for each absent entry and each silent member. Leaving members are
+/// included, because the cluster still needs them if the roster is wrong.
 pub fn vacancies(core: &Core) -> Vec<Invitation> {
     let version = core.members.configuration.version;
     let vacant = entries(core).into_iter().filter(|entry| !responds(core, entry.member_id));
@@ -164,7 +167,7 @@ pub fn shares_url(one: &pb::Member, other: &pb::Member) -> bool {
 }
 
 /// Whether `member` is this leader or responds to it. raft-rs marks a newly added member as active
-/// before any response, so `member` must also have acknowledged an entry.
+/// before any response, so `member` must also have acknowledged a Raft entry.
 fn responds(core: &Core, member: u64) -> bool {
     let lane = &core.lanes[0];
     member == core.members.id || (lane.has_responded(member) && lane.group.matched(member) > 0)
