@@ -135,8 +135,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates a core's engine from recovered state. It serves clients only after
-    /// [`Effect::Serve`].
+    /// Creates an engine from recovered state. It serves clients only after [`Effect::Serve`].
     pub fn new(setup: Setup) -> Engine {
         let settings = setup.settings;
         let InitialState { at, control, cuts, members: known, committed } = setup.start;
@@ -312,7 +311,7 @@ impl Engine {
         self.core.wants_turn()
     }
 
-    /// Whether this member is the leader and this core is serving clients.
+    /// Whether this member is the leader, and this core has not begun a role change.
     pub fn is_serving(&self) -> bool {
         self.core.is_leading() && !self.core.is_changing_role()
     }
@@ -500,7 +499,7 @@ impl Engine {
         }
     }
 
-    /// Proposes each active lane's batch and processes the output of its Raft group.
+    /// Proposes the new records of each lane that has work, and processes its Raft group's output.
     fn drain_lanes(&mut self, fx: &mut Effects) {
         let mut from = 0;
         while let Some(lane_index) = self.core.lanes.next_active(from) {

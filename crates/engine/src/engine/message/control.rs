@@ -15,6 +15,7 @@ pub enum Message {
 }
 
 impl Message {
+    /// Whether the message is discarded when the role changes (R7).
     pub fn is_epoch_scoped(&self) -> bool {
         !matches!(self, Message::Collected { .. })
     }

@@ -1,5 +1,8 @@
 //! Messages between cores for reads that span shards (see `engine::reads`). They are delivered even
 //! if the role changes.
+//!
+//! Here, a *part* is one shard's share of a read. The *digest* is the hash that `HashKV` returns,
+//! and a *record* is a version encoded for that hash, not a log record.
 
 use std::fmt;
 use std::sync::Arc;
@@ -64,6 +67,7 @@ pub enum ShardRead {
         /// Limits for this part of the response.
         limits: ReadLimits,
     },
+    /// Reads past events for a watcher.
     History {
         from: VersionId,
         /// The last revision, inclusive.
@@ -113,7 +117,7 @@ pub enum ShardsQuery {
     KeysOf(LeaseId, Revision),
     /// Check whether the leases have a key that the caller may not access.
     Search(Arc<LeasedSearch>),
-    /// Return the next versions to hash for the digest (`HashKV`) at revision `at`.
+    /// Return the next records for the digest at revision `at`.
     Records {
         at: Revision,
         /// Selects among the versions at or below the compaction revision. Such a version is
@@ -164,9 +168,9 @@ pub enum ShardsReply {
         records: Vec<(VersionId, Bytes)>,
         /// The core has now sent all its records before this version ID.
         next: VersionId,
-        /// Whether any of the core's keys is live at the digest's revision. If none is on any core,
-        /// etcd hashes other versions. Computed only for the core's last reply, and only if the
-        /// compaction revision is below the digest's; false otherwise.
+        /// Whether any of the core's keys exists at the digest's revision. Computed only for the
+        /// core's last reply, and only if there was a compaction below that revision. Otherwise the
+        /// coordinator does not need it, and it is false.
         live: bool,
     },
     Corrupt,

@@ -1,5 +1,5 @@
-//! Collects the load reports of a member's cores, and on the leader those of the followers, into
-//! one [`Second`] at a time.
+//! Collects the load reports of a member's cores, and on the leader also those of the followers.
+//! Once per second, it combines them into a [`Second`], the input of the balancer.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,10 @@ const COLLECT_MS: u64 = 250;
 /// and the next one none.
 const FOLLOWER_REPORT_MS: u64 = 1250;
 
+/// The reports that the next call of [`LoadCollector::take`] combines.
 pub struct LoadCollector {
     loads: Vec<Load>,
-    /// For each core, the requests that it has reported since the last second was taken.
+    /// For each core, the requests that it has reported since `take` last returned a load.
     requests: Vec<u64>,
     busy_us: u64,
     /// Each follower's latest report.

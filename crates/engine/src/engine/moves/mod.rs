@@ -8,7 +8,7 @@
 //! each core         applies the record       requests for the range now wait at the new owner
 //! core 0            HandOver ─▶ old owner    waits while a checkpoint freezes or swaps the shards
 //! old owner         Chunk … ─▶ new owner     keys, history and watchers, in bounded chunks
-//! new owner         Arrived ─▶ core 0        a follower applies later records only from now on
+//! new owner         Arrived ─▶ core 0        a follower resumes applying later records
 //! leader's core 0   Release ─▶ old owner     the waiting writes go to the new owner
 //! ```
 //!

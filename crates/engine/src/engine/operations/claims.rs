@@ -10,9 +10,10 @@
 //! The core whose lane logs the record directs these steps, so the revision is taken in the same
 //! turn that appends the record (R3).
 //!
-//! A large revision is logged in parts and applied one part per turn (R12). Applying starts only
-//! when all its parts and all earlier records are committed. Once started, it therefore never waits
-//! for a quorum, so a checkpoint can safely wait for it to finish.
+//! A revision's writes are divided into *chunks*. A large revision has several, and is logged as
+//! one record, a *part*, per chunk (R12). The shards apply one part per turn. They start only when
+//! all parts and all earlier records are committed, so they never wait for a quorum halfway. A
+//! checkpoint can therefore safely wait for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -64,6 +65,7 @@ struct LoggedRecords {
     unapplied: Option<VecDeque<LoggedChunk>>,
 }
 
+/// The writes of one logged record: a whole revision, or one part of a large one.
 struct LoggedChunk {
     at: Position,
     part: Option<Part>,
@@ -160,9 +162,9 @@ impl Claims {
             return false;
         }
         let Some(next) = unapplied.pop_front() else {
-            // Finish the revision one turn after its last part was applied. The revision is already
-            // committed, so finishing it in the same turn would let the watermark pass it before
-            // the shards' notifications to the watchers are sent (R11).
+            // Mark the revision as applied one turn after the shards have applied its last part.
+            // The revision is already committed, so marking it in the same turn would let the
+            // watermark pass it before the shards' notifications to the watchers are sent (R11).
             core.lane(lane).proposals.applied(first, last);
             return true;
         };
@@ -198,6 +200,7 @@ impl Claims {
     fn send(&mut self, core: &mut Core, records: Vec<RecordToApply>, fx: &mut Effects) {
         let mut per_lane: BTreeMap<LaneId, Vec<RecordToApply>> = BTreeMap::new();
         for RecordToApply { at, writes, part } in records {
+            // Each shard's share of this record's writes.
             let mut parts: BTreeMap<LaneId, Vec<(u32, Write)>> = BTreeMap::new();
             if part.is_some_and(|part| part.is_last) {
                 parts.extend(core.control.map.lanes().into_iter().map(|lane| (lane, Vec::new())));

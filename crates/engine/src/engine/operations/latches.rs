@@ -33,6 +33,7 @@ impl Core {
         let index = self.lane_index(lane);
         self.turn.meter.spend(claim.ranges.len() * LATCH_KEYS, 0);
         if self.locate(index, &claim.ranges) == KeyLocation::Arriving {
+            // The keys are moving to this shard (R10). Retry the claim once they have arrived.
             let message = Message::Claim { op, lane, claim, kind, want };
             return self.lanes[index].awaiting_keys.push((op.core, message.into()));
         }

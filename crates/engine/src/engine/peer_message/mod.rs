@@ -17,7 +17,8 @@ use crate::route::load::Load;
 
 pub use validate::InvalidMessage;
 
-/// The bit in a request ID that marks a core's own request for a confirmed position (R4).
+/// The bit in a request ID that marks a *read index*: a request in which a follower's core asks the
+/// leader for a confirmed position (R4).
 pub(super) const READ_INDEX: u64 = 1 << 62;
 
 #[derive(Clone, Debug)]
@@ -37,7 +38,8 @@ pub enum PeerMessage {
         term: u64,
         /// The entry that precedes `entries`.
         previous: Cut,
-        /// The sender's entries after `previous`. Empty if the receiver is missing none.
+        /// The sender's entries after `previous`, which may be uncommitted despite their type.
+        /// Empty if the receiver is missing none.
         entries: Vec<CommittedEntry>,
         last: Cut,
     },
@@ -59,6 +61,7 @@ pub enum PeerMessage {
         requester: RemoteOrigin,
         request: Request,
     },
+    /// The response to `Forward`.
     Reply {
         requester: RemoteOrigin,
         reply: Result<Reply, Error>,
@@ -104,7 +107,7 @@ pub enum PeerMessage {
 
 impl PeerMessage {
     /// Whether this is a small message that must not wait behind entries or large requests:
-    /// heartbeats, votes, acknowledgements, frontiers, read confirmations, lease renewals,
+    /// heartbeats, votes, acknowledgements, frontiers, read indexes, lease renewals,
     /// priorities and auth tokens.
     pub fn is_urgent(&self) -> bool {
         use MessageType::{MsgAppend, MsgTimeoutNow};

@@ -1,5 +1,6 @@
 //! Operations over all shards, run by the coordinator. This file implements those that only read:
 //! listing or searching a lease's keys, and computing the *digest*, the hash that `HashKV` returns.
+//! Here, a *record* is a version encoded for that hash, not a log record.
 //!
 //! While a range is moving, some of its keys are in no shard, so these operations wait for the move
 //! to finish. Conversely, the leader starts no move while such an operation runs. A follower cannot
@@ -57,6 +58,7 @@ pub struct DigestRequest {
     origin: Origin,
 }
 
+/// The running and queued operations over all shards.
 #[derive(Default)]
 pub struct ShardsOperations {
     /// The number of running operations, including those that write.
@@ -67,17 +69,18 @@ pub struct ShardsOperations {
     reads: BTreeMap<u64, ShardsRead>,
 }
 
+/// A running read-only operation, with what the cores have replied so far. Each kind of operation
+/// uses only some of the fields.
 struct ShardsRead {
     operation: ShardsOperation,
-    /// The revision at which the result is exact.
+    /// The revision at which the keys are listed or the digest is computed.
     at: Revision,
     /// The number of queried cores that have not replied yet.
     missing: u16,
     keys: Vec<Bytes>,
     /// Whether a search has found a forbidden key.
     found: bool,
-    /// The records (versions encoded for hashing) that are not hashed yet, because another core may
-    /// still send earlier ones.
+    /// The records that are not hashed yet, because another core may still send earlier ones.
     records: Vec<(VersionId, Bytes)>,
     /// The [`digest_basis`] when the read started.
     began: DigestBasis,
@@ -299,8 +302,8 @@ impl ShardsOperations {
             }
             return OperationProgress::Ended;
         }
-        // Records must be hashed in order, so hash only those before `next`. No core will send
-        // another one that precedes it.
+        // Records must be hashed in the order of their version IDs. All records before `next` have
+        // arrived, so hash only those.
         let next = read.reached.iter().copied().min().expect("there is a core");
         read.records.sort_unstable_by_key(|(position, _)| *position);
         let complete = read.records.partition_point(|(position, _)| *position < next);
@@ -309,8 +312,8 @@ impl ShardsOperations {
         }
         let compacted = read.began.compacted;
         if next.0 <= at {
-            // Query only the cores that are furthest behind, so that the others' records do not
-            // pile up here.
+            // More records may follow, because `next` has not passed revision `at`. Query only the
+            // cores that are furthest behind, so that the others' records do not pile up here.
             for (to, reached) in core.all_cores().zip(&read.reached) {
                 if *reached == next {
                     read.missing += 1;

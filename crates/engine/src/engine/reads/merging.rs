@@ -31,12 +31,12 @@ pub enum WatcherRead {
 
 /// Merges the shards' histories. Each shard may have stopped at a different version ID, so the
 /// result is complete only before the lowest of those IDs.
-pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
+pub fn merge_history(replies: impl Iterator<Item = ShardReadReply>) -> WatcherRead {
     let mut events = Vec::new();
     let mut next = (Revision::MAX, 0);
     let mut too_far = false;
-    for part in parts {
-        match part {
+    for reply in replies {
+        match reply {
             ShardReadReply::History(HistoryReply { events: mut more, next: until }) => {
                 events.append(&mut more);
                 next = next.min(until);
@@ -58,13 +58,13 @@ pub fn merge_history(parts: impl Iterator<Item = ShardReadReply>) -> WatcherRead
 
 /// Joins the shards' rows, which must be in key order, into one reply with the request's sort order
 /// and limit. `count` is the number of keys in the whole range.
-pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) -> RangeReply {
+pub fn merge_rows(request: &pb::RangeRequest, mut shards: Vec<Rows>, count: i64) -> RangeReply {
     if request.count_only {
         return RangeReply { count, ..RangeReply::default() };
     }
     if txn::is_sorted_or_filtered(request) {
         let mut response = pb::RangeResponse::default();
-        for rows in parts {
+        for rows in shards {
             // Encoded `kvs` fields are a valid `RangeResponse` without other fields.
             response.merge(rows.kvs.freeze()).expect("encoded by a shard of this member");
         }
@@ -76,7 +76,7 @@ pub fn merge_rows(request: &pb::RangeRequest, mut parts: Vec<Rows>, count: i64) 
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let mut reply = RangeReply { count, ..RangeReply::default() };
     let mut left = if limit == 0 { usize::MAX } else { limit };
-    for rows in &mut parts {
+    for rows in &mut shards {
         if rows.rows > left {
             let bytes = first_fields_len(&rows.kvs, left);
             rows.kvs.truncate(bytes);

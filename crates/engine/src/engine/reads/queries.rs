@@ -1,6 +1,7 @@
 //! Serves the coordinator's queries (see `all_shards`) on this core's shards. A query lists or
 //! searches the keys of leases, or asks for the next *records* of a *digest* (`HashKV`). A record
-//! is a version encoded for hashing. A digest reads them in batches over many turns.
+//! is a version encoded for hashing. A digest reads them in batches over many turns. It keeps a
+//! *walk* for each shard, which is a cursor over that shard's versions.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -105,9 +106,8 @@ impl ShardsQueries {
         core.send(from, Message::All { op, found }, fx);
     }
 
-    /// Returns the next encoded versions (*records*) for the digest, or `None` if the query must
-    /// wait for values. Each local shard has a [`HashWalk`], a cursor over its versions. The
-    /// coordinator hashes records in version order, so only the cursors furthest behind advance.
+    /// Returns the next records for the digest, or `None` if the query must wait for values. The
+    /// coordinator hashes records in version order, so only the walks furthest behind advance.
     fn next_records(
         &mut self,
         core: &mut Core,
