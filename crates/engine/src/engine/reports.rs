@@ -10,8 +10,9 @@ use crate::engine::turn::{Effects, LogEvent};
 /// Interval between load reports, and between balancing decisions.
 pub const REPORT_MS: u64 = 1000;
 
-/// A core counts as busy once it has had this many requests or key operations since its last load
-/// report. A smaller load hardly affects the balancer, so its report may be late.
+/// A core's next load report must be on time once the core has had this many requests or key
+/// operations since the last one. A smaller load hardly affects the balancer, so its report may be
+/// late.
 const BUSY_OPERATIONS: u64 = 100;
 
 /// The bytes charged to the quota per lease, roughly the memory for its timers. Without this
@@ -23,7 +24,7 @@ const LEASE_MEMORY_BYTES: usize = 256;
 pub struct Reports {
     /// Requests since the last load report.
     pub requests: u64,
-    /// The time that this core was busy since the last load report.
+    /// The time that this core's thread has spent working since the last load report.
     pub busy_us: u64,
     load_due_ms: u64,
     /// The last reported size of the leases.
@@ -53,15 +54,16 @@ impl Reports {
         }
         let requests = std::mem::take(&mut self.requests);
         let busy_us = std::mem::take(&mut self.busy_us);
-        // Skip the report if the core had neither requests nor operations on keys. Even if it is
-        // busy, moving keys would not relieve it.
+        // Skip the report if the core had neither requests nor operations on keys. Even if
+        // `busy_us` is high, moving keys would not relieve the core.
         if requests > 0 || !loads.is_empty() {
             core.send(CoreId(0), moves::Message::Load { requests, busy_us, loads }, fx);
         }
         true
     }
 
-    /// Whether this core has so much load that its next report must be on time.
+    /// Whether this core has so much load that its next report must be on time. This depends
+    /// on `BUSY_OPERATIONS`, and not on `busy_us`.
     pub fn is_busy(&self, core: &Core) -> bool {
         let operations = core.lanes.iter().map(|state| state.shard.sampled_operations());
         self.requests >= BUSY_OPERATIONS || operations.sum::<u64>() >= BUSY_OPERATIONS
@@ -73,6 +75,7 @@ impl Reports {
         let leases = if core.is_coordinator() { core.control.leases.len() } else { 0 };
         let mut now = (leases * LEASE_MEMORY_BYTES) as i64;
         let mut before = std::mem::replace(&mut self.lease_bytes, now);
+        // Only the difference is published, so inactive lanes, which are unchanged, are skipped.
         for state in core.lanes.active_mut() {
             before += state.bytes_in_use;
             state.bytes_in_use = state.shard.store().bytes_in_use();
@@ -104,15 +107,16 @@ impl LeaderEvents {
         let group = &core.lanes[0].group;
         let leader = group.leader();
         let term = group.term();
-        let campaigning = group.campaign_term();
+        let campaign_term = group.campaign_term();
         let known_reason = core.take_step_down_reason();
         if leader != self.leader || (leader.is_some() && term != self.term) {
             if let Some(lost) = self.leader {
                 let is_new_term = term > self.term;
                 let was_leader = lost == core.members.id;
+                // In each reason, "it" is the lost leader.
                 let reason = if let Some(reason) = known_reason {
                     reason
-                } else if is_new_term && !was_leader && campaigning.is_some() {
+                } else if is_new_term && !was_leader && campaign_term.is_some() {
                     "it has asked this member to take over"
                 } else if is_new_term {
                     "another member has started an election"
@@ -132,7 +136,7 @@ impl LeaderEvents {
             self.campaigning = false;
         }
         if !self.campaigning
-            && let Some(term) = campaigning
+            && let Some(term) = campaign_term
         {
             self.campaigning = true;
             fx.log_events.push(LogEvent::Election { term, why_lost: self.why_lost });

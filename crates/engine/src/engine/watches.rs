@@ -1,5 +1,9 @@
 //! Connects this core's watch hub to the shards. The hub owns the watch streams of the core's
 //! clients and requests their events from the shards.
+//!
+//! Two markers can stand in for events. A *placeholder* replaces the events of a large revision
+//! (R12), which its watchers read from the history. An *overflow marker* tells its watchers that
+//! there are too many events to queue, so they must catch up from the history and register again.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +35,8 @@ pub(super) struct Watches {
     /// Stream inputs that arrived before this core could serve clients.
     early: Vec<(StreamId, WatchInput)>,
     registered: BTreeMap<WatcherId, Registration>,
-    /// The hub's `watchers_weight`, as last added to the total of all cores.
+    /// The hub's number of watchers, as last added to the total of all cores. A watcher with long
+    /// keys counts as several.
     published_weight: usize,
 }
 
@@ -52,9 +57,9 @@ impl Watches {
     }
 
     /// Passes the shards' events to the hub. If too many deliveries are queued, an event with many
-    /// watchers is replaced by an overflow marker, which makes those watchers catch up from the
-    /// history.
+    /// watchers is replaced by an overflow marker.
     pub(super) fn matched(&mut self, core: &Core, mut events: Vec<MatchedEvent>) {
+        // `exceeds_deliveries` compares with the budget of one turn, so scale the count down.
         let queued = self.hub.pending_deliveries() / PENDING_TURNS;
         for MatchedEvent { event, watchers } in &mut events {
             if core.limits.exceeds_deliveries(queued, watchers.len()) && !event.is_placeholder() {
@@ -62,10 +67,9 @@ impl Watches {
                 *event = Event::overflow(event.revision);
             }
         }
-        // A placeholder stands in for the events of a large revision (R12). Its watchers must read
-        // that revision from the history, as must those of an event that lacks its previous value.
-        // These watchers have not fallen behind, so a compaction must not cancel them. Pinning
-        // `event.revision - 1` keeps both the event and the previous values readable.
+        // The watchers of a placeholder, or of an event that lacks its previous value, must read
+        // that revision from the history. They have not fallen behind, so a compaction must not
+        // cancel them. Pinning `event.revision - 1` keeps the event and previous values readable.
         for MatchedEvent { event, .. } in &events {
             let is_incomplete = event.is_placeholder() || event.lacks_previous;
             if is_incomplete && let Some(pin) = core.order.pins().pin(event.revision.prev()) {
@@ -167,6 +171,7 @@ impl Watches {
         self.run_actions(core, reads, actions, fx);
     }
 
+    /// Passes a watcher's completed history read or registration, if any, to the hub.
     pub(super) fn read_done(
         &mut self,
         core: &mut Core,

@@ -13,8 +13,13 @@
 //! D        70    nothing (count is cached)
 //! ```
 //!
-//! Any other request reads all parts in the first round. If keys have moved, their part is split by
-//! the newer range map and requested in the next round.
+//! A `count_only` request is treated as a page of 0 rows. Any other request reads all parts in the
+//! first round. If keys have moved, their part is split by the newer range map and requested in the
+//! next round.
+//!
+//! A part is *too large* if its shard reaches a limit while it counts the keys or reads the rows.
+//! The revision is then pinned, and the client's core reads the range in *slices*, a series of
+//! smaller requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +56,7 @@ struct RangeRead {
     parts: Vec<Part>,
     /// The number of replies that this round still needs.
     missing: usize,
-    /// Whether a part was too large to read in one step. Only counts are needed from then on.
+    /// Whether a part was too large. Only counts are needed from then on.
     is_too_large: bool,
 }
 
@@ -77,7 +82,7 @@ enum PartState {
     /// The lane no longer owns the range.
     Moved,
     Counted(i64),
-    /// Too large to count in one step.
+    /// The part is so large that even counting its keys exceeds the limit.
     Uncountable,
     Read(Rows),
 }
@@ -117,6 +122,8 @@ impl RangeReads {
         self.reads.clear();
     }
 
+    /// Handles the reply for the part at `index`. After the round's last reply, starts the next
+    /// round or responds.
     pub fn receive(
         &mut self,
         core: &mut Core,
@@ -131,8 +138,8 @@ impl RangeReads {
             ShardReadReply::WrongOwner => part.state = PartState::Moved,
             ShardReadReply::Rows(rows, key_set) => {
                 read.is_too_large |= rows.is_err();
-                // Each page of a list starts at a different key, so the count of its first part
-                // would never be reused. A count-only request is not a page.
+                // When a client pages through a range, each page starts at a different key. The
+                // count of a page's first part would therefore never be reused.
                 let is_reusable = index > 0 || read.request.count_only;
                 part.state = match rows {
                     Ok(rows) if matches!(part.state, PartState::Reading) => PartState::Read(rows),

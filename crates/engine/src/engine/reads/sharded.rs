@@ -25,6 +25,7 @@ pub struct ShardedReads {
     statuses: BTreeMap<u64, StatusRequest>,
 }
 
+/// One watcher's history read or registration.
 struct ShardedRead {
     watcher: WatcherId,
     read: ShardRead,
@@ -119,6 +120,7 @@ impl ShardedReads {
         fx: &mut Effects,
     ) -> WatcherResult {
         let Some(running) = self.reads.get_mut(&op) else {
+            // The operation is not a watcher's read, so the reply is for a range read.
             self.ranges.receive(core, op, part, found, fx);
             return None;
         };
@@ -174,6 +176,7 @@ impl ShardedReads {
             leader: core.order.leader().id().unwrap_or(0),
             is_disk_full: stats.is_disk_full,
             has_newer_formats: stats.has_newer_formats,
+            // Kind 0 (`NONE`) selects all alarms.
             alarms: core.control.alarms.of(0).collect(),
             members: core.control.known_members(&core.members.configuration).members,
         };

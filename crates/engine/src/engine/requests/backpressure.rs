@@ -4,13 +4,14 @@
 //! limit*, a per-core rate in bytes per second, and each core delays the writes that exceed it.
 //! Reads and deletions are not counted.
 //!
-//! A follower cannot throttle clients. If it runs out of memory or log space, it drops most entries
-//! until its checkpoint is done. The leader resends them, and meanwhile a quorum of the other
-//! members proceeds without this follower.
+//! A follower cannot throttle clients, so it drops the Raft entries that exceed a limit. The leader
+//! resends them, and meanwhile a quorum of the other members proceeds without this follower. A
+//! follower has two limits:
 //!
-//! A follower also has a second limit on the rate of entries, which applies at all times. After
-//! lagging, the follower could otherwise receive several checkpoints' worth within milliseconds,
-//! before its memory use is measured again.
+//! - The *entry limit* applies at all times. After lagging, the follower could otherwise receive
+//!   several checkpoints' worth within milliseconds, before its memory use is measured again.
+//! - The write limit applies only at its minimum, when memory or log space has run out. The
+//!   follower then drops most entries until its checkpoint is done.
 
 use std::collections::VecDeque;
 
@@ -58,7 +59,7 @@ pub struct Backpressure {
     /// One bucket for small writes (index 0) and one for large writes (index 1). If both have
     /// requests waiting, each gets half the rate.
     shares: [TokenBucket; 2],
-    /// For the entries that a follower accepts.
+    /// The bucket for a follower's entry limit. Nothing waits in it.
     entries: TokenBucket,
 }
 
@@ -101,8 +102,8 @@ impl Backpressure {
         if core.is_leading() || entry_bytes <= ALWAYS_ACCEPTED_BYTES {
             return false;
         }
-        // If the entries follow a gap, pass them on uncharged. Raft will reject them, and that
-        // rejection makes the leader resend the missing entries.
+        // If earlier entries are missing from this member's log, pass these on uncharged. Raft will
+        // reject them, and that rejection makes the leader resend the missing entries.
         if let PeerMessage::Raft(lane, append) = message
             && append.index > core.lanes[core.lane_index(*lane)].group.last_index()
         {
@@ -127,9 +128,9 @@ impl Backpressure {
         !self.take(message.version_bytes(), core.now_ms())
     }
 
-    /// The rate limit on a follower's entries, low enough that its spare memory lasts until the
-    /// next measurement. The rate is not divided between the cores, because one core often has all
-    /// keys.
+    /// A follower's entry limit, low enough that its spare memory lasts until the next measurement.
+    /// Without spare memory, the write limit takes its place, if there is one. The rate is not
+    /// divided between the cores, because one core often has all keys.
     fn entry_bytes_per_s(&self, core: &Core) -> u64 {
         let usage = core.order.usage();
         let for_room = match self.bytes_per_s {
@@ -155,6 +156,7 @@ impl Backpressure {
         !self.take(bytes, now_ms)
     }
 
+    /// Queues a request for which `holds_back` has returned true.
     pub fn wait(&mut self, id: RequestId, request: Request) {
         self.share(request.written_bytes(id.allowance)).waiting.push_back((id, request));
     }
@@ -175,7 +177,7 @@ impl Backpressure {
         &mut self.shares[size_class(bytes)]
     }
 
-    /// Charges `bytes` and returns true if they can be written now.
+    /// If the write limit allows writing `bytes` now, charges them and returns true.
     fn take(&mut self, bytes: usize, now_ms: u64) -> bool {
         let Some(bytes_per_s) = self.bytes_per_s else { return true };
         let in_use = self.shares.iter().filter(|share| !share.waiting.is_empty()).count();

@@ -10,12 +10,12 @@
 //!
 //! ```text
 //! core       step
-//! owner      evaluates the write, takes a revision, and appends the record to its lane
+//! owner      evaluates the write, takes a position, and appends the record to its lane
 //! owner      waits until W has reached the gate (R1), and sends `Reply` to the client's core
 //! client's   waits for a confirmation of leadership if one is needed (R4), and responds
 //! ```
 //!
-//! If the keys have moved to another shard, the owner's core sends the request back (`WrongOwner`).
+//! If the keys have moved to another shard, the owner sends the request back (`WrongOwner`).
 //!
 //! `dispatch::routing` routes the request, [`shard`] and [`writes`] execute it, and
 //! [`backpressure`] throttles writes during a checkpoint build and while memory is short.

@@ -1,5 +1,9 @@
 //! Executes requests and reads on this core's shards. Each read is charged to the `TurnMeter`,
 //! which limits the work done in one turn.
+//!
+//! A *part* is the subrange of a cross-shard read that one shard owns. A *slice* is one of a series
+//! of requests that read a range that is too large for one turn. A *pin* keeps a revision readable
+//! despite compactions, unless the pin is revoked. A parameter `index` selects one of `core.lanes`.
 
 use std::sync::Arc;
 
@@ -35,8 +39,9 @@ pub enum Arrival {
     WithValues,
 }
 
-/// Executes a request on the shard of `lane`, unless it must wait for keys, latches or values. If
-/// the keys have moved to another shard, sends the request back to the client's core.
+/// Executes a request on the shard of `lane`. The request waits instead if its keys are still
+/// moving to this shard, if a latch blocks it, or if it needs values from the disk. If the
+/// keys have moved to another shard, sends the request back to the client's core.
 pub fn process(
     core: &mut Core,
     origin: Origin,

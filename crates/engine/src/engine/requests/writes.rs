@@ -1,5 +1,6 @@
 //! Evaluates writes whose keys are all in one shard, and queues their replies until the watermark
-//! allows sending them (R1). Requests for keys that have moved are deferred or sent back.
+//! allows sending them (R1). A request waits if its keys are still moving to the shard, and is sent
+//! back if they have moved to another one. A parameter `index` selects one of `Core::lanes`.
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::mvcc::MissingValues;
@@ -78,7 +79,8 @@ impl Core {
     /// operation also works within one shard, and it can keep its keys latched for many turns:
     ///
     /// - A deletion of too many keys for one turn (R12).
-    /// - Any range deletion while `deletions_max` is 0, because it must wait for memory.
+    /// - Any range deletion while `deletions_max` is 0. The deletion must then wait until a
+    ///   checkpoint has freed memory.
     /// - A transaction with too much work for one turn. If its `Allowance` (the limits for this
     ///   attempt) permits only small scans, it fails instead, and the client's member retries it
     ///   with a larger allowance.

@@ -1,5 +1,8 @@
-//! The coordinator's side of a leadership transfer: waits for the cores to finish their requests
-//! (*drain*), picks a successor, and steps down.
+//! The coordinator's side of a leadership transfer: waits for the cores to finish their client
+//! requests (*drain*), picks a successor, and steps down.
+//!
+//! A *transfer request* is made with `Leader::hand_to` or `Leader::offer_to`, and may name a
+//! *target*. A member is *silent* if the leader has not heard from it for an election timeout.
 
 use crate::engine::core::Core;
 use crate::engine::message::transfer::Message;
@@ -11,7 +14,7 @@ const MIN_TENURE_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub struct LeaderTransfer {
-    /// A request whose target is silent.
+    /// A transfer request that waits for its silent target to respond.
     deferred: Option<TransferRequest>,
     progress: Option<TransferProgress>,
     leads_since_ms: u64,
@@ -27,7 +30,7 @@ struct TransferProgress {
     /// The target, or `None` for the best voter.
     to: Option<u64>,
     deadline_ms: u64,
-    /// The number of cores that have replied to all their requests.
+    /// The number of cores that have replied to all their client requests.
     drained: u16,
 }
 
@@ -67,6 +70,7 @@ impl LeaderTransfer {
             && core.is_leading()
             && core.now_ms() >= self.leads_since_ms + MIN_TENURE_MS
         {
+            // `proceed` starts the transfer.
             core.order.leader().hand_to(Some(to));
         } else {
             return;
@@ -102,11 +106,11 @@ impl LeaderTransfer {
         false
     }
 
-    /// Returns the latest request if its transfer can start now.
+    /// Returns the latest transfer request if it can start now.
     ///
-    /// No transfer to a silent target starts: it could not be canceled, and would make some other
-    /// voter the leader. The target may have just returned, though. As in etcd, the request
-    /// therefore waits one election timeout for the target to respond, and is then dropped.
+    /// A request with a silent target waits for that target to respond, because the target may have
+    /// just returned. As in etcd, the request is dropped after one election timeout. Starting the
+    /// transfer anyway would make some other voter the leader, because it cannot be canceled.
     fn take_request(&mut self, core: &Core) -> Option<TransferRequest> {
         let deferred = self.deferred.take();
         let request = match core.order.leader().take_successor() {

@@ -4,7 +4,8 @@
 //! A follower acknowledges an entry once it is durable there. The leader therefore compares its own
 //! write latency with the time until a quorum of the *other* voters acknowledges the same entry. If
 //! that quorum is much faster, clients would gain from another leader, because a leader responds to
-//! a write only once it is on the leader's own disk.
+//! a write only once it is on the leader's own disk. The leader times one entry at a time, the
+//! *sample*.
 //!
 //! ```text
 //! entry  logged at  others' quorum at  durable here at  conclusion
@@ -20,7 +21,7 @@ use crate::engine::message::transfer::Message;
 use crate::engine::turn::Effects;
 use crate::lane::Group;
 
-/// An entry counts as slow if the local disk takes at least `SLOWER_TIMES` as long as the others
+/// A sample counts as slow if the local disk takes at least `SLOWER_TIMES` as long as the others
 /// and at least `SLOWER_MS` longer.
 const SLOWER_TIMES: u64 = 4;
 
@@ -97,7 +98,8 @@ impl DiskComparison {
     }
 
     /// Notifies the coordinator if another member should lead. Called on every Raft tick.
-    /// `is_stalled` is set if no write has completed within an election timeout.
+    /// `is_stalled` is set if a log write is pending, and none has completed for an election
+    /// timeout.
     pub fn tick(&self, core: &mut Core, is_stalled: bool, fx: &mut Effects) {
         if let Some(message) = self.report(core, is_stalled) {
             core.send(CoreId(0), message, fx);

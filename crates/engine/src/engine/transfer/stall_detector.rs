@@ -17,8 +17,9 @@ const STALL_TICKS: u32 = 50;
 /// While a core is stalled, a transfer of lane 0 is attempted only every this many ticks. The
 /// peers' cores may be stalled too, and leadership should not then circulate on every tick.
 ///
-/// raft-rs forgets which peers are active once per election timeout. If this interval were a
-/// multiple of that timeout, every attempt could come just afterwards and find no successor.
+/// This is not a multiple of the election timeout, after which raft-rs resets its activity flags.
+/// Otherwise every attempt could come just after a reset, when `has_responded` is false for a voter
+/// that has not acknowledged an entry yet.
 const RETRY_TICKS: u32 = 7;
 
 pub struct StallDetector {

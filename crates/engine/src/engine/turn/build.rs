@@ -35,8 +35,8 @@ pub struct CheckpointBuild {
 }
 
 impl CheckpointBuild {
-    /// Omits the history below `compacted`, for a compaction that took effect after the freeze. On
-    /// a full disk, the checkpoint may only fit without that history.
+    /// Omits the history below `compacted`, for a compaction that took effect after the layers
+    /// were frozen. On a full disk, the checkpoint might not fit otherwise.
     pub(crate) fn compact(&mut self, compacted: Revision) {
         let compacted = compacted.min(self.at.revision);
         if compacted > self.compacted {
@@ -79,6 +79,7 @@ impl CheckpointBuild {
         mut contents: Contents,
     ) -> Manifest {
         if !release_of(&self.control).knows(MANIFESTS, Format::Current as u8) {
+            // The older format has the same files, but no segment IDs or block hashes.
             contents.omit_ids();
         }
         Manifest {

@@ -28,6 +28,7 @@ pub use build::CheckpointBuild;
 pub use log_event::{Decision, LogEvent, MembershipChange, Step};
 pub use memory::{Memory, Pressure};
 
+/// Everything needed to create one core's engine.
 #[derive(Debug)]
 pub struct Setup {
     pub core: CoreId,
@@ -152,8 +153,8 @@ pub enum Input {
         to: LaneId,
     },
     /// To the coordinator: the result of [`BackgroundWork::Build`]. Contains the checkpoint that
-    /// was built, or `None` if the build failed. The checkpoint is partial if the build has further
-    /// steps.
+    /// was built, or `None` if the build failed. A checkpoint is loaded in steps, and all but the
+    /// last yield a partial one. The coordinator then requests the next step as another build.
     Built(Option<Arc<Checkpoint>>),
     /// To the coordinator: the disk is full, or has space again.
     Full(bool),

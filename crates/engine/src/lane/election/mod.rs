@@ -1,4 +1,4 @@
-//! A group's timers: when a voter campaigns, and when a leader without a quorum steps down.
+//! A lane's timers: when a voter campaigns, and when a leader without a quorum steps down.
 //!
 //! Voters campaign in a fixed order, one tick apart, instead of after a random timeout. That bounds
 //! the time without a leader and keeps the simulation deterministic. With the default 100 ms ticks:
@@ -137,6 +137,7 @@ impl Group {
             // Two candidates share this term. Only the better one retries early: if both did, a
             // slow network or disk could split every vote.
             let own = self.last();
+            // The other candidate's last entry. It is not a checkpoint's cut.
             let theirs = Cut { index, term: log_term };
             let is_better = own.is_ahead_of(theirs) || (own == theirs && self.node.raft.id < from);
             probe("a vote is split");
