@@ -1,5 +1,6 @@
 //! A lane's storage: the recent entries that raft-rs reads from memory, the format of the lane's
-//! log records, and the recovery of a lane from those records. This module does no I/O.
+//! records in the write-ahead log (here, "the log"), and the recovery of a lane from those records.
+//! This module does no I/O.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -24,7 +25,7 @@ pub enum LogRecordKind {
 /// offset  size  field, little-endian
 ///      0     8  term
 ///      8     8  index      entry: its index; hard state: the vote
-///     16     8  commit     the commit index when the record was written
+///     16     8  commit     an index up to which the entries are known to be committed
 ///     24   len  the entry's data
 /// ```
 #[derive(Clone, Debug)]
@@ -177,6 +178,8 @@ impl RecoveredLane {
             // follow it therefore cannot be committed.
             self.entries.clear();
         }
+        // Only a hard state's commit index proves that those entries were logged. An entry's commit
+        // index may exceed the last entry; see `committed`.
         let commit = self.state.commit;
         let last = self.last_index();
         if let Some(first) = self.entries.front()

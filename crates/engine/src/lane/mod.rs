@@ -1,8 +1,8 @@
 //! A lane: a raft-rs group whose `Ready` is translated into plain effects.
 //!
-//! The group never blocks. It returns [`LogRecord`]s for the caller to write to the log, and the
+//! The group never blocks. It returns [`LogRecord`]s for the caller to write to the WAL, and the
 //! caller reports them durable with [`Group::persisted`]. The group does not decode the contents of
-//! entries.
+//! entries. Below, "the log" is the lane's Raft log, and "logged" means written to the WAL.
 //!
 //! All lanes of a cluster share the same voters, leader and term (R5). Lane 0 holds ordinary Raft
 //! elections ([`Group::tick`], [`Group::campaign`]). Its leader then fetches the entries it is
@@ -10,7 +10,7 @@
 //! ([`Group::campaign_in`]).
 //!
 //! `election` has the timers, `validate` checks incoming messages, `log` stores and recovers
-//! entries, `cuts` maps positions to entries, and `text` renders log records.
+//! entries, `cuts` maps positions to entries, and `text` renders WAL records.
 
 mod cuts;
 mod election;
@@ -84,7 +84,7 @@ pub struct CommittedEntry {
 /// The effects a group produces in one turn.
 #[derive(Default, Debug)]
 pub struct Output {
-    /// Records to append to the log, in order. Once all are durable, call [`Group::persisted`] with
+    /// Records to append to the WAL, in order. Once all are durable, call [`Group::persisted`] with
     /// `ready`.
     pub stored: Vec<LogRecord>,
     /// The number of the latest `Ready` included in this output.
@@ -118,7 +118,7 @@ pub struct ProposalRejected;
 pub struct Group {
     lane: LaneId,
     node: RawNode<log::Storage>,
-    /// The latest commit index written to the log.
+    /// The latest commit index written to the WAL.
     logged_commit: u64,
     /// The highest commit index that a leader has reported, with that leader's term.
     reported_commit: Cut,
@@ -131,7 +131,7 @@ impl Group {
     ///
     /// # Panics
     /// If the recovered log is inconsistent (its checksums matched, so this is a bug rather than
-    /// disk corruption), or if the log [needs a rewrite](RecoveredLane::needs_rewrite).
+    /// disk corruption), or if the WAL [needs a rewrite](RecoveredLane::needs_rewrite).
     pub fn new(
         lane: LaneId,
         id: u64,
@@ -235,8 +235,8 @@ impl Group {
     /// Handles a message from another member. On [`Contradiction`] the message has no effect, and
     /// this member must exit.
     pub fn step(&mut self, message: Message) -> Result<(), Contradiction> {
-        // Drop other message types: no member sends them, and raft-rs would treat some as local
-        // messages.
+        // Drop messages of other types, or with term 0. No member sends them, and raft-rs would
+        // treat some as local messages.
         let expected = matches!(
             message.msg_type,
             MessageType::MsgAppend
@@ -257,6 +257,7 @@ impl Group {
                 if message.msg_type == MessageType::MsgTimeoutNow
                     && message.term >= self.term() =>
             {
+                // This message starts a campaign, which must wait until all entries are durable.
                 self.election.transfer = Some(message);
                 self.accept_transfer();
             }
@@ -547,7 +548,7 @@ impl Group {
     }
 
     /// Returns a record that logs the last [applied](Group::applied) index as committed, unless the
-    /// log already shows that. Without it, the commit index is logged only with the next entry.
+    /// WAL already shows that. Without it, the commit index is logged only with the next entry.
     pub fn commit_record(&mut self) -> Option<LogRecord> {
         // Do not use raft-rs's commit index, which may cover entries that are not durable here.
         let commit = self.node.raft.raft_log.applied;

@@ -29,9 +29,7 @@ pub fn describe(lane: LaneId, record: &LogRecord, mut show: impl FnMut(Option<Re
     let mut reader = Reader::new(&record.body);
     loop {
         match reader.record() {
-            Ok(Some(record)) => {
-                show(record.at().map(|at| at.revision), &format!("{entry}: {record}"))
-            }
+            Ok(Some(redo)) => show(redo.at().map(|at| at.revision), &format!("{entry}: {redo}")),
             Ok(None) => return,
             Err(malformed) => return show(None, &format!("{entry}: {malformed}")),
         }

@@ -19,7 +19,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{Cut, Group};
 
-/// This member's log is inconsistent with the leader's.
+/// This member's log is inconsistent with the leader's. This module detects `Lost` and `Differs`. A
+/// follower detects the others when it merges its lanes (R8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Contradiction {
     /// This member has lost acknowledged entries.
@@ -136,6 +137,8 @@ impl Group {
         let named = Cut { index: message.index, term: message.log_term };
         let last = self.last_index();
         let is_here = named.index < self.evicted_index() || self.has(named);
+        // The leader caps a heartbeat's commit index at this member's match index, so this member
+        // has acknowledged that entry too.
         if is_here && message.commit <= last {
             return Validation::Valid;
         }
@@ -150,7 +153,7 @@ impl Group {
             // Ignore a rejection at or below the match index. Either it is stale, or the follower
             // has lost acknowledged entries. raft-rs would resend lost entries and so hide the
             // loss, although a quorum may have depended on them. The follower instead detects the
-            // loss from the next heartbeat.
+            // loss from the next heartbeat. A hint above the rejected index is malformed.
             message.index > self.matched(message.from) && message.reject_hint <= message.index
         } else {
             message.index <= self.last_index()

@@ -10,7 +10,7 @@ use cored_store::types::CoreId;
 pub struct Activity {
     /// For each core, whether it has ticked since the coordinator last checked.
     has_ticked: Box<[AtomicBool]>,
-    /// The core that has all keys, or `usize::MAX` while high load has spread them over several.
+    /// The core that owns all keys, or `usize::MAX` while the range map has several ranges.
     pub core_with_keys: Arc<AtomicUsize>,
     /// The number of watchers on all cores, weighted as for `HubConfig::watchers_max`: a watcher
     /// with long keys counts as several.

@@ -16,7 +16,7 @@ use super::cache_padded::CachePadded;
 pub struct LaneProgress {
     /// Leader only: each lane's commit index.
     committed: Box<[CachePadded<AtomicU64>]>,
-    /// Leader only: for each lane, the highest index that the followers have.
+    /// Leader only: for each lane, the index up to which all followers have the entries.
     replicated: Box<[CachePadded<AtomicU64>]>,
     /// For each lane, the index up to which entries were evicted from memory.
     evicted: Box<[CachePadded<AtomicU64>]>,

@@ -1,5 +1,6 @@
-//! The progress of a large revision, which is applied part by part (R12). All later revisions wait
-//! for it, so the cores need to tell this delay from a failure.
+//! The progress of a large revision, which is applied part by part (R12). The coordinator postpones
+//! costly work while one is partly applied. A follower extends the timeouts of its requests while
+//! one makes progress, because all later revisions wait for it.
 
 use std::sync::atomic::{
     AtomicI64, AtomicU64,
@@ -12,7 +13,7 @@ use cored_store::types::Revision;
 pub struct LargeRevision {
     /// The latest large revision of which a core has applied a part.
     revision: AtomicI64,
-    /// Without another part, `revision` no longer counts as being applied after this time.
+    /// The time until which `revision` counts as partly applied. Each applied part extends it.
     applying_until_ms: AtomicU64,
     last_part_ms: AtomicU64,
 }

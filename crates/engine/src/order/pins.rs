@@ -2,6 +2,9 @@
 //! every version visible at a pinned revision. This module does not know which keys are read, or
 //! for how long. When the store reaches its quota, or memory is short, the readers' pins below the
 //! latest compaction are [revoked](Pins::give_way).
+//!
+//! *Garbage* is the versions that a compaction has discarded, but that still take up space. To
+//! *collect* them is to remove them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -27,8 +30,8 @@ struct PinState {
     checkpoint: Weak<Revision>,
     /// The revision of the latest compaction.
     compacted: Revision,
-    /// How many cores are *behind*: they still have compacted versions, which a pin has kept them
-    /// from collecting. If the checkpoint contains such versions, it counts as one more core.
+    /// How many cores are *behind*: they still have garbage that a pin has kept them from
+    /// collecting. If a checkpoint contains such garbage, the count is one higher.
     cores_behind: usize,
     /// The oldest revision that is still readable. Some core may have removed versions that are
     /// visible only at earlier revisions.
@@ -64,8 +67,8 @@ impl Pins {
         Some(pin)
     }
 
-    /// Whether a pin at `at` was revoked. A shard must check this in the same step in which it
-    /// reads at `at`, because it may collect garbage between steps.
+    /// Whether a reader's pin at `at` was revoked. A shard must check this directly before each
+    /// read at `at`, because it may have collected garbage since the previous read.
     pub fn is_revoked(&self, at: Revision) -> bool {
         at < self.lock().collected
     }
@@ -94,8 +97,8 @@ impl Pins {
         state.cores_behind > 0
     }
 
-    /// Records whether pins keep the caller (a core or the checkpoint) from removing compacted
-    /// versions. This increments or decrements a count, so call it only when `is_behind` changes.
+    /// Records whether a core or a checkpoint still has garbage because of a pin. This increments
+    /// or decrements a count, so call it only when `is_behind` changes.
     pub fn set_behind(&self, is_behind: bool) {
         let mut state = self.lock();
         if is_behind {

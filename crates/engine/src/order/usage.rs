@@ -1,5 +1,7 @@
 //! The store's total bytes in use, which is checked against the quota. Each core reports its
 //! changes at the end of a turn. The member's memory budget is published here too.
+//!
+//! The *index* is the part of a checkpoint that stays in memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -50,8 +52,8 @@ impl Usage {
         self.quota_bytes.store(bytes, Relaxed);
     }
 
-    /// Whether another `bytes` fit within the quota. May [revoke pins](Pins::make_space) to make
-    /// room.
+    /// Returns whether the store may grow by `bytes`. At the quota, this may revoke pins and allow
+    /// an excess; see [`Pins::make_space`].
     pub fn make_space(&self, bytes: i64) -> bool {
         let wanted = self.bytes_in_use().saturating_add(bytes);
         self.pins.make_space(wanted, self.quota_bytes.load(Relaxed))
@@ -74,10 +76,14 @@ impl Usage {
     /// The value for `Limits::deleted_key_bytes`, which bounds the memory of a request's range
     /// deletions.
     ///
-    /// A deletion holds two copies of its keys. Those copies and the index may together take
-    /// `1.5 × index_bytes_max`, three quarters of the memory that the smallest member has beyond
-    /// its fixed needs. The limit applies to `key bytes + index size / 2`, which is half of their
-    /// memory, so it is `0.75 × index_bytes_max`.
+    /// A deletion holds two copies of its keys. Those copies and the index may together take three
+    /// quarters of the memory that the smallest member has beyond its fixed needs. That memory is
+    /// `2 × index_bytes_max`. The value is the right side of the second line:
+    ///
+    /// ```text
+    /// 2 × key bytes + index bytes      ≤  1.5  × index_bytes_max
+    ///     key bytes + index bytes / 2  ≤  0.75 × index_bytes_max
+    /// ```
     pub fn deleted_key_bytes(&self) -> usize {
         (self.index_bytes_max.load(Relaxed) / 4 * 3) as usize
     }
@@ -115,7 +121,7 @@ impl Usage {
         quota_bytes >= 0 && 2 * bytes > quota_bytes
     }
 
-    /// Updates one core's share from its last reported value `before` to `now`.
+    /// Updates one core's bytes in use from its last reported value `before` to `now`.
     pub fn changed(&self, before: i64, now: i64) {
         if before != now {
             self.bytes.fetch_add(now - before, Relaxed);

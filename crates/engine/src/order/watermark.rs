@@ -1,11 +1,12 @@
 //! The counter of positions and the watermark, shared by all of a member's cores.
 //!
 //! A core takes a position with [`Order::take_write`] or [`Order::take_control`] and logs it. The
-//! record becomes visible when the [watermark](Order::position) reaches it: everything up to the
-//! watermark is committed, applied and queued for watchers, without gaps. See R1, R2 and R6 in
-//! `docs/design.md`.
+//! record is *finished* once it is committed and applied, and its events are queued for watchers.
+//! It becomes visible when the [watermark](Order::position) W reaches it: every record up to W is
+//! finished. See R1, R2 and R6 in `docs/design.md`.
 //!
-//! `Order` also holds the epoch, and gives access to the other state that the cores share.
+//! `Order` also holds the epoch that this member *serves*, that is, leads. It also gives access to
+//! the other state that the cores share.
 
 use std::sync::atomic::{
     AtomicI64, AtomicU64,
@@ -283,7 +284,7 @@ impl Order {
         self.counter.store(pack(self.position()), SeqCst);
     }
 
-    /// Starts serving `epoch` at W, with nothing in flight (R6, last step).
+    /// Starts serving `epoch` at W, with nothing in flight. Called during a change of role (R7).
     pub fn serve(&self, epoch: u64) {
         assert!(epoch > 0, "epoch 0 is never served");
         for bound in &self.bounds {
@@ -293,7 +294,7 @@ impl Order {
         self.epoch.store(epoch, SeqCst);
     }
 
-    /// Reports a stalled log write. The core must repeat this on every tick.
+    /// Reports a stalled log write. The core must repeat this on every tick while the stall lasts.
     pub fn note_stall(&self, now_ms: u64) {
         self.stalled_until_ms.fetch_max(now_ms + STALL_REPORT_MS, SeqCst);
     }
@@ -339,8 +340,8 @@ impl Order {
         &self.roles
     }
 
-    /// Ends `epoch` on all cores, as the first step of a change of role (R7). Does nothing if that
-    /// epoch has already ended.
+    /// Stops serving `epoch` on all cores, as the first step of a step-down (R7). Does nothing if
+    /// that epoch is not being served.
     pub fn end_epoch(&self, epoch: u64) {
         let _ = self.epoch.compare_exchange(epoch, 0, SeqCst, SeqCst);
     }

@@ -14,6 +14,9 @@
 //! only record that can follow (R6). Taking the epoch record skips the remaining records of earlier
 //! epochs in all lanes. Nothing else is needed to void them.
 //!
+//! Here, to *take* a record is to add it to the merged order, not to take a position from the
+//! counter. An epoch's number is the Raft term of its entries.
+//!
 //! Core 0 runs the [`Merge`], and receives the committed entries of all lanes.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -26,7 +29,7 @@ use cored_store::types::{LaneId, Position, Revision};
 
 use crate::lane::{CommittedEntry, Cut};
 
-/// An epoch record contradicts the previous epoch, or would void positions that were already taken.
+/// An epoch record contradicts the previous epoch, or would void records that were already taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("epoch {epoch} cannot follow epoch {last}")]
 pub struct OutOfOrder {
@@ -112,6 +115,7 @@ impl Merge {
             let last = &mut self.lanes[usize::from(lane.0)].last;
             assert_eq!(entry.index, last.index + 1, "entries of a lane come without a gap");
             *last = Cut { index: entry.index, term: entry.term };
+            // A part of a large revision, or an epoch record, is the first record of its entry.
             if let Some((revision, part)) = redo::part_in(&entry.data) {
                 if part.is_last {
                     self.complete.insert((entry.term, revision));

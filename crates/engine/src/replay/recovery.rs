@@ -11,7 +11,7 @@ use crate::checkpoint_format::Manifest;
 use crate::control_state::ControlState;
 use crate::lane::{CommittedEntry, CorruptLane, Cut, RecoveredLane};
 
-/// Why the logs are unusable, although every frame passed its checksum.
+/// Why the logs are unusable, although they passed all checksums.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// A lane's Raft entries contradict each other.
