@@ -2,9 +2,11 @@
 //! heartbeat interval is a tenth of the election timeout, and a cluster must work with round trips
 //! of up to a fifth of it.
 //!
-//! Two kinds of durations are defined elsewhere: intervals that make nothing fail if they are too
-//! short (reports, pings, the backoff between redials), and limits on a member's own cores and
-//! checkpoints.
+//! Two kinds of durations are defined elsewhere:
+//!
+//! - Intervals that cause no failure if they are too short: those of reports and pings, and the
+//!   backoff between redials.
+//! - Time limits for a member's own cores and checkpoints.
 
 use crate::lane::ELECTION_TICKS;
 

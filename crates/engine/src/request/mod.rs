@@ -1,8 +1,9 @@
 //! The engine's requests and replies. Requests have passed the checks in `validate` and
 //! `api::validate`, so the engine assumes that they are well-formed. `table` declares all requests,
-//! with the macros in `declare`. `slice` has the types for reading a large range in parts.
+//! with the macros in `declare`. `slice` has the types for reading a large range in slices.
 //!
-//! A *row* of a reply is one `KeyValue`.
+//! A *row* of a reply is one `KeyValue`. *Garbage* is the versions that a compaction has made
+//! unreadable but that are still stored.
 
 #[macro_use]
 mod declare;
@@ -32,7 +33,8 @@ pub struct RequestId {
     pub number: u64,
     /// The auth revision at which the request was authorized. Checked again on execution.
     pub permit: Permit,
-    /// For a write: the memory that the client's member has reserved for it.
+    /// For a write: the limits of this attempt, such as how much memory the client's member has
+    /// reserved for the rows of the reply.
     pub allowance: Allowance,
 }
 
@@ -127,8 +129,8 @@ impl Request {
         }
     }
 
-    /// Whether the reply may have to wait for a write to this member's disk. False for a lease
-    /// renewal.
+    /// Whether the reply may have to wait for a write to this member's disk. A lease renewal does
+    /// not count, because it is usually not logged.
     pub fn writes_to_disk(&self) -> bool {
         match self {
             Request::Alarm(alarm) => alarm.action() != pb::alarm_request::AlarmAction::Get,
@@ -155,7 +157,7 @@ impl Request {
         }
     }
 
-    /// The estimated cost for the cores and the disk, where a small single-key request counts as 1.
+    /// The estimated work for the cores and the disk, where a small single-key request counts as 1.
     pub fn work(&self, allowance: Allowance) -> usize {
         match self {
             Request::Put(put) => cost::put_work(put),
@@ -189,8 +191,9 @@ impl Request {
         }
     }
 
-    /// The most bytes that the request can write. This includes the existing values that puts with
-    /// `ignore_value` write again, up to what `allowance` permits.
+    /// How many bytes the request can write, including the existing values that puts with
+    /// `ignore_value` write again. The size of those values is an upper bound if `allowance` is
+    /// limited, and otherwise an estimate.
     pub fn written_bytes(&self, allowance: Allowance) -> usize {
         let Some(cost_bytes) = self.cost_bytes() else { return 0 };
         cost_bytes as usize + cost::kept_bytes(self.kept_values(), allowance)
@@ -201,14 +204,14 @@ impl Request {
     pub fn memory_bytes(&self, allowance: Allowance) -> usize {
         /// The size of a request without keys and values.
         const FIXED_BYTES: usize = 256;
-        let more = match self {
+        let variable = match self {
             Request::Put(put) => put.key.len() + put.value.len(),
             Request::Txn(txn) => cost::txn(txn) as usize,
             Request::LeaseTimeToLive { keys: true, .. } => ReadLimits::RANGE.bytes,
             _ => 0,
         };
         let rows = if allowance.is_limited() { allowance.rows_bytes() } else { self.rows_bytes() };
-        FIXED_BYTES + more + rows + cost::kept_bytes(self.kept_values(), allowance)
+        FIXED_BYTES + variable + rows + cost::kept_bytes(self.kept_values(), allowance)
     }
 }
 

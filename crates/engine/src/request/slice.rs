@@ -1,5 +1,9 @@
-//! Ranges that are too large to read in one step. They are read in slices, all at one pinned
-//! revision. Each slice returns the key at which the next one starts.
+//! The types for reading a range that is too large for one step.
+//!
+//! A *step* is one uninterrupted read on a core, bounded by [`ReadLimits`]. A larger range is read
+//! in *slices*: a series of requests that take one step each. All slices read at one revision,
+//! which is *pinned* so that garbage collection keeps its versions. Each slice returns the key at
+//! which the next one starts. A *row* is one `KeyValue`.
 
 use std::sync::Arc;
 
@@ -39,8 +43,8 @@ pub struct LargeRange {
 }
 
 impl LargeRange {
-    /// Creates a request for the next rows of `keys`, in encoded form. The request sets no limit on
-    /// the number of rows, and allows large rows.
+    /// Creates a slice for the first rows of `keys`, in encoded form. It sets no limit on the
+    /// number of rows, and allows large rows.
     pub fn slice(&self, keys: KeyRange) -> Slice {
         Slice {
             request: Arc::clone(&self.request),
@@ -53,18 +57,19 @@ impl LargeRange {
     }
 }
 
-/// A request for the next part of a [`LargeRange`].
+/// A request for the next rows of a [`LargeRange`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Slice {
     /// The client's request. Its filters apply, but its limit does not.
     pub request: Arc<pb::RangeRequest>,
     /// The pinned revision.
     pub at: Revision,
-    /// The part of the range that has not been read yet.
+    /// The keys that have not been read yet.
     pub keys: KeyRange,
+    /// The most rows to return.
     pub rows_max: usize,
     pub output: SliceOutput,
-    /// Whether the caller has reserved memory for rows above 4 MiB; see
+    /// Whether the caller has reserved memory for *large* rows, which exceed 4 MiB; see
     /// [`SliceReply::has_large_row`].
     pub allows_large_rows: bool,
 }

@@ -2,6 +2,8 @@
 //! `Name { fields } -> reply, responder, cost;`.
 //!
 //! - The row's section says which core serves the request; see `Route`.
+//! - `reply` is the type of the reply's body. Every successful reply also carries a revision, so a
+//!   request that returns only a revision has the type `()`.
 //! - `responder` says which member serves it; see `Responder`.
 //! - `cost` is how many bytes it can add to the store, or `None` if no alarm can forbid it.
 //!
@@ -29,7 +31,7 @@ requests! {
         /// Read keys. Linearizable (R4) unless the client asks for a serializable read.
         Range(range: pb::RangeRequest)
             -> RangeResult, if range.serializable { This } else { ThisConfirmed }, None;
-        /// Read the next part of a range that is too large for one step. It needs no confirmation,
+        /// Continue reading a range that is too large for one reply. It needs no confirmation (R4),
         /// because it reads at the revision that its `Range` pinned.
         Slice(slice: Box<Slice>) -> SliceReply, This, None;
         Put(put: pb::PutRequest) -> pb::PutResponse, LeaderWriting, Some(cost::put(put));

@@ -4,7 +4,7 @@
 //! while another operation holds a conflicting claim; an operation never waits for itself. An
 //! operation makes non-overlapping claims one at a time, in ascending key order. A transaction
 //! includes its leases in its first claim. A revocation claims its leases in all shards before it
-//! claims any key.
+//! claims any key. A single-shard write waits like a first claim, but never holds a latch.
 //!
 //! To prevent starvation, an operation's *first* claim also queues behind earlier conflicting
 //! claims that are still waiting. Its later claims do not, because the waiting claims may be
@@ -29,7 +29,7 @@ use cored_store::types::{CoreId, KeyRange, LeaseId};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClaimId {
     pub core: CoreId,
-    /// Unique on that core.
+    /// The operation's number, which is unique on that core.
     pub number: u64,
 }
 
@@ -57,7 +57,8 @@ pub enum Grant {
 /// granted.
 #[derive(Debug)]
 pub struct Latches<W> {
-    /// All claims, held and waiting, by *number*. Numbers ascend in order of arrival.
+    /// All claims, held and waiting, by *claim number*. Claim numbers ascend in order of arrival,
+    /// and are unrelated to `ClaimId::number`.
     claims: BTreeMap<u64, ClaimEntry<W>>,
     /// The number of the latest claim.
     last: u64,
@@ -87,7 +88,7 @@ struct ClaimIndex {
     binds: BTreeMap<LeaseId, Claims>,
 }
 
-/// The claims on one key range or lease, by number.
+/// The claims on one key range or lease, by claim number.
 #[derive(Debug, Default)]
 struct Claims {
     held: BTreeMap<u64, ClaimId>,

@@ -1,5 +1,8 @@
 //! Evaluates a write request against the latest versions, producing changed keys, a redo record and
 //! a reply. A rejected request changes nothing.
+//!
+//! A *redo record* holds the result of a write, and is logged in the shard's lane. A *kept* value
+//! is an existing value that a put with `ignore_value` stores again.
 
 use bytes::Bytes;
 use cored_proto::etcdserverpb as pb;
@@ -31,15 +34,17 @@ pub struct Context<'a> {
     /// The latest revision that a client can know of: the watermark or the highest revision applied
     /// here, whichever is higher.
     pub current: Revision,
+    /// The limits of this attempt to evaluate the request.
     pub allowance: Allowance,
 }
 
+/// The result of a request that was evaluated and not rejected.
 #[derive(Debug)]
 pub struct Outcome {
     pub body: ReplyBody,
     /// The request's position, if it wrote anything.
     pub at: Option<Position>,
-    /// The size of the values that puts with `ignore_value` have copied into their new versions.
+    /// The total size of the kept values.
     pub kept_bytes: i64,
 }
 
@@ -63,6 +68,8 @@ impl Shard {
             txn::check_put(&ShardState::new(self, context), put)?;
         }
         let mut kept_bytes = 0;
+        // The API has checked the request's own bytes against the quota. Only the shard knows the
+        // size of a kept value, and how much a prefix with a limit grows.
         if put.ignore_value || self.store.has_limited_prefixes() {
             let growth = Growth::of_put(&self.store, put);
             if !context.allowance.may_keep(growth.kept_bytes as usize) {
@@ -113,7 +120,8 @@ impl Shard {
     }
 
     /// Whether a request could delete more keys than one turn can process (one chunk, R12). The
-    /// deletions in all branches of a transaction are added up. Reads at most one chunk of keys.
+    /// deletions in all branches of a transaction are added up. Reads at most one chunk of keys,
+    /// and adds that cost to [`Shard::take_work_keys`].
     pub fn has_large_delete(&mut self, request: &Request) -> bool {
         let mut budget = Budget::new(&self.limits);
         let mut exceeds = |delete: &pb::DeleteRangeRequest| {
@@ -147,6 +155,7 @@ impl Shard {
         let state = ShardState::new(self, context);
         let plan = txn::plan_within(&state, request, context.allowance, &mut work_keys);
         self.work_keys += work_keys;
+        // If a value is not in memory, the plan may be wrong, even if it is an error (R17).
         if self.store.has_missed() {
             return Ok(None);
         }

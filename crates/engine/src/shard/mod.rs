@@ -32,8 +32,11 @@ const LEASES_MAX: usize = 1024;
 pub struct Shard {
     limits: Limits,
     store: Store,
+    /// The *lease index*: the keys that are attached to each lease.
     attached: lease::AttachedKeys,
+    /// The watchers of this shard's keys.
     registry: Registry,
+    /// Samples the operations for the balancer.
     sampler: Sampler,
     /// The lowest and highest key changed so far by the large revision being applied.
     large_keys: Option<KeyBounds>,
@@ -102,7 +105,7 @@ impl Shard {
         self.store.set_tenants(tenants);
     }
 
-    /// Continues counting the usage of the limited prefixes, by about `keys_max` keys; see
+    /// Counts about `keys_max` more keys toward the usage of the prefixes that have a limit; see
     /// [`Store::count_prefixes`].
     pub fn count_prefixes(&mut self, keys_max: usize) {
         self.store.count_prefixes(keys_max);
@@ -161,10 +164,10 @@ impl Shard {
     /// move, since the new owner reads them in place.
     pub fn export(&mut self, range: &KeyRange, max_bytes: usize) -> (MoveChunk, bool) {
         let chunk = self.store.export(range, max_bytes);
-        let (leases, all) = self.attached.take(range, LEASES_MAX);
+        let (leases, took_all_leases) = self.attached.take(range, LEASES_MAX);
         let watchers = self.registry.export(range);
-        let last = all && self.store.first_key(range).is_none();
-        (MoveChunk { chunk, leases, watchers }, last)
+        let is_last = took_all_leases && self.store.first_key(range).is_none();
+        (MoveChunk { chunk, leases, watchers }, is_last)
     }
 
     /// Adds a chunk exported by another shard.
@@ -187,7 +190,7 @@ impl Shard {
         }
     }
 
-    /// Loads the leases of the owned keys from the checkpoint.
+    /// Adds the checkpoint's leased keys that this shard owns to the lease index.
     pub fn load_leases(&mut self) {
         self.store.leased(&mut |key, lease| {
             // A long key shares the checkpoint's bytes instead of being copied.
@@ -203,7 +206,8 @@ impl Shard {
     }
 
     /// Saves memory in the lease index: replaces its copies of the next few long keys by references
-    /// into the checkpoint. Called once per turn after a swap; see [`lease::AttachedKeys::share`].
+    /// into the checkpoint. Called repeatedly after [`Shard::swap`]; see
+    /// [`lease::AttachedKeys::share`].
     pub fn share_leased_keys(&mut self) {
         self.attached
             .share(self.limits.copied_key_bytes, |key| self.store.checkpoint()?.held_key(key));
@@ -221,12 +225,13 @@ impl Shard {
 
     /// Replaces the frozen layer and the old checkpoint with the new one; see [`Store::swap`].
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
-        // The lease index refers to long keys inside the old blocks, which keeps those blocks in
-        // memory. `share_leased_keys` must therefore visit the keys again.
+        // The lease index refers to long keys inside the old checkpoint's blocks, which keeps those
+        // blocks in memory. `share_leased_keys` must therefore visit the keys again.
         //
-        // A partial checkpoint replaces only blocks from `earlier.merged_end()` on, where the
-        // previous step of the build ended. Skip the keys before that, so that the replaced blocks
-        // are freed sooner.
+        // A new checkpoint can be swapped in by steps, in key order. It is *partial* until the last
+        // step. A partial one replaces only blocks from `earlier.merged_end()` on, where the
+        // previous step ended. Skip the keys before that, so that the replaced blocks are freed
+        // sooner.
         match self.store.checkpoint() {
             Some(earlier) if checkpoint.is_partial() => {
                 self.attached.restart_sharing(earlier.merged_end())

@@ -1,6 +1,6 @@
-//! Authorization: the permissions that each request needs, and whether the caller has them. For
-//! requests that name only a lease, the engine checks the attached keys against
-//! [`Store::forbidden`].
+//! Authorization: the permissions that each request needs, and whether the caller has them. A
+//! request that names a lease can also need access to the keys attached to it. The auth store does
+//! not know those keys, so they are checked separately against [`Store::forbidden`].
 
 use std::sync::Arc;
 

@@ -11,8 +11,9 @@
 //! almost no operations          nothing moves; these seconds do not count toward the 8 s
 //! ```
 //!
-//! The *load* is the measured busy time of the busiest member. It decides how many cores are used.
-//! Samples of the operations decide which keys each core gets.
+//! The *load* is the measured busy time per second of the busiest member, summed over its cores. It
+//! is *high* above `Limits::one_core_busy_us`, and otherwise *low*. The load decides how many cores
+//! are used. Samples of the operations decide which keys each core gets.
 //!
 //! The balancer reads from the range map which cores are in use, so a new leader can continue from
 //! any map. It has no clock: each call of [`Balancer::record`] counts as one second.
@@ -67,10 +68,10 @@ pub struct Move {
     pub to: LaneId,
 }
 
-/// The load of one second.
+/// The measurements of one second.
 #[derive(Debug)]
 pub struct Second {
-    /// The operations on all members.
+    /// The operations on all members: their number, and samples of their keys.
     pub keys: Distribution,
     /// The client requests that each of this member's cores received.
     pub requests: Vec<u64>,
@@ -103,7 +104,7 @@ impl Second {
 /// Samples therefore stay valid after a move, and the next move can follow immediately.
 #[derive(Debug)]
 pub struct Balancer {
-    /// The number of cores that have a lane.
+    /// The number of this member's cores that have a lane. Core k runs lane k.
     cores: usize,
     one_core_busy_us: u64,
     operations_min: f64,
@@ -145,7 +146,7 @@ impl Balancer {
         self.history.clear();
     }
 
-    /// Adds the load of the second that has just ended. The leader calls this once per second.
+    /// Adds the second that has just ended. The leader calls this once per second.
     pub fn record(&mut self, second: Second) {
         self.since_gathering = self.since_gathering.map(|seconds| seconds + 1);
         self.home_delay = self.home_delay.saturating_sub(1);
@@ -244,7 +245,7 @@ impl Balancer {
     }
 
     /// The lanes that should hold the keys: as many as are in use now, but at most `max` and at
-    /// least `min`. Lanes that are already in use are preferred.
+    /// least `min`. Lanes that are already in use are preferred. A single lane is chosen by `home`.
     fn lanes(&self, used: &BTreeSet<LaneId>, min: usize, max: usize) -> Vec<LaneId> {
         let all = (0..self.cores as u16).map(LaneId);
         let (mut lanes, unused): (Vec<_>, Vec<_>) = all.partition(|lane| used.contains(lane));

@@ -1,9 +1,14 @@
 //! Finds the range to move, given the lanes that should hold the keys.
 //!
-//! A load here is a fraction of all operations of one second. The *even load* is the load that each
-//! core with keys would have if the keys were divided perfectly.
+//! - A *load* here is not a busy time, but a fraction of all operations of one second. A lane's
+//!   load is that of its ranges, plus its core's *fixed load*: the work that no move changes.
+//! - The *even load* is the load that each lane with keys would have if the keys were divided
+//!   perfectly.
+//! - A move's *gain* is how far it reduces the higher of its two lanes' loads.
+//! - A *whole* move adds no range to the map. It moves an entire range, or moves one end of a range
+//!   to the owner of the adjacent range.
 //!
-//! A move's gain is computed for each sampled second separately. Consider inserts in ascending key
+//! The gain is computed for each sampled second separately. Consider inserts in ascending key
 //! order: summed over all seconds, their range would look worth splitting, although at any moment
 //! all inserts are on one side of the split.
 
@@ -15,17 +20,15 @@ use crate::route::RangeMap;
 /// A lane sheds ranges if its load exceeds the even load by this factor.
 const IMBALANCE: f64 = 1.2;
 
-/// A move must reduce the higher of its two lanes' loads by at least this fraction of the even
-/// load.
+/// A move's gain must be at least this fraction of the even load.
 const GAIN_MIN: f64 = 0.1;
 
-/// Replaces `GAIN_MIN` for a move that adds no range to the map. It is also the threshold for
-/// merging: a range with less than this fraction of the even load counts as unused.
+/// Replaces `GAIN_MIN` for a whole move. It is also the threshold for merging: a range with less
+/// than this fraction of the even load counts as unused.
 const WHOLE_GAIN_MIN: f64 = 0.03;
 
-/// Favors moves that add no range to the map. Candidates are ranked by the distance between their
-/// load and the ideal load to move. If a candidate adds no range, `WHOLE_BONUS` times the even load
-/// is subtracted from its distance.
+/// Favors whole moves. `best_range` ranks the candidates by the distance between their load and the
+/// ideal load to move. This fraction of the even load is subtracted from a whole move's distance.
 const WHOLE_BONUS: f64 = 0.05;
 
 /// With more ranges per lane than this, unused ranges are merged.
@@ -66,14 +69,13 @@ impl<'a> MoveSearch<'a> {
         let mut lanes: Vec<_> =
             lanes.into_iter().map(|lane| LaneLoad { lane, load: fixed(lane) }).collect();
         search.sort_by_load(&mut lanes);
-        // Compute the even load. So far, each lane has only its core's *fixed load*, the work that
-        // no move changes. All keys together have a load of 1. If the n cores with the lowest fixed
-        // loads share them, each core carries (1 + the sum of their fixed loads) / n. The even load
-        // is the lowest result over all n.
+        // Compute the even load. So far, each lane has only its fixed load. All keys together have
+        // a load of 1. If the n lanes with the lowest fixed loads share them, each lane carries
+        // (1 + the sum of their fixed loads) / n. The even load is the lowest result over all n.
         let mut total = 1.0;
-        for (before, fixed) in lanes.iter().enumerate() {
+        for (index, fixed) in lanes.iter().enumerate() {
             total += search.median(fixed.load);
-            search.even = search.even.min(total / (before + 1) as f64);
+            search.even = search.even.min(total / (index + 1) as f64);
         }
         // Add the load of each range to the lane that owns it.
         for (index, (_, owner)) in map.starts().iter().enumerate() {
@@ -136,8 +138,8 @@ impl<'a> MoveSearch<'a> {
     }
 
     /// The best range to move from `from` to `to`. The candidates are each range of `from`, and
-    /// that range's parts before and after each sampled key. Of the candidates with enough gain,
-    /// returns the one whose load is closest to the ideal load to move.
+    /// that range's two sides at each key sampled in the latest second. Of the candidates with
+    /// enough gain, returns the one whose load is closest to the ideal load to move.
     fn best_range(&self, from: &LaneLoad, to: &LaneLoad) -> Option<KeyRange> {
         let excess = self.median(from.load) - self.even;
         let room = self.even - self.median(to.load);
@@ -150,8 +152,7 @@ impl<'a> MoveSearch<'a> {
         let mut best: Option<(f64, KeyRange)> = None;
         let mut offer = |start: &[u8], end: Option<&[u8]>, adds_range: bool| {
             let moving = self.load_between(start, end);
-            // The gain is how far the move reduces the higher of the two lanes' loads. Take the
-            // lower median over the sampled seconds.
+            // Take the lower median of the gains in the sampled seconds.
             let (gain, _) = self.middle(std::array::from_fn(|second| {
                 let from = from.load[second];
                 let to = to.load[second];
@@ -160,13 +161,13 @@ impl<'a> MoveSearch<'a> {
             }));
             let gain_min = if adds_range { GAIN_MIN } else { WHOLE_GAIN_MIN };
             let bonus = if adds_range { 0.0 } else { WHOLE_BONUS };
-            let error = (self.median(moving) - ideal).abs() - bonus * self.even;
+            let distance = (self.median(moving) - ideal).abs() - bonus * self.even;
             if gain >= gain_min * self.even
                 && (may_split || !adds_range)
-                && best.as_ref().is_none_or(|(least, _)| error < *least)
+                && best.as_ref().is_none_or(|(least, _)| distance < *least)
             {
                 let end = end.map(<[u8]>::to_vec);
-                best = Some((error, KeyRange { start: start.to_vec(), end }));
+                best = Some((distance, KeyRange { start: start.to_vec(), end }));
             }
         };
         for index in (0..starts.len()).filter(|index| self.map.owner(*index) == from.lane) {
