@@ -35,7 +35,7 @@ impl IndexRoom {
 
     pub(super) fn set_checkpoint(&self, checkpoint: &Checkpoint) {
         // No compaction can remove the latest tombstones before the next write, so they must not be
-        // the reason why writes are rejected.
+        // the reason why writes are rejected. Their space therefore counts as free.
         let bytes = checkpoint.recovery_bytes().saturating_sub(checkpoint.last_deleted_bytes());
         self.checkpoint_bytes.store(bytes, SeqCst);
     }
