@@ -5,8 +5,8 @@
 /// The bounds that an engine runs with. [`Default`] is [`Limits::SERVER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The maximum number of writes in one chunk of a large revision (R12). Applying that many
-    /// takes a few milliseconds. `redo::CHUNK_BYTES` also limits a chunk's size.
+    /// Limit on the writes in one chunk of a large revision (R12). Applying that many takes a few
+    /// milliseconds.
     pub chunk_writes: usize,
     /// The next part of a large revision (R12) is proposed only while fewer than this many bytes
     /// are in flight, so that heartbeats do not queue behind the parts.
@@ -23,25 +23,25 @@ pub struct Limits {
     /// writes to these keys wait for the transaction's latches. etcd takes seconds to read this
     /// many keys.
     pub txn_work_keys: usize,
-    /// Bytes of rows that a cross-shard transaction may gather. This is more than its response may
-    /// hold, because a sorted range with a limit may gather rows from one shard that the rows of a
-    /// later shard then displace.
+    /// Limit on the bytes of rows that a cross-shard transaction gathers. This is more than its
+    /// response may hold, because a sorted range with a limit may gather rows from one shard that
+    /// the rows of a later shard then displace.
     pub txn_read_bytes: usize,
     /// Bounds the memory of one request's range deletions. The engine derives the value from the
     /// smallest member's memory.
     ///
-    /// A deletion holds two copies of the keys that it lists, so together with the checkpoint's
-    /// index it needs `2 * listed bytes + index bytes`. This field is half of the memory allowed
-    /// for that: the request is rejected if `listed bytes + index bytes / 2 > deleted_key_bytes`.
-    /// The index's term is capped at 7/8 of the limit, so that small deletions are always possible.
-    /// See `txn/reads.rs`.
+    /// A deletion holds two copies of the keys that it deletes, so together with the checkpoint's
+    /// index it needs `2 * key bytes + index bytes`. This field is half of the memory allowed for
+    /// that: the request is rejected if `key bytes + index bytes / 2 > deleted_key_bytes`. In that
+    /// sum, `index bytes / 2` is capped at 7/8 of this field, so that small deletions are always
+    /// possible. See `txn/reads.rs`.
     pub deleted_key_bytes: usize,
     /// Limit on the events in one read of a watcher's history. Reading that many takes about a
     /// millisecond. This limit splits a revision across reads only if the revision alone has more
     /// events than that.
     pub history_events: usize,
-    /// The lease index keeps its own copy of keys up to this length. Once a longer key is in a
-    /// checkpoint, the index refers to the bytes there instead.
+    /// [`AttachedKeys`](crate::lease::AttachedKeys) keeps its own copy of keys up to this length.
+    /// Once a longer key is in a checkpoint, it refers to the bytes there instead.
     pub copied_key_bytes: usize,
     /// Soft limit on the keys of one lease that one operation deletes. Deleting a million in one
     /// turn took 2.5 s, which caused an election.
@@ -54,7 +54,8 @@ pub struct Limits {
     /// Soft limit on the bytes of records that a follower applies in one turn.
     pub apply_bytes: usize,
     /// Soft limit on the bytes of entries in one response to a candidate that is catching up. It
-    /// does not apply if the sender's log lacks the candidate's last entry.
+    /// does not apply if the sender's log lacks the candidate's last entry. The two logs may then
+    /// have diverged, so the response has all entries after the candidate's commit index.
     pub election_entries_bytes: usize,
     /// A follower drops new entries while more than this many bytes wait for its disk, and the
     /// leader resends them. An unbounded backlog would fill its memory and delay its votes.
@@ -67,17 +68,17 @@ pub struct Limits {
     pub batch_bytes: usize,
     /// Soft limit on the bytes of entries in one Raft message.
     pub raft_message_bytes: u64,
-    /// Raft messages with entries that a follower has not yet acknowledged, per lane.
+    /// Limit on the unacknowledged Raft messages with entries, per lane and follower.
     pub raft_in_flight: usize,
     /// Soft limit on the bytes of committed entries in one Raft `Ready`, to keep turns short after
     /// a restart.
     pub raft_committed_bytes: u64,
-    /// Versions that a shard adds to a HashKV digest in one step.
+    /// Limit on the versions that a shard adds to a HashKV digest in one step.
     pub digest_versions: usize,
-    /// Reads of values from the disk that a core has in flight (R17).
+    /// Limit on the disk reads of values that a core has in flight (R17).
     pub value_reads: usize,
     /// Soft limit on the bytes of values that a core's large operations hold while they wait for
-    /// the disk. A transaction that needs more takes latches, and reads its values in parts.
+    /// the disk. A transaction that needs more takes latches, and reads its values in batches.
     pub held_value_bytes: u64,
     /// Soft limit on watchers × events that a core's shards queue in one turn; see
     /// [`Limits::exceeds_deliveries`].
@@ -91,8 +92,8 @@ pub struct Limits {
     pub one_core_busy_us: u64,
     /// With fewer operations per second, no range is moved, because there are too few samples.
     pub balanced_operations_min: u32,
-    /// Messages that a core may send to itself in one turn. Exceeding it fails an assertion, so
-    /// that the simulation reports the seed of a livelock instead of spinning.
+    /// Limit on the messages that a core sends to itself in one turn. Exceeding it fails an
+    /// assertion, so that the simulation reports the seed of a livelock instead of spinning.
     pub turn_messages: u64,
 }
 

@@ -74,49 +74,50 @@ impl Store {
             Command::UserAdd { name, password, options } => self.add_user(name, password, *options),
             Command::UserDelete { name } => {
                 reject_if(self.enabled && name == ROOT, AuthError::InvalidManagement)?;
-                self.user_record(name)?;
+                self.existing_user(name)?;
                 Ok(Some(Auth { users: vec![(name.clone().into(), None)], ..self.next_record() }))
             }
             Command::UserChangePassword { name, password } => {
-                let mut user = self.user_record(name)?;
+                let mut user = self.existing_user(name)?;
+                // A user that was added with `no_password` ignores the new password.
                 if user.options.is_none_or(|options| !options.no_password) {
                     let Some(Hash(hash)) = password else { return Err(AuthError::NoPasswordUser) };
                     user.password = hash.clone();
                 }
-                Ok(Some(self.set_user(user)))
+                Ok(Some(self.user_update(user)))
             }
             Command::UserGrantRole { user, role } => self.grant_role(user, role),
             Command::UserRevokeRole { user, role } => {
                 let locks_out = self.enabled && user == ROOT && role == ROOT;
                 reject_if(locks_out, AuthError::InvalidManagement)?;
-                let mut user = self.user_record(user)?;
+                let mut user = self.existing_user(user)?;
                 let before = user.roles.len();
                 user.roles.retain(|granted| granted != role);
                 reject_if(user.roles.len() == before, AuthError::RoleNotGranted)?;
-                Ok(Some(self.set_user(user)))
+                Ok(Some(self.user_update(user)))
             }
             Command::RoleAdd { name } => {
                 reject_if(name.is_empty(), AuthError::RoleEmpty)?;
                 reject_if(self.role(name).is_some(), AuthError::RoleAlreadyExist)?;
                 let name = Bytes::from(name.clone());
-                Ok(Some(self.set_role(Role { name, key_permission: Vec::new() })))
+                Ok(Some(self.role_update(Role { name, key_permission: Vec::new() })))
             }
             Command::RoleDelete { name } => {
                 reject_if(self.enabled && name == ROOT, AuthError::InvalidManagement)?;
-                self.role_record(name)?;
+                self.existing_role(name)?;
                 Ok(Some(Auth { roles: vec![(name.clone().into(), None)], ..self.next_record() }))
             }
             Command::RoleGrantPermission { role, permission } => {
                 self.grant_permission(role, permission.as_ref())
             }
             Command::RoleRevokePermission { role, key, range_end } => {
-                let mut role = self.role_record(role)?;
+                let mut role = self.existing_role(role)?;
                 let before = role.key_permission.len();
                 role.key_permission
                     .retain(|granted| granted.key != key || granted.range_end != range_end);
-                let is_known = role.key_permission.len() < before;
-                reject_if(!is_known, AuthError::PermissionNotGranted)?;
-                Ok(Some(self.set_role(role)))
+                let was_granted = role.key_permission.len() < before;
+                reject_if(!was_granted, AuthError::PermissionNotGranted)?;
+                Ok(Some(self.role_update(role)))
             }
         }
     }
@@ -139,7 +140,7 @@ impl Store {
     ) -> Result<Option<Auth>, AuthError> {
         reject_if(name.is_empty(), AuthError::UserEmpty)?;
         reject_if(self.user(name).is_some(), AuthError::UserAlreadyExist)?;
-        Ok(Some(self.set_user(User {
+        Ok(Some(self.user_update(User {
             name: Bytes::copy_from_slice(name.as_bytes()),
             password: password.0.clone(),
             roles: Vec::new(),
@@ -148,14 +149,14 @@ impl Store {
     }
 
     fn grant_role(&self, user: &str, role: &str) -> Result<Option<Auth>, AuthError> {
-        let mut user = self.user_record(user)?;
+        let mut user = self.existing_user(user)?;
         // The root role can be granted without having been added.
         reject_if(role != ROOT && self.role(role).is_none(), AuthError::RoleNotFound)?;
         match user.roles.binary_search_by(|granted| granted.as_str().cmp(role)) {
             Ok(_) => Ok(None),
             Err(index) => {
                 user.roles.insert(index, role.to_owned());
-                Ok(Some(self.set_user(user)))
+                Ok(Some(self.user_update(user)))
             }
         }
     }
@@ -175,7 +176,7 @@ impl Store {
         let end = &new.range_end;
         let is_range = end.is_empty() || end == &b"\0"[..] || key < end;
         reject_if(key.is_empty() || !is_range, AuthError::InvalidManagement)?;
-        let mut role = self.role_record(role)?;
+        let mut role = self.existing_role(role)?;
         let permissions = &mut role.key_permission;
         match permissions.iter_mut().find(|granted| granted.key == key && granted.range_end == end)
         {
@@ -188,22 +189,24 @@ impl Store {
                 permissions.insert(index, Permission { perm_type: new.perm_type, key, range_end });
             }
         }
-        Ok(Some(self.set_role(role)))
+        Ok(Some(self.role_update(role)))
     }
 
-    fn user_record(&self, name: &str) -> Result<User, AuthError> {
+    fn existing_user(&self, name: &str) -> Result<User, AuthError> {
         self.user(name).map(|user| user.record.clone()).ok_or(AuthError::UserNotFound)
     }
 
-    fn role_record(&self, name: &str) -> Result<Role, AuthError> {
+    fn existing_role(&self, name: &str) -> Result<Role, AuthError> {
         self.role(name).cloned().ok_or(AuthError::RoleNotFound)
     }
 
-    fn set_user(&self, user: User) -> Auth {
+    /// A record that adds or replaces `user`.
+    fn user_update(&self, user: User) -> Auth {
         Auth { users: vec![(user.name.clone(), Some(user))], ..self.next_record() }
     }
 
-    fn set_role(&self, role: Role) -> Auth {
+    /// A record that adds or replaces `role`.
+    fn role_update(&self, role: Role) -> Auth {
         Auth { roles: vec![(role.name.clone(), Some(role))], ..self.next_record() }
     }
 

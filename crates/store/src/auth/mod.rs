@@ -1,8 +1,9 @@
 //! Users, roles and permissions: etcd's rules for changing them and for authorizing requests.
 //!
-//! The *auth revision* counts the changes to users and roles. Every decision depends only on the
-//! [`Store`], which all cores and members replicate. A decision therefore holds everywhere until
-//! the auth revision changes or auth is enabled. Password hashing and authentication are elsewhere.
+//! The *auth revision* increases with every change except enabling auth. Whether a request is
+//! authorized depends only on the [`Store`], which all cores and members replicate. That decision
+//! therefore holds everywhere until the auth revision changes or auth is enabled. Password hashing
+//! and authentication are elsewhere.
 
 mod authorize;
 mod change;
@@ -242,8 +243,8 @@ impl Store {
     }
 
     /// Whether `change` would make all users and roles take more than about `bytes_max` of memory,
-    /// or its record is larger than an eighth of `bytes_max`. A change that adds no memory is
-    /// always allowed.
+    /// or is itself larger than `bytes_max / RECORD_SHARE` when encoded. Always false for a change
+    /// that adds no memory.
     pub fn would_exceed(&self, change: &Auth, bytes_max: usize) -> bool {
         let mut changed = self.clone();
         changed.apply(change);
@@ -300,7 +301,7 @@ impl Store {
         }
     }
 
-    /// Clears the cached permissions of the role's users, and revokes the role if it was deleted.
+    /// Clears the cached permissions of the role's users. If the role was deleted, they lose it.
     fn invalidate_role(&mut self, name: &[u8], is_deleted: bool) {
         for user in self.users.values_mut() {
             if !user.record.roles.iter().any(|role| role.as_bytes() == name) {
@@ -349,6 +350,7 @@ fn role_bytes(role: &authpb::Role) -> usize {
 }
 
 impl User {
+    /// The user as etcd's protobuf message, not as a redo record.
     pub fn record(&self) -> &authpb::User {
         &self.record
     }

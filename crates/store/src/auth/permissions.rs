@@ -33,6 +33,7 @@ pub(super) struct UserPermissions {
 #[derive(Clone, Copy)]
 pub(super) struct PermittedKeys<'a>([&'a KeySet; 2]);
 
+/// The merged key ranges of one or more roles.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Permissions {
     read: KeySet,

@@ -97,10 +97,11 @@ pub enum IdentityError {
     OtherIncarnation,
     /// It previously participated with a different data directory.
     Replaced,
-    /// It is a voter without data, and the membership has no directory ID for it. If this is the
-    /// voter's first start, the leader will record its directory ID. The checking member cannot
-    /// tell that on its own: while it was down, the others may have admitted the same voter with
-    /// another directory, which has since been lost (R14).
+    /// It is a voter without data (its incarnation ID is 0), and the membership has no directory ID
+    /// for it. If this is the voter's first start, the leader will record its directory ID.
+    ///
+    /// The checking member cannot recognize a first start on its own. While it was down, the others
+    /// may have admitted the same voter with another directory, which has since been lost (R14).
     Unlisted,
 }
 
@@ -130,9 +131,12 @@ pub fn check_data_identity(
 
 /// Whether the local membership `list` may be sent to `member`, whose membership is older.
 ///
-/// False if `member` fails [`check_data_identity`]. Otherwise a member without data would adopt the
-/// incarnation ID in `list`, and then be treated as part of the cluster. Also false if `member` has
-/// an incarnation ID and `list` has none.
+/// It must not be sent in two cases:
+///
+/// - `member` fails [`check_data_identity`]. If it has no data, it would adopt the incarnation ID
+///   in `list`, and then be treated as part of the cluster.
+/// - `member` has an incarnation ID and `list` has none. That check then cannot tell whether the
+///   two belong to the same cluster.
 pub fn may_share(list: &Configuration, member: u64, theirs: DataIdentity) -> bool {
     (list.incarnation != 0 || theirs.incarnation == 0)
         && check_data_identity(list, member, theirs).is_ok()

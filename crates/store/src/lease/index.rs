@@ -1,4 +1,7 @@
 //! A shard's index of the keys attached to each lease.
+//!
+//! A key is *long* if it has more than `Limits::copied_key_bytes` bytes. To *share* a long key is
+//! to refer to its bytes in the current checkpoint, instead of keeping a copy.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -23,7 +26,7 @@ pub type Binding = (AttachedKey, LeaseId);
 #[derive(Clone, Debug)]
 pub enum AttachedKey {
     Copied(Arc<[u8]>),
-    /// A slice of a checkpoint's block. The whole block stays in memory as long as this key does.
+    /// A shared key: a slice of a checkpoint's block. It keeps the whole block in memory.
     Held(Arc<Bytes>),
 }
 
@@ -86,9 +89,8 @@ impl Eq for AttachedKey {}
 /// A two-way map between leases and a shard's keys.
 ///
 /// The map from keys to leases saves a write from looking up the key's previous lease in the
-/// [store](crate::mvcc::Store). Both directions share one copy of each key. Once a long key is in a
-/// checkpoint, that copy is [replaced by a reference](AttachedKeys::share) to the checkpoint's
-/// bytes.
+/// [store](crate::mvcc::Store). Both directions point to the same bytes of each key. A long key is
+/// [shared](AttachedKeys::share) once it is in a checkpoint.
 ///
 /// Invariant: `keys` and `leases` hold the same pairs, so a key has at most one lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,8 +136,8 @@ impl AttachedKeys {
     /// Rewinds [`AttachedKeys::share`] to `from`, so that it visits these keys again. If `share`
     /// has yet to reach `from`, nothing changes.
     pub fn restart_sharing(&mut self, from: &[u8]) {
-        let is_before = self.unshared.as_ref().is_some_and(|next| next[..] <= *from);
-        if !self.is_empty() && !is_before {
+        let is_pending = self.unshared.as_ref().is_some_and(|next| next[..] <= *from);
+        if !self.is_empty() && !is_pending {
             self.unshared = Some(AttachedKey::Copied(from.into()));
         }
     }

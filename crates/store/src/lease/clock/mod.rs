@@ -3,6 +3,9 @@
 //!
 //! The caller supplies monotonic time in milliseconds, does the logging and revokes expired leases.
 //! Every operation on a single lease is O(log leases).
+//!
+//! A lease has *expired* once its deadline has passed. It is *expiring* from the time that
+//! [`Clock::expired`] returns it until the caller has revoked it or calls [`Clock::retry`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +31,8 @@ struct Lease {
     deadline_ms: u64,
     /// The last durably logged remaining TTL, which the lease would get after a restart.
     logged_s: i64,
-    /// A remaining TTL whose log record is not durable yet.
+    /// The latest result of `start_logging`, until its record is durable. A renewal's record does
+    /// not set this.
     logging_s: Option<i64>,
     /// Set once [`Clock::expired`] has returned the lease.
     is_expiring: bool,
@@ -47,12 +51,13 @@ impl Lease {
         self.deadline_ms.saturating_sub(now_ms).div_ceil(1000) as i64
     }
 
-    /// The remaining TTL in the latest record, which may not be durable yet.
+    /// The remaining TTL that is being logged, or else the durable one.
     fn last_logged_s(&self) -> i64 {
         self.logging_s.unwrap_or(self.logged_s)
     }
 
-    /// When the remaining TTL must next be logged, or `None` if the lease expires first.
+    /// When the remaining TTL must next be logged, or `None` if the lease is expiring or will
+    /// expire before then.
     fn log_due_ms(&self) -> Option<u64> {
         let left_s = self.last_logged_s() - RELOG_MIN_S.max(self.ttl_s / RELOG_TTL_DIVISOR);
         if left_s <= 0 || self.is_expiring {
@@ -142,7 +147,7 @@ impl Clock {
         Some(TimeToLive { granted_s: lease.ttl_s, remaining_s })
     }
 
-    /// All leases in expiry order. Those that are already being revoked come first, by ID.
+    /// All leases in expiry order. Those that are already expiring come first, by ID.
     pub fn by_expiry(&self) -> impl Iterator<Item = LeaseId> + '_ {
         let expiring = self.leases.iter().filter(|(_, lease)| lease.is_expiring).map(|(id, _)| *id);
         expiring.chain(self.deadlines.iter().map(|(_, id)| *id))
@@ -214,6 +219,7 @@ impl Clock {
     pub fn logged(&mut self, remaining: &[(LeaseId, i64)]) {
         for &(id, left_s) in remaining {
             let Some(mut lease) = self.remove(id) else { continue };
+            // A different value belongs to a later record, which is still in flight.
             if lease.logging_s == Some(left_s) {
                 lease.logging_s = None;
             }

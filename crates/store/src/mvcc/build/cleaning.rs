@@ -1,4 +1,5 @@
-//! Chooses the files that a checkpoint empties.
+//! Chooses the old files that a build *empties*: it copies their live data to new files, so that
+//! the new checkpoint no longer refers to them.
 //!
 //! Compactions leave garbage in the segments. *Cleaning* copies the live values out of the emptiest
 //! segments, so that their files can be deleted. The copies take disk space before any is freed, so
@@ -26,9 +27,9 @@ const SPACE_SLACK_BYTES: u64 = 1 << 20;
 /// Defragmenting leaves a file alone if at most this fraction (1/n) of it is garbage.
 const GARBAGE_DIVISOR: u64 = 32;
 
-/// Cleaning may copy twice as many bytes as the build's new values have, but at least the size of
-/// this many full segments. With a much larger budget, a build would take so long that writes would
-/// be throttled.
+/// A build's *copy budget* for cleaning is the larger of: the size of this many full segments, and
+/// twice the size of the build's new values. With a much larger budget, a build would take so long
+/// that writes would be throttled.
 const CLEANED_SEGMENTS_MIN: u64 = 4;
 
 /// Cleaning takes memory for each value that it moves. A build stops choosing segments once their
@@ -70,8 +71,9 @@ struct FileUse {
     bytes: u64,
     live_bytes: u64,
     live_values: u64,
-    /// Whether this is a segment without an ID, although the checkpoint's format records IDs.
-    /// Cleaning rewrites it even without garbage, so that its values get verifiable tags.
+    /// Whether this is a segment without a `SegmentId`, although the checkpoint's format records
+    /// them. Cleaning rewrites it even without garbage, so that its values get tags that can be
+    /// verified (R17).
     is_outdated: bool,
 }
 
@@ -196,24 +198,25 @@ impl Checkpoint {
         };
         chosen.add_smallest(segments.iter().copied().filter(is_small).collect());
         segments.sort_by_key(FileUse::live_fraction);
-        let mut all = self.segment_bytes();
-        let live = self.live_segment_bytes();
-        let mut budget = (2 * added.bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
+        let mut total_bytes = self.segment_bytes();
+        let live_bytes = self.live_segment_bytes();
+        let mut copy_budget = (2 * added.bytes).max(CLEANED_SEGMENTS_MIN * full_bytes);
         if cleaning.defragments_through.is_some() {
             // Moving values can rewrite every block of the index. So let a build copy at least as
             // many bytes of values as the index has. Otherwise a large store would rewrite its
             // whole index for every few segments that it cleans.
-            budget = budget.max(self.block_bytes());
+            copy_budget = copy_budget.max(self.block_bytes());
         }
         for segment in &segments {
-            let is_needed = all > live * SPACE_PERCENT / 100 && segment.garbage_bytes() > 0;
+            let is_needed =
+                total_bytes > live_bytes * SPACE_PERCENT / 100 && segment.garbage_bytes() > 0;
             let is_wanted = is_needed || segment.is_outdated || cleaning.defragments(segment);
-            if !is_wanted || budget == 0 {
+            if !is_wanted || copy_budget == 0 {
                 continue;
             }
             if chosen.add(segment) {
-                all -= segment.garbage_bytes();
-                budget = budget.saturating_sub(segment.live_bytes);
+                total_bytes -= segment.garbage_bytes();
+                copy_budget = copy_budget.saturating_sub(segment.live_bytes);
             }
         }
     }

@@ -6,6 +6,9 @@
 //! 1. The layers' values are appended to new segments.
 //! 2. [Cleaning](super::cleaning) chooses old files to empty, and their live values are appended.
 //! 3. Each old block is either reused, or merged with the layers' keys and rewritten.
+//!
+//! The previous checkpoint can be *partial*: an earlier build of the same layers was loaded only up
+//! to some key (see `checkpoint/steps.rs`). The layers' keys before that one are already merged.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -70,9 +73,10 @@ impl<'a> Build<'a> {
     /// - It has garbage, or a layer has a key in its range.
     /// - Its file, or a segment with some of its values, is being emptied.
     /// - It follows an undersized block, with which it is then merged.
+    /// - It continues a key whose earlier blocks were all garbage.
     ///
     /// If a key spans several blocks, new versions change only the last of them. A compaction drops
-    /// whole blocks from the start, and changes only the first block that remains.
+    /// the key's oldest blocks whole, and changes only the first one that remains.
     ///
     /// # Errors
     /// If the sink fails, or if an I/O error prevents reading a value that must move. Everything
@@ -286,6 +290,8 @@ impl<'a, S: Sink> BlockMerge<'a, '_, S> {
                 None => self.build.settings.is_stored(version.value.len(), next.is_some()),
             };
             if is_moved {
+                // This does nothing if the build has not written the value. A small superseded
+                // value, for example, stays in its block unless `has_space_for_old_values`.
                 places.apply(&mut version);
             }
             if let Some(stored) = version.stored() {

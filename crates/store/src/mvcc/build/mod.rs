@@ -2,9 +2,9 @@
 //! layers and the old checkpoint (`merge`). Both write blocks with the `Builder` in this file, and
 //! values with `segments`. `cleaning` chooses the old files to empty.
 //!
-//! A build chooses block boundaries, drops garbage, and reuses unchanged blocks of the old
-//! checkpoint. Its input is immutable, so it may take arbitrarily long. The caller's `Sink` writes
-//! the files; `memory` has a sink for tests.
+//! A build chooses block boundaries, drops *garbage* (the versions that a compaction removes), and
+//! reuses unchanged blocks of the old checkpoint. Its input is immutable, so it may take
+//! arbitrarily long. The caller's `Sink` writes the files; `memory` has a sink for tests.
 
 mod bulk;
 mod cleaning;
@@ -61,9 +61,11 @@ pub struct FileOffset {
 ///
 /// Blocks are usually 1/2 to 5/4 of the target size. A block between two reused blocks can be
 /// smaller, and a block with a very large version can be larger. A key whose versions together
-/// exceed the target is split into *parts*, each in a block of its own.
+/// exceed the target is split into *parts*, each in a block of its own. These are unrelated to the
+/// parts of a large revision (R12).
 pub(super) struct Builder<'s, S> {
     sink: &'s mut S,
+    /// The target size of a block.
     block_bytes: usize,
     open: OpenBlock,
     /// Whether the last buffered key can get more versions.
@@ -183,8 +185,8 @@ impl<'s, S: Sink> Builder<'s, S> {
         assert!(!self.is_key_open, "the last key is incomplete");
         self.flush()?;
         self.advance_to_key(&block.first_key);
-        // A long first key is a slice of the old block, and would keep that block in memory. Drop
-        // it here; it is set again when the new checkpoint is loaded.
+        // A long first key (see `LongKey`) is a slice of the old block, and would keep that block
+        // in memory. Drop it here; it is set again when the new checkpoint is loaded.
         let first_key = if block.long_key.is_some() { Bytes::new() } else { block.first_key };
         self.rows.push(BlockRef { first_key, ..block });
         Ok(())
@@ -236,15 +238,15 @@ impl<'s, S: Sink> Builder<'s, S> {
 
     /// Writes all buffered keys, except one that can still get more versions.
     fn flush(&mut self) -> Result<(), S::Error> {
-        let block = self.block_bytes;
+        let target = self.block_bytes;
         let open_bytes = if self.is_key_open { self.open.last_key().size } else { 0 };
         while self.open.size > open_bytes {
             let size = self.open.size - open_bytes;
             // If the keys slightly exceed one block, split them evenly rather than leave a tiny
             // remainder.
-            let limit = if size <= block + block / 4 { size } else { block.min(size / 2) };
+            let limit = if size <= target + target / 4 { size } else { target.min(size / 2) };
             let complete = self.open.keys.len() - usize::from(self.is_key_open);
-            let count = self.open.keys_for_block(limit, block / 4).min(complete);
+            let count = self.open.keys_for_block(limit, target / 4).min(complete);
             self.emit(count, Continuation::default())?;
         }
         Ok(())
