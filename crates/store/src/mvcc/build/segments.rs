@@ -1,7 +1,8 @@
-//! Writes a checkpoint's new segments.
+//! Writes a checkpoint's new *segments*, the files with the values that are not in its blocks.
 //!
 //! A build writes its new values in revision order. History can then be read sequentially, and the
-//! values of a segment tend to become garbage together.
+//! values of a segment tend to become garbage together. *Cleaning* a segment copies its live values
+//! to a new one, so that the old file can be deleted.
 
 use super::super::checkpoint::{Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings};
 use super::super::value::{PLACE_BYTES, Place, Value};
@@ -38,6 +39,7 @@ impl SegmentWriter {
         }
     }
 
+    /// Writes `value` and its tag, and returns the value's location.
     pub(super) fn append<S: Sink>(
         &mut self,
         sink: &mut S,

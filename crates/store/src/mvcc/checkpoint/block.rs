@@ -1,6 +1,10 @@
 //! The block format of the checkpoint, and how a block is searched and verified. A block is a
 //! columnar rkyv archive of sorted keys with all their versions. A search compares *hints*, the
 //! four bytes of each key after the block's common prefix, and reads full keys only to break ties.
+//!
+//! A *version* is the result of one write to a key, and its ID is (revision, sub-revision). The
+//! *version count* is etcd's `version` field. `k` is the index of a key in the block, and `v` that
+//! of a version.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -18,14 +22,16 @@ use super::files::CorruptionKind;
 use super::row::{BlockRef, BlockStats};
 use crate::types::{LeaseId, Revision};
 
-/// Bits in an entry's flags byte.
+// Bits in an entry's flags byte.
 const TOMBSTONE: u8 = 1;
+/// The version created its key. It need not be the key's first version in the block.
 const FIRST: u8 = 2;
 const LEASED: u8 = 4;
 const STORED: u8 = 8;
 
 /// Upper bound on a version's size in a block, excluding its key and value: its elements of
-/// `places` (16) and `order` (4), the flags (1), and create revision, version and lease (24).
+/// `places` (16) and `order` (4), the flags (1), and create revision, version count and lease
+/// (24).
 pub(in crate::mvcc) const VERSION_COST: usize = 16 + 4 + 1 + 24;
 
 /// `tops` holds the last hint of each group of this many hints. A group fills two cache lines.
@@ -49,9 +55,9 @@ const GROUP: usize = 32;
 /// An entry consists of:
 ///
 /// - the key length (u32) and the key, only for a key's first version in the block,
-/// - a flags byte (1: tombstone; 2: create revision equals mod revision and version is 1; 4: has a
-///   lease; 8: the value is in a segment),
-/// - create revision and version (i64 each), unless flag 1 or 2 is set,
+/// - a flags byte (1: tombstone; 2: create revision equals mod revision and version count is 1;
+///   4: has a lease; 8: the value is in a segment),
+/// - create revision and version count (i64 each), unless flag 1 or 2 is set,
 /// - the lease (i64), if flag 4 is set,
 /// - the value, or with flag 8 its [`Place`](crate::mvcc::Place), up to the end of the entry.
 ///
@@ -124,9 +130,9 @@ pub(in crate::mvcc) fn push_version(version: &VersionRef<'_>, heap: &mut Vec<u8>
     heap.extend_from_slice(rest);
 }
 
-/// A verified block, read in place.
+/// Reads a block in place.
 ///
-/// Verification uses this view too, so its accessors do not panic on invalid contents: an
+/// Verification also uses this view, so its accessors do not panic on invalid contents: an
 /// out-of-bounds offset yields an empty key or no version.
 #[derive(Clone, Copy)]
 pub(in crate::mvcc) struct BlockView<'a> {
@@ -288,15 +294,16 @@ impl<'a> BlockView<'a> {
             Err(_) => return Err(0),
         };
         let wanted = hint(key, skip);
-        // Find the group in `tops`, and then the position in that group. Both steps count the lower
+        // Find the group in `tops`, and then the hint in that group. Both steps count the lower
         // hints instead of doing a binary search: the loads are then independent, so the CPU
         // fetches their cache lines in parallel.
         let below = |hints: &[ArchivedU32]| {
             hints.iter().map(|h| u32::from(h.to_native() < wanted)).sum::<u32>() as usize
         };
         let hints = self.block.hints.as_slice();
-        let group = (GROUP * below(self.block.tops.as_slice())).min(hints.len());
-        let mut low = group + below(&hints[group..hints.len().min(group + GROUP)]);
+        let group_start = (GROUP * below(self.block.tops.as_slice())).min(hints.len());
+        let mut low =
+            group_start + below(&hints[group_start..hints.len().min(group_start + GROUP)]);
         // The keys in `low..high` have the wanted hint. Usually there is at most one.
         let has_hint = |k: usize| hints.get(k).is_some_and(|h| h.to_native() == wanted);
         let mut high = low + usize::from(has_hint(low));
@@ -364,9 +371,9 @@ impl<'a> BlockView<'a> {
         Some((Revision(place.modified.to_native()), place.sub.to_native()))
     }
 
-    /// The index of the `place`-th version in revision order.
-    pub(super) fn ordered(&self, place: usize) -> Option<usize> {
-        index_at(&self.block.order, place)
+    /// The index of the version that comes `rank`-th in revision order.
+    pub(super) fn ordered(&self, rank: usize) -> Option<usize> {
+        index_at(&self.block.order, rank)
     }
 
     /// Whether the latest version of key `k` is not a tombstone.
@@ -384,8 +391,8 @@ impl<'a> BlockView<'a> {
     pub(super) fn live_before(&self, k: usize) -> u64 {
         let words = self.block.live.as_slice();
         let whole: u32 = words.iter().take(k / 64).map(|word| word.to_native().count_ones()).sum();
-        let part = words.get(k / 64).map_or(0, |word| word.to_native() & ((1 << (k % 64)) - 1));
-        u64::from(whole + part.count_ones())
+        let rest = words.get(k / 64).map_or(0, |word| word.to_native() & ((1 << (k % 64)) - 1));
+        u64::from(whole + rest.count_ones())
     }
 
     #[inline]
@@ -400,7 +407,7 @@ impl<'a> BlockView<'a> {
         self.key(self.keys().saturating_sub(1))
     }
 
-    /// The index of key `k`'s first version, or the version count if `k` is one past the last key.
+    /// The index of key `k`'s first version, or the number of versions if `k` is past the last key.
     #[inline]
     fn first_version(&self, k: usize) -> usize {
         if self.block.firsts.is_empty() {
@@ -502,8 +509,8 @@ impl<'a> BlockView<'a> {
     fn order_ascends(&self) -> Option<bool> {
         // Strictly ascending version IDs rule out duplicates, so `order` is a permutation.
         let mut before: Option<VersionId> = None;
-        for place in 0..self.versions() {
-            let id = self.id(self.ordered(place)?)?;
+        for rank in 0..self.versions() {
+            let id = self.id(self.ordered(rank)?)?;
             if before >= Some(id) {
                 return Some(false);
             }

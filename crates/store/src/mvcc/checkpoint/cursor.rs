@@ -1,4 +1,6 @@
 //! A cursor that iterates over the checkpoint's keys in order, each with all its versions.
+//!
+//! A key with many versions spans consecutive blocks, its *parts*. A part has no other key.
 
 use std::cmp::Ordering;
 
@@ -86,8 +88,7 @@ impl<'a> Cursor<'a> {
         self.open.as_ref()
     }
 
-    /// Opens the current block. If that block holds a part of a key that spans several blocks,
-    /// opens the key's last block instead.
+    /// Opens the current block. If it is one of a key's parts, opens that key's last part instead.
     fn open_block(&mut self) {
         self.block = self.checkpoint.last_part(self.block);
         let view = self.checkpoint.view(self.block);
@@ -131,6 +132,7 @@ impl<'a> KeyRef<'a> {
         if found.is_some() || !self.checkpoint.continues(self.block) {
             return found;
         }
+        // The version can only be in an earlier part, where the key has index 0.
         self.checkpoint.view(self.checkpoint.part_at(self.block, at)).at(0, at)
     }
 }

@@ -1,5 +1,8 @@
 //! The files of a checkpoint, as far as the store knows them: their names, an interface for reading
 //! them, and the errors of such reads. Also defines the layout and the descriptor of a segment.
+//!
+//! A file holds either *blocks*, which have the keys, or one *segment*, which has concatenated
+//! values. The checkpoint's manifest has a *descriptor*, or *row*, for each block and segment.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -99,13 +102,13 @@ impl SegmentId {
     /// have the same CRC, so it could not tell them apart.
     pub(in crate::mvcc) fn tag(self, version: VersionId, value: &[u8]) -> [u8; Self::TAG_BYTES] {
         let (revision, sub) = version;
-        let place = [self.0.get(), revision.0 as u64, sub.into()].map(u64::to_le_bytes);
-        let seed = XxHash3_64::oneshot(place.as_flattened());
+        let identity = [self.0.get(), revision.0 as u64, sub.into()].map(u64::to_le_bytes);
+        let seed = XxHash3_64::oneshot(identity.as_flattened());
         (XxHash3_64::oneshot_with_seed(seed, value) as u32).to_le_bytes()
     }
 }
 
-/// A segment descriptor, stored as a manifest row. A *segment* is a file of concatenated values.
+/// A segment descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRef {
     /// The number by which blocks refer to the segment. It is local to this member.
@@ -154,7 +157,7 @@ pub enum CorruptionKind {
     OutOfOrder,
     #[error("wrong checksum")]
     Checksum,
-    /// The checksum matches, but the bytes are not a valid archive.
+    /// The checksum matches, but the bytes are not a valid rkyv archive.
     #[error("not a valid block archive")]
     Archive,
     /// The checksum matches, but keys, versions or offsets are invalid.

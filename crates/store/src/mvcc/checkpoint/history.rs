@@ -1,7 +1,8 @@
-//! Iterates over the checkpoint's versions in write order.
+//! Iterates over the checkpoint's versions in version ID order, the order of their writes.
 //!
-//! Each block indexes its versions by revision, and this module merges those indexes. A block is
-//! opened only when the merge reaches its oldest revision.
+//! Each block has a *revision index*, which lists its versions in that order, and this module
+//! merges those indexes. To *open* a block is to create its `Walk`. A block is opened only when the
+//! merge reaches its oldest revision.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -48,7 +49,7 @@ struct BlockWalk {
 /// Iterates over one block's versions in the requested ranges, in version ID order.
 #[derive(Debug)]
 enum Walk {
-    /// Scans the block's revision index, in which `place` is the next position. `wanted` has the
+    /// Scans the block's revision index, whose next element is at `place`. `wanted` has the
     /// indexes of the versions in the requested ranges; other versions are skipped.
     Order { place: usize, wanted: Vec<Range<usize>> },
     /// The indexes of the remaining versions, by descending version ID, so the next one is last.

@@ -22,6 +22,7 @@ use crate::types::Revision;
 pub(super) struct LoadedBlock {
     /// The latest version of each key.
     latest: ValidArchive,
+    /// `None` if every key has one version.
     history: Option<Arc<PackedHistory>>,
     /// For each segment number, the count and size of this block's values in that segment.
     pub(super) stored: Arc<[(u32, SegmentUse)]>,
@@ -90,7 +91,7 @@ impl<'a> LoadedView<'a> {
         self.first(k)..self.first(k + 1)
     }
 
-    /// The index of key `k`'s first version, or the version count if `k` is one past the last key.
+    /// The index of key `k`'s first version, or the number of versions if `k` is past the last key.
     #[inline]
     pub(super) fn first(&self, k: usize) -> usize {
         match self.history {
@@ -155,19 +156,19 @@ impl<'a> LoadedView<'a> {
         }
     }
 
-    /// The index of the `place`-th version in revision order.
+    /// The index of the version that comes `rank`-th in revision order.
     #[inline]
-    pub(super) fn ordered(&self, place: usize) -> Option<usize> {
+    pub(super) fn ordered(&self, rank: usize) -> Option<usize> {
         match self.history {
-            Some(history) => history.ordered(place),
-            None => self.keys.ordered(place),
+            Some(history) => history.ordered(rank),
+            None => self.keys.ordered(rank),
         }
     }
 
     /// The number of versions before `from`.
     pub(super) fn versions_before(&self, from: VersionId) -> usize {
-        let id = |place| self.id(self.ordered(place)?);
-        partition_point(0..self.versions(), |place| id(place).is_some_and(|id| id < from))
+        let id = |rank| self.id(self.ordered(rank)?);
+        partition_point(0..self.versions(), |rank| id(rank).is_some_and(|id| id < from))
     }
 
     /// Of the key indexes in `keys`, returns those whose key has a version above `at`, each once.
@@ -179,7 +180,7 @@ impl<'a> LoadedView<'a> {
     ) -> impl Iterator<Item = usize> {
         let versions = self.first(keys.start)..self.first(keys.end);
         (self.versions_before((at.next(), 0))..self.versions())
-            .filter_map(move |place| self.ordered(place))
+            .filter_map(move |rank| self.ordered(rank))
             .filter(move |v| versions.contains(v))
             .filter_map(move |v| {
                 let k = self.key_of(v);

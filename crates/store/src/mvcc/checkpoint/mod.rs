@@ -1,14 +1,17 @@
 //! A checkpoint, as the store reads it. Its keys are in memory, and its large values on disk.
 //!
 //! The keys are in sorted, immutable *blocks* that all shards share; each shard reads only the keys
-//! it owns. Together, the blocks are the *index*. A *descriptor* (`BlockRef`) locates and
+//! it owns. Together, the blocks are the *index*. A *descriptor* or *row* (`BlockRef`) locates and
 //! summarizes each block. Small values are in the blocks. The other values are *stored*: they are
 //! in files called *segments*, and the block holds their *places* (segment, offset, length and
 //! CRC).
 //!
+//! A *partial* checkpoint exists while a new checkpoint is being loaded. It has the new blocks up
+//! to some key, and the old blocks from there on (see the module `steps`).
+//!
 //! The blocks are verified when they are [loaded](CheckpointLoader), and loading fails if one is
-//! corrupt. Reading the index therefore cannot fail. Only the methods in `values` read from the
-//! disk.
+//! corrupt. Reading the index therefore cannot fail. After loading, only the methods in `values`
+//! read from the disk.
 
 mod block;
 mod cursor;
@@ -53,7 +56,8 @@ use loaded::{LoadedBlock, LoadedView};
 use steps::Partial;
 use values::{Faults, Segment};
 
-/// The steps that `change_since` charges to its budget (see `step_budget`) for opening a block.
+/// The cost of opening a block in `change_since`. The unit is a step of `step_budget`, the cost of
+/// reading one key. It is unrelated to the module `steps`.
 const BLOCK_STEPS: usize = 4;
 
 /// An immutable copy of all keys with their versions up to one revision.
@@ -76,7 +80,6 @@ pub struct Checkpoint {
     at: Revision,
     /// No version has a higher revision. Equal to `at`, unless the checkpoint is partial.
     latest: Revision,
-    /// Set if this mixes the blocks of a new checkpoint with those of the old one. See `steps`.
     partial: Option<Partial>,
     contents: Contents,
     first_keys: FirstKeys,
@@ -206,8 +209,8 @@ impl Checkpoint {
     /// revision. A compaction keeps the tombstones at its revision, so these keys cannot be removed
     /// until another write has advanced the revision.
     ///
-    /// The estimate skips blocks that would have garbage after a compaction at the checkpoint's
-    /// revision, because their tombstones may be older.
+    /// The estimate skips blocks from which a compaction at the checkpoint's revision would remove
+    /// a version, because their tombstones may be older.
     pub fn last_deleted_bytes(&self) -> u64 {
         self.last_deleted_bytes
     }
@@ -286,8 +289,8 @@ impl Checkpoint {
         before + view.keys.live_before(view.keys.lower_bound(key))
     }
 
-    /// The net change in live keys in `range` caused by the versions above `at`, or `None` if
-    /// `steps` run out.
+    /// The net change in live keys in `range` caused by the versions above `at`, or `None` if the
+    /// budget `steps` runs out.
     pub(super) fn change_since(
         &self,
         range: &KeyRange,
@@ -308,11 +311,10 @@ impl Checkpoint {
             let view = self.view(number);
             let newer_versions = view.versions() - view.versions_before((at.next(), 0));
             spend(steps, newer_versions / COMPARISONS_PER_STEP)?;
-            // Only the first of `blocks` can have keys before `range`. But if its key continues in
-            // the next block, the check above has skipped it, and the key is examined in its last
-            // part instead. So the range's start is also looked up in every last part.
-            let is_first = number == blocks.start || self.continues(number);
-            let first = if is_first { view.keys.lower_bound(&range.start) } else { 0 };
+            // Two kinds of block can have a key before `range`: the first of `blocks`, and the last
+            // part of a key that begins in that first block.
+            let may_precede = number == blocks.start || self.continues(number);
+            let first = if may_precede { view.keys.lower_bound(&range.start) } else { 0 };
             let end = match &range.end {
                 Some(end) if number + 1 == blocks.end => view.keys.lower_bound(end),
                 _ => view.keys.keys(),

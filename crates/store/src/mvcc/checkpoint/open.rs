@@ -59,7 +59,7 @@ impl Contents {
 pub struct ValueSettings {
     pub cache: Arc<ValueCache>,
     /// A key's latest value stays in its block, and so in memory, if it has at most this many
-    /// bytes. Moving so small a value to a segment would save nothing, because its place and its
+    /// bytes. Moving so small a value to a segment would save nothing, because its location and its
     /// cache entry would take about as much memory.
     pub inline_bytes: usize,
     /// The target size of a segment. It is closed after the value that brings it to this size, or
@@ -93,7 +93,8 @@ impl ValueSettings {
 
     /// Whether a value belongs in a segment. `is_old` means that its key has a later version. Such
     /// a value is rarely read and needs no cache entry, so it stays in its block only up to
-    /// `inline_bytes / 16`. By default that is 8 bytes, about the size of a packed place.
+    /// `inline_bytes / 16`. By default that is 8 bytes, about what the location of an old
+    /// value takes in memory.
     pub(in crate::mvcc) fn is_stored(&self, value_bytes: usize, is_old: bool) -> bool {
         let inline_bytes_max = if is_old { self.inline_bytes / 16 } else { self.inline_bytes };
         value_bytes > inline_bytes_max
@@ -139,7 +140,7 @@ impl<'a> CheckpointLoader<'a> {
         let mut lost = Vec::new();
         let blocks = contents.blocks.iter().map(|row| (row.file_id(), row.part()));
         let segments = contents.segments.iter().map(|row| (row.file_id(), row.part()));
-        for (file, part) in blocks.chain(segments) {
+        for (file, range) in blocks.chain(segments) {
             if let Some(known) = previous.and_then(|checkpoint| checkpoint.files.get(&file)) {
                 files.insert(file, Arc::clone(known));
                 continue;
@@ -155,8 +156,8 @@ impl<'a> CheckpointLoader<'a> {
                     Err(source) => return Err(ReadError::Io { file, source }),
                 });
             }
-            if part.end > files[&file].len_bytes() {
-                let corruption = Corruption { file, offset: part.start, why };
+            if range.end > files[&file].len_bytes() {
+                let corruption = Corruption { file, offset: range.start, why };
                 if file.segment.is_none() {
                     return Err(corruption.into());
                 }
@@ -211,6 +212,7 @@ impl<'a> CheckpointLoader<'a> {
         let loaded = std::mem::take(&mut self.loaded).into_iter();
         let loaded: Vec<_> =
             loaded.map(|cell| cell.into_inner().expect("all are loaded")).collect();
+        // The manifest omits long first keys, so they are taken from the blocks.
         for (row, block) in self.contents.blocks.iter_mut().zip(&loaded) {
             if let Some(long_key) = row.long_key {
                 row.first_key = long_key.of_verified(block.bytes());
@@ -222,6 +224,7 @@ impl<'a> CheckpointLoader<'a> {
         for (index, (row, block)) in rows.iter().zip(&loaded).enumerate() {
             let mismatch = row.corruption(CorruptionKind::Row);
             let last_key = block.view(&row.first_key).keys.last_key();
+            // Blocks must not overlap, unless a key continues in the next block (`keys == 0`).
             if row.keys > 0
                 && let Some(next) = rows.get(index + 1)
                 && last_key >= &next.first_key[..]

@@ -24,9 +24,9 @@ pub(super) struct PackedHistory {
     /// `v - i`. That difference is always zero, and takes no space, if the versions are already in
     /// revision order, as in a block with a single key.
     order: Table<1>,
-    /// For each old version: its index in `runs`, whether its value is stored, and where the value
-    /// is. Version v of key k has row v - k, because the latest versions of the k earlier keys have
-    /// no row.
+    /// For each old version: its row in `runs`, whether its value is *stored* in a segment, and
+    /// where the value is. Version v of key k has row v - k, because the latest versions of the k
+    /// earlier keys have no row.
     ///
     /// ```text
     ///                      run  stored  segment  offset     length  CRC
@@ -72,7 +72,7 @@ impl PackedHistory {
         }
         let first = |k| [block.versions_of(k).start as i64];
         let id = |v| block.id(v).map(|(revision, sub)| [revision.0, sub.into()]);
-        let ordered = |position| block.ordered(position).map(|v| [v as i64 - position as i64]);
+        let ordered = |rank| block.ordered(rank).map(|v| [v as i64 - rank as i64]);
         PackedHistory {
             firsts: Table::of(&(0..=block.keys()).map(first).collect::<Vec<_>>()),
             ids: Table::of(&(0..).map_while(id).collect::<Vec<_>>()),
@@ -114,18 +114,18 @@ impl PackedHistory {
         Some((Revision(revision), sub as u32))
     }
 
-    /// The index of the version at `position` in revision order.
+    /// The index of the version that comes `rank`-th in revision order.
     #[inline]
-    pub(super) fn ordered(&self, position: usize) -> Option<usize> {
-        let [distance] = self.order.get(position)?;
-        Some((position as i64 + distance) as usize)
+    pub(super) fn ordered(&self, rank: usize) -> Option<usize> {
+        let [distance] = self.order.get(rank)?;
+        Some((rank as i64 + distance) as usize)
     }
 
     /// Version `v`, which must be an old version of `key`, whose index is `k`.
     pub(super) fn old<'a>(&'a self, key: &'a [u8], k: usize, v: usize) -> Option<VersionRef<'a>> {
         let (modified, sub) = self.id(v)?;
         let [run, is_stored, segment, offset, len, crc] = self.old.get(v - k)?;
-        let [create, version, lease] = self.runs.get(run as usize)?;
+        let [create, version_minus_v, lease] = self.runs.get(run as usize)?;
         let value = if is_stored == 1 {
             let place = Place {
                 segment: segment as u32,
@@ -143,7 +143,7 @@ impl PackedHistory {
             create: Revision(create),
             modified,
             sub,
-            version: version + v as i64,
+            version: version_minus_v + v as i64,
             lease: LeaseId(lease),
         })
     }

@@ -1,4 +1,7 @@
 //! Block descriptors, which are the rows of the checkpoint manifest.
+//!
+//! A key with many versions spans consecutive blocks, its *parts*. `BlockRef::part` is unrelated to
+//! these: it is a byte range.
 
 use std::ops::Range;
 
@@ -46,7 +49,9 @@ pub struct BlockRef {
     pub leased: u32,
     /// Key and value bytes of all versions. A key is counted once for each version.
     pub bytes: u64,
+    /// The lowest revision of any version in the block.
     pub oldest: Revision,
+    /// The highest revision of any version in the block.
     pub latest: Revision,
     /// The lowest compaction revision that would remove a version from the block; [`Revision::MAX`]
     /// if there is none.
@@ -161,7 +166,8 @@ impl BlockStats {
         if self.versions > 0 {
             self.supersede(version.modified);
         } else if version.is_tombstone() {
-            // A compaction at any later revision removes a tombstone.
+            // A compaction at any later revision removes a tombstone. If older versions precede
+            // the tombstone, `supersede` sets a `garbage_from` that is no higher.
             self.garbage_from = version.modified.next();
         }
         self.keys = 1;

@@ -2,7 +2,8 @@
 //! never all in memory together.
 //!
 //! Each step but the last yields a *partial* checkpoint: the new blocks before some key, and the
-//! old ones from there on. The stores swap it in, which frees the old blocks before that key.
+//! old ones from there on. The shards swap it in, which frees the old blocks before that key. The
+//! *frozen layers* hold the in-memory versions that the build has merged into the new blocks.
 //!
 //! ```text
 //!            blocks, by first key
@@ -120,6 +121,7 @@ impl CheckpointLoader<'_> {
         self.loaded.extend(
             previous.loaded[boundary.old_blocks..].iter().map(|block| block.clone().into()),
         );
+        // The old blocks still refer to the old segments and files.
         let segments = previous.contents.segments.iter().chain(&self.contents.segments);
         let segments: BTreeMap<_, _> = segments.map(|row| (row.number, *row)).collect();
         self.contents.segments = segments.into_values().collect();
@@ -133,6 +135,7 @@ impl CheckpointLoader<'_> {
             None => previous.blocks().iter().map(detached).collect(),
         };
         checkpoint.partial = Some(Partial { end, complete_blocks });
+        // The old blocks may lack frozen versions, so only the previous revision is complete.
         checkpoint.at = previous.at;
         debug_assert!(checkpoint.at <= checkpoint.latest, "the previous checkpoint is newer");
         Ok(checkpoint)

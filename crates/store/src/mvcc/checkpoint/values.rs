@@ -1,4 +1,4 @@
-//! Reads a checkpoint's stored values from its files, and tracks which files are corrupt.
+//! Reads a checkpoint's *stored* values, those in segments, and tracks which files are corrupt.
 //!
 //! A file never changes, not even to repair it. A file with any corruption is marked *faulty*, and
 //! the next checkpoint moves the live data out of it. If a value is *lost* (unreadable on disk),
@@ -66,7 +66,8 @@ impl Segment {
         place.end().saturating_add(self.tag_bytes())
     }
 
-    /// Verifies `stored`, which starts at the place of `value`, and returns the value.
+    /// Checks the CRC and the tag of `value`, and returns its bytes. `stored` is the segment's
+    /// contents from the value's offset on.
     fn verify<'a>(&self, value: &StoredValue, stored: &'a [u8]) -> Option<&'a [u8]> {
         let (bytes, rest) = stored.split_at_checked(value.place.len as usize)?;
         let has_tag = self.id.is_none_or(|id| rest.starts_with(&id.tag(value.version, bytes)));
@@ -78,12 +79,14 @@ impl Segment {
     }
 }
 
+/// The corruption found in a checkpoint's files, and the state of their repair.
 #[derive(Default)]
 pub(super) struct Faults {
     /// The first value that could not be read.
     pub(super) bad_value: OnceLock<Corruption>,
-    /// Whether a checkpoint is requested to replace the faulty files. A build clears the request
-    /// even if some faulty files remain, because an immediate retry would repair nothing more.
+    /// Whether a new checkpoint has been requested, to replace the faulty files. The new checkpoint
+    /// starts without the request even if some faulty files remain, because an immediate retry
+    /// would repair nothing more.
     needs_repair: AtomicBool,
     repairs: Mutex<Repairs>,
 }
@@ -186,7 +189,7 @@ impl ValueReader<'_> {
         Err(corruption.into())
     }
 
-    /// Calls `read` with `version` and its value.
+    /// Loads the value of `version` if it is stored, and passes the version to the closure `read`.
     pub fn read_with<T>(
         &mut self,
         version: VersionRef<'_>,
@@ -377,7 +380,7 @@ impl Checkpoint {
     pub fn lost_values(&self, bytes_max: usize) -> Vec<(Bytes, StoredValue)> {
         let faulty = self.faulty_files();
         let mut suspects = Vec::new();
-        let is_faulty = |id| faulty.contains(&self.segments[&id].file);
+        let is_faulty = |number| faulty.contains(&self.segments[&number].file);
         self.visit_stored(is_faulty, |version, value, _| suspects.push((value, version.key)));
         suspects.sort_unstable();
         let mut reader = self.reader();
