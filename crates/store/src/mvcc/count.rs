@@ -5,6 +5,8 @@
 //!
 //! A count at an older revision starts from the latest count, and undoes the creations and
 //! deletions since that revision. Updates do not change a count.
+//!
+//! The work of a count is measured in *steps*. A step is the cost of reading one key, about 100 ns.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -30,12 +32,13 @@ impl Store {
     }
 
     /// Like [`Store::count`], but deducts its cost from the budget `steps`, and returns `None` if
-    /// the budget runs out. A step is the cost of reading one key, about 100 ns.
+    /// the budget runs out.
     pub fn count_within(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<usize> {
         if let Some(key) = range.as_single() {
             return Some(usize::from(self.get_at(key, at).is_some()));
         }
         let live = match self.counts.nearest(range, at) {
+            // `adjust_count` needs both start keys to be before the common end key.
             Some(known) if !known.range.is_empty() && !range.is_empty() => {
                 self.adjust_count(known, &range.start, at, steps)?
             }
@@ -46,7 +49,7 @@ impl Store {
     }
 
     /// Counts the keys from `start` to the end of `known.range`. The count of `known.range` is
-    /// cached, so only the keys between the two starts must be counted, and added or subtracted.
+    /// remembered, so only the keys between the two starts are counted, and added or subtracted.
     fn adjust_count(
         &self,
         known: &KnownCount,
@@ -66,8 +69,8 @@ impl Store {
     }
 
     /// Like [`Store::count`], but charges its steps to `meter`. If the budget for this turn is too
-    /// small, it counts only the first keys, and also returns the part of the range that remains to
-    /// be counted. Returns `(0, None)` without counting if `meter` has exceeded its overall limit.
+    /// small, it counts only the first keys, and also returns the range that remains to be counted.
+    /// Returns `(0, None)` without counting if `meter` has exceeded its overall limit.
     pub fn count_metered(
         &self,
         range: &KeyRange,
@@ -101,6 +104,7 @@ impl Store {
     /// Sums the layers' contributions to the count at `at`. Returns `None` if `steps` run out.
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let mut live = self.checkpoint.live_at(range, at, steps)?;
+        // Skip the layers whose versions are all above `at`.
         if at < self.checkpoint.at() {
             return Some(live);
         }
@@ -115,8 +119,8 @@ impl Store {
         Some(live)
     }
 
-    /// The part of `range` in which frozen versions must be counted, if any. A partial checkpoint
-    /// already includes the frozen versions of the keys before its `merged_end`.
+    /// The subrange of `range` in which frozen versions must be counted, if any. A partial
+    /// checkpoint (see `freeze.rs`) already includes those of the keys before its `merged_end`.
     fn unmerged<'a>(&self, range: &'a KeyRange) -> Option<Cow<'a, KeyRange>> {
         let start = self.checkpoint.merged_end();
         if start <= &range.start[..] {
@@ -168,9 +172,9 @@ impl Layer {
         let mut change = 0;
         // The cost of checking one key against `range`, in comparisons. Long bounds cost more.
         let weight = 1 + COMPARISONS_PER_STEP * bound_bytes / BYTES_PER_KEY;
-        for chunk in self.revisions.live_deltas_above(at) {
+        for deltas in self.revisions.live_deltas_above(at) {
             let mut comparisons = 0;
-            for (slot, delta) in chunk {
+            for (slot, delta) in deltas {
                 comparisons += weight;
                 if range.contains(self.slots.key(slot)) {
                     change += i64::from(delta);

@@ -1,5 +1,8 @@
 //! Encodes a version as an `mvccpb.KeyValue` straight from the store, so that the value is copied
 //! only once. All methods except `kv_len` and `value_len` panic if the value is not loaded.
+//!
+//! `put_value` and `value_len` are named for the value in etcd's backend, which is a whole
+//! `KeyValue` message. Everywhere else, "value" means the value that the client has put.
 
 use bytes::BufMut;
 use cored_proto::mvccpb::KeyValue;
@@ -58,6 +61,7 @@ impl VersionRef<'_> {
         self.put_after(fields, out);
     }
 
+    /// Writes the bytes that are already in `fields`, and then the message.
     #[inline]
     fn put_after(&self, mut fields: FieldBuffer, out: &mut impl BufMut) {
         fields.put_bytes(KEY, self.key, out);
@@ -80,6 +84,7 @@ impl VersionRef<'_> {
         self.as_stored().kv_len()
     }
 
+    /// This version as etcd's backend stores it, where a tombstone has no `mod_revision`.
     fn as_stored(&self) -> Self {
         let modified = if self.is_tombstone() { Revision::ZERO } else { self.modified };
         VersionRef { modified, ..*self }

@@ -27,9 +27,9 @@ use crate::types::{KeyRange, Revision};
 /// - No part's layer has a version above `at`.
 /// - `parts` are sorted and disjoint.
 /// - Unless `is_shared`, the only part is all of `layer`.
-/// - If `is_shared`, every part has a key, so removing a range without keys never drops a whole
-///   part. That matters because a part may hold the last reference to its layer, and freeing a
-///   layer would block the core.
+/// - If `is_shared`, every part has a key. Removing a range without keys therefore never drops a
+///   whole part. A part may hold the last reference to its layer, so dropping it could free the
+///   layer, which would block the core.
 pub(super) struct FrozenView {
     /// The layer that this store froze. Its memory is attributed to this store, even if other
     /// stores read it.
@@ -77,7 +77,7 @@ impl FrozenView {
     }
 
     /// Removes `range` from this view, for a range move. Returns the removed parts, omitting those
-    /// without keys. O(parts · log n).
+    /// without keys. Does nothing if `range` has no frozen key. O(parts · log n).
     pub(super) fn cut(&mut self, range: &KeyRange) -> Vec<FrozenPart> {
         let inside = self.overlapping(range).iter().filter_map(|part| part.restricted_to(range));
         let inside: Vec<FrozenPart> = inside.collect();
@@ -94,6 +94,7 @@ impl FrozenView {
     pub(super) fn splice(&mut self, part: FrozenPart) {
         let conflicting = self.cut(&part.range);
         assert!(conflicting.is_empty(), "two stores have keys in {:?}", part.range);
+        // `cut` found no key and so did nothing, but other parts may still overlap the range.
         self.clear(&part.range);
         let index = self.parts.partition_point(|other| other.range.start < part.range.start);
         self.parts.insert(index, part);
@@ -109,15 +110,15 @@ impl FrozenView {
         self.check_invariants();
     }
 
-    /// Removes `range` from the parts.
+    /// Removes `range` from the parts, and drops those that are left without a key.
     fn clear(&mut self, range: &KeyRange) {
         self.is_shared = true;
-        let below = KeyRange { start: Vec::new(), end: Some(range.start.clone()) };
+        let before = KeyRange { start: Vec::new(), end: Some(range.start.clone()) };
         let mut kept: Vec<_> =
-            self.parts.iter().filter_map(|part| part.restricted_to(&below)).collect();
+            self.parts.iter().filter_map(|part| part.restricted_to(&before)).collect();
         if let Some(end) = &range.end {
-            let above = KeyRange { start: end.clone(), end: None };
-            kept.extend(self.parts.iter().filter_map(|part| part.restricted_to(&above)));
+            let after = KeyRange { start: end.clone(), end: None };
+            kept.extend(self.parts.iter().filter_map(|part| part.restricted_to(&after)));
         }
         self.parts = kept;
         self.check_invariants();

@@ -21,7 +21,7 @@ use crate::types::{KeyRange, Revision};
 
 /// Length of a key in etcd's backend, excluding the tombstone marker.
 pub const REVISION_KEY_BYTES: usize = 17;
-/// The suffix that marks a tombstone's key.
+/// The suffix that marks a tombstone's key in etcd's backend.
 pub const TOMBSTONE: u8 = b't';
 
 /// [`Store::hash_records`] has a budget of versions. Large values take longer to hash, so this many
@@ -68,6 +68,7 @@ impl Digest {
 /// The parameters and progress of an incremental pass over one store.
 #[derive(Debug)]
 pub struct HashWalk {
+    /// Where the pass resumes. [`HashWalk::new`] describes the next three fields.
     from: VersionId,
     through: Revision,
     kept_at: Revision,

@@ -64,6 +64,7 @@ impl HiddenBytes {
         }
     }
 
+    /// The memory usage of the table itself.
     pub(super) fn bytes(&self) -> usize {
         self.chunks.len() * block_bytes(size_of::<[HiddenValue; CHUNK_SLOTS]>())
     }

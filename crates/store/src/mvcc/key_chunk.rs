@@ -1,6 +1,9 @@
 //! Moves keys and their in-memory history between shards in bounded chunks, for a range move (R10).
 //! The caller ensures that no request reads the keys while they move. It also ensures that from the
 //! first chunk to the last, both stores stay frozen at the same revision, or both stay unfrozen.
+//!
+//! A chunk holds the versions of the active layer itself, in one `ChunkPart` per key. It only
+//! refers to frozen versions, through `FrozenPart`s, each of which is a range of a frozen layer.
 
 use std::fmt;
 
@@ -18,7 +21,9 @@ pub struct KeyChunk {
     parts: Vec<ChunkPart>,
     /// The range's frozen versions, by reference. Only the first chunk has any.
     frozen: Vec<FrozenPart>,
+    /// The revision at which the exporting store is frozen, if it is.
     frozen_at: Option<Revision>,
+    /// The heap memory of the keys and versions in `parts`.
     bytes: usize,
 }
 
@@ -103,10 +108,10 @@ impl Store {
         let frozen_at = self.frozen.as_ref().map(|frozen| frozen.at);
         assert_eq!(frozen_at, chunk.frozen_at, "both stores must be frozen at the same revision");
         if let Some(frozen) = &mut self.frozen {
-            for part in chunk.frozen {
-                let latest = part.layer.latest_revision().expect("a part has a version");
+            for frozen_part in chunk.frozen {
+                let latest = frozen_part.layer.latest_revision().expect("a part has a version");
                 self.highest = self.highest.max(latest);
-                frozen.splice(part);
+                frozen.splice(frozen_part);
             }
         }
         for ChunkPart { mut entry, lower } in chunk.parts {

@@ -49,6 +49,7 @@ impl KeySetRevision {
 #[derive(Default)]
 pub(super) struct KnownCounts(Vec<KnownCount>);
 
+/// `range` has `count` live keys at revision `at`.
 pub(super) struct KnownCount {
     pub(super) range: KeyRange,
     at: Revision,
@@ -118,10 +119,9 @@ impl Store {
     /// Finds the remembered range at `at` that ends where `range` starts, and extends it by `range`
     /// and its `count`. Does nothing if there is no such range.
     ///
-    /// A range that is too expensive to count in one call is counted in slices. The shard first
-    /// remembers an empty range at the start key, and then calls this for each slice of the
-    /// counting pass (the engine's `SliceOutput::Length`). The count of the whole range thus
-    /// accumulates.
+    /// A range that is too expensive to count in one call is counted in consecutive subranges (the
+    /// engine's `SliceOutput::Length`). The shard first remembers an empty range at the start key,
+    /// and then calls this for each subrange. The count of the whole range thus accumulates.
     pub fn extend_count(&mut self, range: KeyRange, at: Revision, count: usize) {
         let is_adjacent =
             |known: &KnownCount| known.at == at && known.range.end.as_ref() == Some(&range.start);

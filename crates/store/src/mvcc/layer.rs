@@ -12,7 +12,7 @@
 //!
 //! For each key, the layer also describes its *lower version*, the key's latest version in the
 //! layers below: whether that version is live, and its size. Both are recorded when the key is
-//! first written here.
+//! first written here. A live lower version is *hidden*: this layer's versions shadow it.
 
 use std::fmt;
 

@@ -3,6 +3,7 @@
 use super::super::slots::SlotId;
 use super::{Index, Inner, Leaf, Node, Visit};
 
+/// Yields the slots of a range in key order. `visit` says where it stops and which keys it skips.
 pub(in crate::mvcc) struct IndexCursor<'a> {
     visit: Visit<'a>,
     /// The leaf's ancestors, each with its current child index.

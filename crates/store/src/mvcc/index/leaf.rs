@@ -64,6 +64,8 @@ impl Leaf {
         }
         let split_at = node_keys::split_point(at);
         let mut upper = Leaf { keys: self.keys.split(split_at, slots), live: 0, below: 0 };
+        // If the key is appended, `split_at` is `FANOUT`. No entry moves, and the key goes into the
+        // empty upper leaf.
         if split_at < FANOUT {
             upper.live = self.live >> split_at;
             upper.below = self.below >> split_at;

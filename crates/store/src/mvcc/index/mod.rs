@@ -18,7 +18,7 @@ use super::search::partition_point;
 use super::slots::{SlotId, Slots};
 
 /// A node with fewer entries than this is merged with a sibling, if the result has at most
-/// [`JOINED_MAX`].
+/// [`JOINED_MAX`] entries.
 const MERGE_THRESHOLD: usize = 32;
 /// Maximum size of a merged node. Less than full, so that the next insert does not split it again.
 const JOINED_MAX: usize = 96;
@@ -90,6 +90,7 @@ struct TreeUpdate<'a> {
     nodes: &'a mut usize,
 }
 
+/// The parameters of a scan in key order.
 #[derive(Clone, Copy)]
 pub(super) struct Visit<'a> {
     pub(super) slots: &'a Slots,
@@ -175,7 +176,7 @@ impl Index {
         let mut change = TreeUpdate { slots, nodes: &mut self.nodes };
         let bits = self.root.remove(key, &mut change);
         self.sum.subtract(bits.sum());
-        self.lower_root();
+        self.collapse_root();
         self.check_root();
         bits
     }
@@ -189,7 +190,7 @@ impl Index {
     }
 
     /// Collapses a root with a single child, and replaces a childless root with an empty leaf.
-    fn lower_root(&mut self) {
+    fn collapse_root(&mut self) {
         while let Node::Inner(inner) = &mut self.root
             && inner.children.len() <= 1
         {
@@ -463,6 +464,7 @@ impl Inner {
         upper.keys = self.keys.split(split_at, slots);
         upper.sums.extend(self.sums.drain(split_at..));
         upper.children.extend(self.children.drain(split_at..));
+        // If the child is appended, `split_at` is `FANOUT`, and this node is still full.
         if at < split_at || (at == split_at && split_at < FANOUT) {
             self.put(at, new, slots);
         } else {

@@ -147,12 +147,12 @@ impl NodeKeys {
     /// Removes the keys from `at` on, and returns them.
     pub(super) fn split(&mut self, at: usize, slots: &Slots) -> NodeKeys {
         let mut upper = NodeKeys::new();
-        let len = self.len() - at;
-        upper.slots[..len].copy_from_slice(&self.slots[at..self.len()]);
-        upper.len = len as u32;
+        let moved = self.len() - at;
+        upper.slots[..moved].copy_from_slice(&self.slots[at..self.len()]);
+        upper.len = moved as u32;
         self.len = at as u32;
         upper.tighten(slots);
-        if len > 0 {
+        if moved > 0 {
             self.tighten(slots);
         }
         upper
