@@ -13,7 +13,7 @@ thread_local! {
 }
 
 /// Marks a rare branch. `name` must be a string literal, because the simulation's build script
-/// finds the names by searching the source. It may have at most 64 bytes.
+/// finds the names by searching the source. A name may have at most 64 bytes.
 #[inline]
 pub fn probe(name: &'static str) {
     if cfg!(debug_assertions) {

@@ -61,7 +61,8 @@ impl<'a> LayerMerge<'a> {
         checkpoint: OwnedKeys<'a>,
         relevant_only: bool,
     ) -> LayerMerge<'a> {
-        // A partial checkpoint already has the frozen versions of the keys before `merged_end`.
+        // A partial checkpoint (see `freeze.rs`) already has the frozen versions of the keys before
+        // `merged_end`.
         let frozen_start = start.max(store.checkpoint.merged_end());
         LayerMerge {
             active: store.active.cursor(start, range.end.as_deref(), relevant_only),

@@ -103,7 +103,7 @@ pub fn version_bytes(entry: &[u8]) -> usize {
 /// The versions of a shard's keys.
 ///
 /// The store also holds versions that are not visible to clients yet, so readers specify a
-/// revision. Returned values borrow from the store.
+/// revision. Returned versions borrow from the store.
 ///
 /// # Invariants
 /// - The layers divide the revisions. The checkpoint's revision is at most that of the frozen
@@ -281,8 +281,8 @@ impl Store {
     /// Visits the keys in `range` that are live at `at` (`None` means latest), in key order, until
     /// `each` returns false.
     ///
-    /// O(log n + keys visited). It also steps over deleted keys that have not been garbage
-    /// collected, but skips a long run of them with O(log n) counts.
+    /// O(log n + keys examined). Deleted keys are examined too until they are garbage collected,
+    /// but a binary search skips a long run of them (see `scan.rs`).
     pub fn scan<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -312,10 +312,10 @@ impl Store {
         let keys_max = meter.keys_to_end_turn();
         let at = at.unwrap_or(Revision::MAX);
         let mut left = keys_max;
-        let has_values = range.as_single().is_none();
+        let charges_values = range.as_single().is_none();
         let mut wants_more = true;
         let next = self.scan_within(range, at, &mut left, &mut |row| {
-            meter.bytes(row.key.len() + if has_values { row.value.len() } else { 0 });
+            meter.bytes(row.key.len() + if charges_values { row.value.len() } else { 0 });
             wants_more = each(row);
             wants_more && !meter.is_turn_over()
         });
@@ -391,10 +391,9 @@ impl Store {
     /// Garbage in the active layer still counts until it is collected. Garbage in the checkpoint is
     /// estimated from averages until the next checkpoint removes it.
     ///
-    /// The result can be negative between a range move and the next swap of checkpoints. The moved
-    /// frozen versions still count for their old store. But when they become garbage, it is the new
-    /// store that subtracts their size. During that time, only the sum over the member's stores is
-    /// meaningful.
+    /// Between a range move and the next checkpoint, the result can be negative, and only the sum
+    /// over the member's stores is meaningful. The old owner still counts the moved frozen
+    /// versions, and the new owner subtracts their size when they become garbage.
     pub fn bytes_in_use(&self) -> i64 {
         let net_bytes =
             |layer: &Layer| layer.logical_bytes() as i64 - layer.hidden_garbage_bytes() as i64;
@@ -485,7 +484,8 @@ impl Store {
         self.frozen.as_ref()?.layer_of(key)?.entry(key)
     }
 
-    /// The frozen parts that overlap `range`, in key order.
+    /// The frozen parts that overlap `range`, in key order. A *part* is a key range of one frozen
+    /// layer. A store has several parts only after a range move.
     fn frozen_parts(&self, range: &KeyRange) -> &[FrozenPart] {
         self.frozen.as_ref().map_or(&[], |frozen| frozen.overlapping(range))
     }

@@ -1,4 +1,8 @@
 //! A store's view of the checkpoint, restricted to the key ranges that it owns.
+//!
+//! All of a member's stores share one checkpoint, which holds its keys in sorted *blocks*. While
+//! the next checkpoint is built, the shared one can be *partial*: it then also has the frozen
+//! versions of the keys that the build has passed (see `freeze.rs`).
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -34,7 +38,7 @@ impl Default for OwnedCheckpoint {
 }
 
 impl OwnedCheckpoint {
-    /// Sets a new checkpoint and returns the old one.
+    /// Sets a new checkpoint and returns the old one. `collected` is the store's collection bound.
     pub(super) fn set(
         &mut self,
         checkpoint: Arc<Checkpoint>,
@@ -114,8 +118,8 @@ impl OwnedCheckpoint {
         self.parts(range).into_iter().map(live).sum()
     }
 
-    /// The number of keys in `range` that are live at `at`, or `None` if `steps` run out.
-    /// O(blocks in the range + their versions above `at`).
+    /// The number of keys in `range` that are live at `at`, or `None` if the budget `steps` runs
+    /// out (see `step_budget.rs`). O(blocks in the range + their versions above `at`).
     pub(super) fn live_at(&self, range: &KeyRange, at: Revision, steps: &mut usize) -> Option<i64> {
         let Some(checkpoint) = &self.checkpoint else { return Some(0) };
         if !checkpoint.is_newer_than(at) {
@@ -215,35 +219,37 @@ impl OwnedCheckpoint {
             for number in starting_in(checkpoint.blocks(), range) {
                 sizes.block_bytes += checkpoint.memory_bytes_of(number);
             }
+            // A partial checkpoint's new blocks would count the frozen versions a second time.
             let blocks = checkpoint.complete_blocks();
-            for row in &blocks[starting_in(blocks, range)] {
-                sizes.logical_bytes += row.bytes;
-                sizes.bytes_in_use += row.bytes - garbage_bytes(row, collected);
+            for block in &blocks[starting_in(blocks, range)] {
+                sizes.logical_bytes += block.bytes;
+                sizes.bytes_in_use += block.bytes - garbage_bytes(block, collected);
             }
         }
         self.sizes = sizes;
     }
 }
 
-/// The blocks whose first key is in `range`, which must not be empty.
+/// The indexes of the blocks whose first key is in `range`, which must not be empty.
 fn starting_in(blocks: &[BlockRef], range: &KeyRange) -> std::ops::Range<usize> {
-    let before = |key: &[u8]| blocks.partition_point(|row| &row.first_key[..] < key);
+    let before = |key: &[u8]| blocks.partition_point(|block| &block.first_key[..] < key);
     before(&range.start)..range.end.as_deref().map_or(blocks.len(), before)
 }
 
 /// Estimates how many key and value bytes of a block are garbage after a compaction at `compacted`.
 ///
 /// A compaction above all of the block's revisions leaves one version per live key, and the rest is
-/// garbage. For an earlier compaction, the garbage is assumed to grow linearly from `garbage_from`
-/// to the block's latest revision. All versions are assumed to have the same size.
-fn garbage_bytes(row: &BlockRef, compacted: Revision) -> u64 {
-    if row.garbage_from > compacted || row.versions == 0 {
+/// garbage. For an earlier compaction, the garbage is assumed to grow linearly from
+/// `garbage_from`, the first revision at which the block has any, to the block's latest revision.
+/// All versions are assumed to have the same size.
+fn garbage_bytes(block: &BlockRef, compacted: Revision) -> u64 {
+    if block.garbage_from > compacted || block.versions == 0 {
         return 0;
     }
-    let garbage = row.bytes / u64::from(row.versions) * u64::from(row.versions - row.live);
+    let garbage = block.bytes / u64::from(block.versions) * u64::from(block.versions - block.live);
     let span = |from: Revision, to: Revision| (to.0.saturating_sub(from.0)).max(1) as u128;
-    let whole = span(row.garbage_from, row.latest.next());
-    let passed = span(row.garbage_from, compacted.next()).min(whole);
+    let whole = span(block.garbage_from, block.latest.next());
+    let passed = span(block.garbage_from, compacted.next()).min(whole);
     (u128::from(garbage) * passed / whole) as u64
 }
 

@@ -16,12 +16,13 @@ use super::{Store, VersionRef};
 use crate::types::{KeyRange, Revision};
 use crate::work::BYTES_PER_KEY;
 
-/// A scan bisects after this many dead keys in a row, because stepping over them takes about as
+/// A scan bisects after this many dead keys in a row, because examining them takes about as
 /// long as a bisection. The limit is lower in unit tests, which have few keys.
 const DEAD_KEYS_MAX: usize = if cfg!(test) { 4 } else { 512 };
 
-/// The fixed cost of each count in a bisection, in steps (keys read). A count at an old revision
-/// must also undo the later creations and deletions, which costs further steps.
+/// The fixed cost of each count in a bisection, in *steps*. A step is the cost of examining one
+/// key, which is also the unit of a scan's `keys_left`. A count at an old revision must also undo
+/// the later creations and deletions, which costs further steps.
 const COUNT_STEPS: usize = 8;
 
 impl Store {
@@ -40,8 +41,8 @@ impl Store {
             }
             return None;
         }
-        // A layer flags each key whose latest version is live. A read at an older revision cannot
-        // use these flags to skip keys.
+        // With `relevant_only`, a layer skips the keys that are live neither in it nor in the
+        // layers below. It knows that only for the latest versions, not for an older revision.
         let relevant_only = at >= self.highest;
         if !self.has_only_active_layer() {
             let keys = LayerMerge::new(self, range, relevant_only);

@@ -1,5 +1,5 @@
 //! Counts a store's live keys and their bytes under each [limited prefix](crate::tenants), and adds
-//! them to the member's meters.
+//! them to the prefix's *meters*, which sum the usage over all of the member's stores.
 //!
 //! A *tally* is the count for one prefix. It is initialized by a scan that is spread over several
 //! turns. A write updates the tally only if the scan has already passed its key, since the scan
@@ -56,7 +56,7 @@ impl Tally {
         self.tenant.meters[keys_kind].add(change.keys);
     }
 
-    /// Sets the position of the scan, and tells the meters if the scan starts or finishes.
+    /// Sets the scan's next key, and tells the meters if the scan starts or finishes.
     fn set_next(&mut self, next: Option<Vec<u8>>) {
         for kind in PREFIX_KINDS {
             match (&self.next, &next) {
@@ -178,6 +178,7 @@ impl Store {
         let Tallies { by_prefix, scanning, .. } = &mut self.tallies;
         *scanning = by_prefix.keys().cloned().collect();
         for (prefix, tally) in by_prefix {
+            // Start the scan first, so that the meters keep reporting at least the old usage.
             tally.set_next(Some(prefix.to_vec()));
             tally.clear();
         }

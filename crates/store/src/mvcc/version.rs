@@ -1,4 +1,7 @@
 //! A single version of a key: its packed in-memory form, and the [`VersionRef`] that readers get.
+//!
+//! As in etcd, a field or parameter named `version` is the *version number*: the number of puts
+//! since the key was created.
 
 use super::thin_bytes::{LENGTH_BYTES, ThinBytes};
 use super::value::Value;
@@ -7,7 +10,7 @@ use crate::types::{LeaseId, Revision};
 /// A version's place in the global write order: revision and sub-revision.
 pub type VersionId = (Revision, u32);
 
-/// Bits in the flags byte.
+/// Bits in the flags byte. [`PackedVersion`] describes the layout.
 const TOMBSTONE: u8 = 1;
 const FIRST: u8 = 2;
 const LEASED: u8 = 4;
@@ -38,6 +41,7 @@ pub(super) struct VersionStats {
     pub(super) block_bytes: u32,
 }
 
+/// Builds the fields that precede the value in a [`PackedVersion`].
 struct Header {
     bytes: [u8; HEADER_BYTES_MAX],
     len: usize,

@@ -32,6 +32,7 @@ impl Chunk {
         Writes::encoded(self.count, &self.bytes)
     }
 
+    /// Appends a write that deletes `key`.
     pub fn delete(&mut self, key: &[u8]) {
         super::delete(&mut self.bytes, key);
         self.count += 1;

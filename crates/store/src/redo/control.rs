@@ -32,8 +32,8 @@ pub enum Control {
         alarm: i32,
         on: bool,
     },
-    /// Revokes leases that have no keys. A lease with keys is logged as a `Record::Write` with
-    /// `ends` instead, from which the engine derives this change.
+    /// Revokes leases that have no keys. Revoking a lease with keys logs a `Record::Write` instead,
+    /// whose `ends` field names the lease. The engine derives this change from that record.
     Revoke(Vec<LeaseId>),
     /// Moves a key range to lane `to` (R10). It has no effect unless the whole range belongs to a
     /// single lane, and that lane is not `to`.
