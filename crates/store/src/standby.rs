@@ -101,6 +101,7 @@ pub enum State {
     Stalled,
     Diverged,
     TakingOver,
+    /// It has taken over from its source, and is no longer a standby.
     Serving,
 }
 
@@ -180,8 +181,9 @@ impl SourceRecord {
     }
 }
 
-/// Returns the member ID to put in a *fence*. A fence is an alarm that a standby, the cluster
-/// `successor`, raises in its source to stop all writes there before it takes over.
+/// Returns the member ID to put in a *fence*. A fence is an alarm that a standby raises in its
+/// source, to stop all writes there before it takes over. `successor` is the standby's cluster ID.
+/// `attempt` is a random number that distinguishes its attempts to take over.
 ///
 /// A fence is raised and logged as a `CORRUPT` alarm, because no other alarm stops all writes in
 /// etcd and in release 0.4. cored shows it to clients as `FENCED`.

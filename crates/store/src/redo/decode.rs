@@ -209,6 +209,7 @@ impl<'a> Reader<'a> {
             return Ok(Control::NoOp);
         }
         let control = Control::get_fields(tag, self)?;
+        // Release 0.4 logs a standby's changes as alarm records and member records.
         if let Some(change) = standby::from_old_record(&control) {
             return Ok(Control::Standby(change));
         }

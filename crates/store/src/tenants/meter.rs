@@ -1,5 +1,8 @@
-//! Measures how much of each limit is used on one member. All cores share the meters. The atomics
-//! do not synchronize any other memory, so all accesses are relaxed.
+//! Measures how much of each limit is used on one member. A limit's *subject* is the user name or
+//! key prefix to which it applies.
+//!
+//! All cores share the meters. The atomics do not synchronize any other memory, so all accesses are
+//! relaxed.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -47,7 +50,7 @@ impl Index<Kind> for Meters {
     }
 }
 
-/// The use of one limit.
+/// The usage of one limit.
 #[derive(Debug, Default)]
 pub struct Meter {
     used: AtomicI64,
@@ -58,7 +61,7 @@ pub struct Meter {
     /// For a prefix limit: the number of shards in a *recount*. A shard scans its keys under the
     /// prefix when the limit is new, and again after a range move or a rollback.
     recounts: AtomicI64,
-    /// The use when the latest recount began. `used()` returns at least this during a recount,
+    /// The usage when the latest recount began. `used()` returns at least this during a recount,
     /// because the count is then incomplete.
     before_recount: AtomicI64,
 }
@@ -115,7 +118,7 @@ impl Meter {
         self.due_ns.load(Relaxed).saturating_sub(now_ns + BURST_NS)
     }
 
-    /// Clears the backlog of a rate, so that use under the old limit delays no later request.
+    /// Clears the backlog of a rate, so that usage under the old limit delays no later request.
     pub fn reset_rate(&self) {
         self.due_ns.store(0, Relaxed);
     }

@@ -1,5 +1,6 @@
-//! Evaluates a transaction's compares row by row, so that the rows can come from one shard, from
-//! several shards in sequence, or in slices. A compare's result so far is its *verdict*.
+//! Evaluates a transaction's compares row by row, so that the rows need not be available together.
+//! They can come from several shards in sequence, or from a scan that takes several turns. A
+//! compare's result so far is its *verdict*.
 
 use std::cell::LazyCell;
 use std::cmp::Ordering;
@@ -55,7 +56,7 @@ impl Verdict {
     }
 }
 
-/// The verdicts of a transaction whose rows are spread over several shards or slices.
+/// The verdicts of a transaction whose rows are spread over several shards or turns.
 #[derive(Clone, Default, Debug)]
 pub struct Verdicts(HashMap<pb::Compare, Verdict>);
 
@@ -100,7 +101,7 @@ pub(super) fn holds(state: &impl State, compare: &pb::Compare, meter: &Meter) ->
     has_missed || verdict.holds(compare)
 }
 
-/// Whether a compare needs the values of its rows, which must then be read.
+/// Whether a compare needs the values of its rows, and not only their metadata.
 pub(super) fn reads_value(compare: &pb::Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }

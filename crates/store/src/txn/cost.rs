@@ -1,6 +1,9 @@
 //! Estimates the costs of a request before it is evaluated: its quota usage, its work, and the
 //! memory for the request and its response. The quota usage follows etcd's formula, and not the
 //! size that cored actually stores.
+//!
+//! One *unit* of work is the cost of a small single-key request. The module `work` uses a smaller
+//! unit, the cost of visiting one key, and so do the names here that end in `work_keys`.
 
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -45,9 +48,6 @@ fn sum_put_costs(txn: &pb::TxnRequest, put_cost: fn(&pb::PutRequest) -> u64) -> 
 }
 
 /// The estimated work of a request that scans a range, assuming that it scans for a whole turn.
-///
-/// In this file, one unit of *work* is the cost of a small single-key request. The module `work`
-/// uses a smaller unit, the cost of visiting one key.
 pub const SCAN_WORK: usize = 64;
 
 /// The work of a put for the core and the disk: one unit, plus one per 4 KiB stored.
@@ -138,10 +138,10 @@ const RANGE_BYTES: usize = 4 << 20;
 /// requests is limited.
 const SHORT_BYTES: usize = 1 << 10;
 
-/// A write above `SHORT_BYTES` reserves this multiple of its size. Its copies in memory need a
-/// factor of about four: as received, as a record, in the log entry, and in peer messages. The
-/// factor is twice that, because a large write also delays all later writes. With this factor, a
-/// connection can have only two or three very large writes in flight.
+/// A write above `SHORT_BYTES` reserves this multiple of its size. It has about four copies in
+/// memory: as received, as a record, in the log entry, and in peer messages. It reserves twice as
+/// much as these need, because a large write also delays all later writes. A connection can thus
+/// have only two or three very large writes in flight.
 const WEIGHT: usize = 8;
 
 /// Multiplying by `WEIGHT` raises a write's reservation to at most this much.

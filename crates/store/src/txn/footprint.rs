@@ -95,13 +95,13 @@ impl Footprint {
     }
 }
 
-/// The parts of `range` that lie within the ranges in `owned`, which must be sorted and disjoint.
-/// Takes O(log n) for n owned ranges, plus O(1) per part.
+/// The intersections of `range` with the ranges in `owned`, which must be sorted and disjoint.
+/// Takes O(log n) for n owned ranges, plus O(1) per intersection.
 pub(super) fn within<'a>(
     range: &'a KeyRange,
     owned: &'a [KeyRange],
 ) -> impl Iterator<Item = KeyRange> + 'a {
-    let is_before = |part: &KeyRange| part.end.as_ref().is_some_and(|end| *end <= range.start);
+    let is_before = |other: &KeyRange| other.end.as_ref().is_some_and(|end| *end <= range.start);
     let first = owned.partition_point(is_before);
-    owned[first..].iter().map_while(|part| part.intersect(range))
+    owned[first..].iter().map_while(|other| other.intersect(range))
 }

@@ -46,11 +46,11 @@ impl OwnedRow {
 /// What a transaction has read from its shards.
 #[derive(Clone, Debug, Default)]
 pub struct GatheredState {
-    /// The latest live rows.
+    /// The latest live rows, including the effect of the transaction's own writes so far.
     pub latest: BTreeMap<Bytes, OwnedRow>,
     /// The live rows at old revisions, by revision.
     pub past: BTreeMap<Revision, BTreeMap<Bytes, OwnedRow>>,
-    /// For each range operation, in execution order: the number of keys in its range that are
+    /// For each `RequestRange`, in execution order: the number of keys in its range that are
     /// missing from the gathered rows, for example because of a limit. `count` adds this to the
     /// rows that it finds. Keys that an earlier operation writes are not included.
     pub omitted: VecDeque<i64>,

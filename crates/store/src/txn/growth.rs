@@ -44,7 +44,7 @@ impl Growth {
     /// key ranges that `store` holds, sorted and disjoint.
     ///
     /// The keys that the transaction deletes are subtracted from its growth. To bound the work, at
-    /// most one chunk of them is examined, so the growth may be overestimated.
+    /// most [`Limits::chunk_writes`] of them are examined, so the growth may be overestimated.
     pub fn add(
         &mut self,
         store: &Store,
@@ -60,15 +60,17 @@ impl Growth {
                 Request::RequestPut(put) if put.ignore_value || store.has_limited_prefixes() => {
                     let key = KeyRange::single(&put.key);
                     if within(&key, owned).next().is_some() {
+                        // No key is put twice (`has_duplicates`), so a written key was deleted.
                         self.put(store, put, written.contains(&put.key));
                         written.add(&put.key, b"");
                     }
                 }
+                // Without a put no prefix grows, so the deletions need not be measured.
                 Request::RequestDeleteRange(delete) if has_put && store.has_limited_prefixes() => {
                     let keys = KeyRange::from_request(&delete.key, &delete.range_end);
                     for unwritten in written.outside(&keys) {
-                        for part in within(&unwritten, owned) {
-                            store.scan_within(&part, Revision::MAX, &mut keys_left, &mut |row| {
+                        for range in within(&unwritten, owned) {
+                            store.scan_within(&range, Revision::MAX, &mut keys_left, &mut |row| {
                                 self.change(store, row.key, -size(row.key, row.value.len()), -1);
                                 true
                             });

@@ -4,7 +4,7 @@
 //! all compares (nested ones too) against the state before the transaction, and validates their
 //! operations. It also reads the rows of the response, in order to [meter](crate::work) the work
 //! and to [get](State::read_value) the values from the disk. [`execute`] then cannot fail. Neither
-//! phase checks the quota or the prefix limits: the caller must call [`Growth::check`] between them.
+//! phase checks the quota or the prefix limits: the caller calls [`Growth::check`] between them.
 //!
 //! Both phases run on a [`State`]: a single shard, or rows gathered from several. A *row* is a live
 //! key with its value and metadata, like etcd's `KeyValue`.
@@ -59,8 +59,8 @@ use crate::work::Meter;
 pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Limit on the total size of the existing values that a transaction's `ignore_value` puts
-/// preserve. The request size does not bound them, yet they are copied into the redo record. The
-/// largest value is not counted, so that a single value of any size can be preserved.
+/// keep. The request size does not bound them, yet they are copied into the redo record. The
+/// largest value is not counted, so that a single value of any size can be kept.
 pub const KEPT_BYTES_MAX: usize = 16 << 20;
 
 /// Memory overhead per response row, excluding key and value.
@@ -121,11 +121,11 @@ pub enum TxnError {
     /// `plan` also returns this if the reads do not fit in one turn.
     #[error("too many operations in txn request")]
     TooMuchWork,
-    /// The deleted keys, or the values preserved with `ignore_value`, are too large for a revision
+    /// The deleted keys, or the values kept by `ignore_value`, are too large for a revision
     /// or an [`Allowance`].
     #[error("request is too large")]
     RecordTooLarge,
-    /// The values preserved with `ignore_value` would exceed the quota.
+    /// The values kept by `ignore_value` would exceed the quota.
     #[error("database space exceeded")]
     OverQuota,
     /// The write would grow the prefix with this CRC-32C beyond a limit: the one on keys if

@@ -2,7 +2,7 @@
 //! too many for one turn. It visits the shards in ascending key order, in two passes:
 //!
 //! ```text
-//! pass 1  each shard evaluates the compares on its keys (skipped if there are none)
+//! pass 1  each shard evaluates the compares on its keys (skipped if there are no compares)
 //! pass 2  each shard adds the rows that the chosen branches need
 //! ```
 //!
@@ -12,7 +12,10 @@
 //!
 //! A *visit* is one pass in one shard. It pauses when it has done a turn's [work](crate::work), and
 //! continues in the next turn. It also pauses at a row whose value must first be [read from the
-//! disk](Store::read_value).
+//! disk](Store::read_value). A *step* of a visit either begins the next compare or operation, or
+//! continues the current one.
+//!
+//! A *range operation* is a `RequestRange`, even one of a single key. A deletion is not one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -49,7 +52,7 @@ pub fn guaranteed_deletion_bytes(deleted_key_bytes: usize) -> usize {
 ///
 /// Invariants:
 /// - `reads` is empty until there is a `plan`.
-/// - `bytes` and `rows` are the sums over the `reads` for which `is_counted` is true.
+/// - `bytes` and `rows` are the sums over the `reads` for which `is_in_totals` is true.
 /// - A shard lists its deleted keys only after it has completed its other reads.
 #[derive(Clone, Default, Debug)]
 pub struct TxnReads {
@@ -107,7 +110,7 @@ struct Visit {
     written: WriteSet,
     /// The writes in `written` that replace or delete an existing key in this shard. A later range
     /// operation skips these keys. It need not skip the other writes, since they hide no row, and
-    /// skipping them could split its range into very many parts.
+    /// skipping them could split its range into very many subranges.
     replaced: WriteSet,
     /// The index in `reads` of the last range operation, or 0 if there is none. Only range
     /// operations use `replaced`, so the writes after this index are not added to it.
@@ -133,9 +136,10 @@ struct OperationRead {
     bytes: usize,
 }
 
-/// Limits how many keys of a deleted range are listed in one step, to about one chunk.
+/// Limits the keys of deleted ranges that are listed without a pause, to about one chunk (R12).
 pub struct Budget {
     keys_left: usize,
+    /// The size of the keys listed so far.
     bytes: usize,
 }
 
@@ -179,8 +183,8 @@ impl TxnReads {
         reads
     }
 
-    /// Must be called after each pass. Returns true if the branches were only just chosen, so that
-    /// a second pass is needed.
+    /// Chooses the branches, unless that is already done. Must be called after each pass. Returns
+    /// true if this call has chosen them, so that a second pass is needed.
     pub fn choose_branches(&mut self) -> bool {
         if self.plan.is_some() {
             return false;
@@ -254,7 +258,7 @@ impl TxnReads {
 
     /// Takes one step of the first pass. Returns whether the visit is done.
     fn compare(&mut self, store: &Store, visit: &mut Visit, meter: &Meter) -> bool {
-        let Some(part) = visit.unread.pop_front() else {
+        let Some(range) = visit.unread.pop_front() else {
             let Some(compare) = self.compares.get(visit.begun) else { return true };
             let keys = KeyRange::from_request(&compare.key, &compare.range_end);
             visit.unread.extend(within(&keys, &visit.owned));
@@ -269,7 +273,7 @@ impl TxnReads {
             needs_value: &|_| super::compare::reads_value(compare),
             rows_max: usize::MAX,
         };
-        if let Some(rest) = needed.scan(store, &part, None, meter, &mut add) {
+        if let Some(rest) = needed.scan(store, &range, None, meter, &mut add) {
             visit.unread.push_back(rest);
         }
         false
@@ -290,19 +294,19 @@ impl TxnReads {
             // The revision is compacted, so validation will reject the transaction.
             visit.uncounted.clear();
             visit.unread.clear();
-        } else if let Some(part) = visit.uncounted.pop_front() {
-            let (count, rest) = store.count_metered(&part, at, meter);
+        } else if let Some(range) = visit.uncounted.pop_front() {
+            let (count, rest) = store.count_metered(&range, at, meter);
             read.count += count as i64;
             if let Some(rest) = rest {
                 visit.uncounted.push_back(rest);
             }
         } else {
             let other_bytes = self.bytes - read.bytes;
-            let other_rows = self.rows - read.counted_rows();
+            let other_rows = self.rows - read.rows_in_totals();
             let bytes_max = self.state.limits.txn_read_bytes.saturating_sub(other_bytes);
             read.add(store, &mut visit.unread, bytes_max, meter);
             self.bytes = other_bytes + read.bytes;
-            self.rows = other_rows + read.counted_rows();
+            self.rows = other_rows + read.rows_in_totals();
         }
         false
     }
@@ -323,34 +327,34 @@ impl TxnReads {
             // A read at an old revision sees none of the transaction's writes.
             &nothing
         };
-        let mut parts = VecDeque::new();
+        let mut ranges = VecDeque::new();
         for here in within(&keys, &visit.owned) {
-            for part in skipped.outside(&here) {
-                if !meter.seek(&part) {
+            for range in skipped.outside(&here) {
+                if !meter.seek(&range) {
                     break;
                 }
-                parts.push_back(part);
+                ranges.push_back(range);
             }
         }
-        if read.is_write && !parts.is_empty() {
+        if read.is_write && !ranges.is_empty() {
             let pb::RangeRequest { key, range_end, .. } = &read.request;
             visit.written.add(key, range_end);
-            if index < visit.last_read && parts.iter().any(|part| store.count(part, None) > 0) {
+            if index < visit.last_read && ranges.iter().any(|range| store.count(range, None) > 0) {
                 visit.replaced.add(key, range_end);
             }
         }
         if read.is_listed {
-            for part in parts {
-                self.state.listed_ranges.insert(part.start.clone(), part.end.clone());
-                self.unlisted.push_back((index, part));
+            for range in ranges {
+                self.state.listed_ranges.insert(range.start.clone(), range.end.clone());
+                self.unlisted.push_back((index, range));
             }
             return;
         }
         if !read.is_write {
-            visit.uncounted.clone_from(&parts);
+            visit.uncounted.clone_from(&ranges);
         }
         if !read.request.count_only {
-            visit.unread = parts;
+            visit.unread = ranges;
         }
     }
 
@@ -468,24 +472,24 @@ impl OperationRead {
         }
     }
 
-    /// Whether the rows count toward the limits on gathered bytes and rows. A write that needs no
-    /// value is exempt: it gathers at most one key, because the keys of a deleted range are listed
-    /// instead.
-    fn is_counted(&self) -> bool {
+    /// Whether the rows are included in the totals `TxnReads::bytes` and `TxnReads::rows`, which
+    /// are limited. A write that needs no value is exempt: it gathers at most one key, because the
+    /// keys of a deleted range are listed instead.
+    fn is_in_totals(&self) -> bool {
         !self.is_write || !self.request.keys_only
     }
 
-    fn counted_rows(&self) -> usize {
-        if self.is_counted() { self.rows.len() } else { 0 }
+    fn rows_in_totals(&self) -> usize {
+        if self.is_in_totals() { self.rows.len() } else { 0 }
     }
 
-    /// Adds rows from `parts` until the turn is over, and leaves the unread keys in `parts`. If the
-    /// operation's rows would exceed `bytes_max`, the new rows are not copied. Their size is still
-    /// added to `self.bytes`, so that [`TxnReads::rejection`] then rejects the transaction.
+    /// Adds rows from `ranges` until the turn is over, and leaves the unread keys in `ranges`. If
+    /// the operation's rows would exceed `bytes_max`, the new rows are not copied. Their size is
+    /// still added to `self.bytes`, so that [`TxnReads::rejection`] then rejects the transaction.
     fn add(
         &mut self,
         store: &Store,
-        parts: &mut VecDeque<KeyRange>,
+        ranges: &mut VecDeque<KeyRange>,
         bytes_max: usize,
         meter: &Meter,
     ) {
@@ -496,7 +500,7 @@ impl OperationRead {
             before = std::mem::take(&mut self.rows);
             self.bytes = 0;
         }
-        let bytes_max = if self.is_counted() { bytes_max } else { usize::MAX };
+        let bytes_max = if self.is_in_totals() { bytes_max } else { usize::MAX };
         let mut selection = Selection::new(&self.request, bytes_max - self.bytes, meter);
         let mut wants_more = true;
         for (key, row) in &before {
@@ -513,8 +517,8 @@ impl OperationRead {
         };
         let needed = NeededValues { needs_value: &needs_value, rows_max: super::read_max(request) };
         let can_continue = || !meter.is_turn_over() && !store.has_missed();
-        while wants_more && scanned < parts.len() && (scanned == 0 || can_continue()) {
-            rest = needed.scan(store, &parts[scanned], revision_of(request), meter, &mut |row| {
+        while wants_more && scanned < ranges.len() && (scanned == 0 || can_continue()) {
+            rest = needed.scan(store, &ranges[scanned], revision_of(request), meter, &mut |row| {
                 wants_more = selection.add(row);
                 wants_more
             });
@@ -527,19 +531,19 @@ impl OperationRead {
             }
         }
         let bytes = rows.iter().map(super::row_bytes).sum();
-        if self.is_counted() {
+        if self.is_in_totals() {
             self.bytes += bytes;
         }
         if self.bytes <= bytes_max && meter.bytes(bytes) {
             self.rows.extend(rows.iter().map(owned_row));
         }
         if wants_more {
-            parts.drain(..scanned);
+            ranges.drain(..scanned);
         } else {
-            parts.clear();
+            ranges.clear();
         }
         if let Some(rest) = rest {
-            parts.push_front(rest);
+            ranges.push_front(rest);
         }
     }
 }
@@ -552,8 +556,8 @@ struct NeededValues<'f> {
 }
 
 impl NeededValues<'_> {
-    /// Like [`Store::scan_metered`], but also pauses at the first row whose value is missing. It
-    /// then requests the values of the next rows too, so that they are read together.
+    /// Like [`Store::scan_metered`], but also pauses at the first row whose value is not in memory.
+    /// It then requests the values of the next rows too, so that they are read together.
     fn scan<'a>(
         &self,
         store: &'a Store,
