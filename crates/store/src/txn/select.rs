@@ -1,5 +1,5 @@
-//! Selects the rows that a range request returns. Rows are borrowed, so only those in the response
-//! are copied.
+//! Selects the rows that a range request returns. A *row* is a live key with its value and
+//! metadata. Rows are borrowed, so only those in the response are copied.
 
 use std::cmp::Ordering;
 
@@ -23,6 +23,7 @@ pub struct Selection<'r, 'a> {
     rows_max: usize,
     /// Whether a later row can displace an earlier one, because the limit applies after sorting.
     replaces: bool,
+    /// The size of `rows` in a response. It stays 0 if `replaces` is set.
     bytes: usize,
     bytes_max: usize,
 }

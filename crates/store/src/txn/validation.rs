@@ -1,5 +1,8 @@
 //! Validates the operations on a transaction's chosen branches, before anything is modified. Also
 //! measures the response and reads its values, so that execution cannot fail.
+//!
+//! A `path` lists the chosen branches (see [`Plan`]). A put *keeps* the key's existing value if it
+//! has `ignore_value`, and its lease if it has `ignore_lease`.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -68,6 +71,7 @@ fn check_operations(
                 let bytes = state.get(&put.key).map_or(0, |row| row.value.len());
                 kept_bytes += bytes;
                 largest_bytes = largest_bytes.max(bytes);
+                // The largest value is exempt, so that one value of any size can be kept.
                 if kept_bytes - largest_bytes > KEPT_BYTES_MAX || !allowance.may_keep(kept_bytes) {
                     return Err(TxnError::RecordTooLarge);
                 }
@@ -78,7 +82,7 @@ fn check_operations(
             }
             // `has_duplicates` rejects most puts of a key that the transaction also deletes. As in
             // etcd, it ignores a deletion whose `range_end` is "\0". A put can therefore follow
-            // such a deletion of its key, and then has no value or lease to preserve.
+            // such a deletion of its key, and then has no value or lease to keep.
             let keeps = put.ignore_value || put.ignore_lease;
             if keeps && deleted.contains(&put.key) { Err(TxnError::KeyNotFound) } else { Ok(()) }
         }
@@ -114,15 +118,15 @@ fn check_response(
     meter: &Meter,
     bytes_max: usize,
 ) -> Result<(), TxnError> {
-    let mut has_rows = false;
+    let mut may_have_rows = false;
     for_each_operation(txn, &mut path.iter(), &mut |request| {
-        has_rows |= match request {
+        may_have_rows |= match request {
             Request::RequestPut(put) => put.prev_kv,
             _ => true,
         };
         Ok(())
     })?;
-    if !has_rows {
+    if !may_have_rows {
         return Ok(());
     }
     let mut dry_run = DryRun {
@@ -193,8 +197,8 @@ impl<S: State> DryRun<'_, S> {
         let DryRun { state, meter, .. } = *self;
         if delete.prev_kv {
             let keys = KeyRange::from_request(&delete.key, &delete.range_end);
-            for part in self.written.outside(&keys) {
-                state.scan(&part, None, meter, &mut |row| self.size.add_and_read(state, row));
+            for range in self.written.outside(&keys) {
+                state.scan(&range, None, meter, &mut |row| self.size.add_and_read(state, row));
             }
         }
         self.written.add(&delete.key, &delete.range_end);
@@ -263,6 +267,7 @@ impl Puts {
         let rows = self.value_bytes.range::<[u8], _>(keys.bounds());
         let count = rows.clone().count();
         meter.keys(count);
+        // A read at an old revision does not see these rows, and a count returns none.
         if request.revision > 0 || request.count_only {
             return 0;
         }

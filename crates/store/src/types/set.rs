@@ -5,7 +5,8 @@ use std::ops::Bound;
 
 use super::KeyRange;
 
-/// Stored as disjoint, non-adjacent ranges. Maps start to end (`None` if unbounded).
+/// A set of keys, stored as disjoint, non-adjacent ranges. The map goes from each range's start to
+/// its end (`None` if unbounded).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySet(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 

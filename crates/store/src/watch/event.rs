@@ -22,6 +22,7 @@ const OVERFLOW_SUB: u32 = u32::MAX - 1;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
     pub revision: Revision,
+    /// The sub-revision, which orders the changes within `revision`.
     pub sub: u32,
     pub delete: bool,
     /// Whether watchers want a `prev_kv` that this event lacks, for example because the value is on
@@ -127,20 +128,20 @@ impl Event {
 
     /// The event's encoded length as a `WatchResponse` field.
     pub fn field_len(&self, previous: bool) -> usize {
-        field_len(self.part(previous).len())
+        field_len(self.encoded(previous).len())
     }
 
     /// Writes the event as a `WatchResponse` field, including any `prev_kv` if `previous` is set.
     /// `out` must have room for [`Event::field_len`] bytes.
     #[inline]
     pub fn put_field(&self, out: &mut BytesMut, previous: bool) {
-        let part = self.part(previous);
+        let encoded = self.encoded(previous);
         out.put_u8(EVENTS_TAG);
-        encode_varint(part.len() as u64, out);
-        out.put_slice(part);
+        encode_varint(encoded.len() as u64, out);
+        out.put_slice(encoded);
     }
 
-    fn part(&self, previous: bool) -> &[u8] {
+    fn encoded(&self, previous: bool) -> &[u8] {
         if previous { &self.body } else { &self.body[..self.plain_bytes as usize] }
     }
 }

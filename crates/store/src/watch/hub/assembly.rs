@@ -1,4 +1,7 @@
-//! Assembles a watcher's response for a large revision over many turns (R12).
+//! Assembles a watcher's response for a large revision over many turns.
+//!
+//! Here a revision is *large* if the watcher's events in it do not fit in one history read. That
+//! can be a revision with many changes (R12), or one with a few large values.
 //!
 //! A client gets a revision in one response, or in fragments with nothing in between, so nothing is
 //! sent until the whole revision is encoded. That can take a lot of memory, so a core does it for

@@ -4,16 +4,16 @@
 //! and never anything above the watermark. A slow client does not delay others: its watchers catch
 //! up from the history later (R11).
 //!
-//! A watcher reads [history](Action::History) in bounded chunks until it is near the watermark,
+//! A watcher makes bounded [history reads](Action::History) until it is near the watermark, and
 //! then [registers](Action::Register) with the shards and becomes *live*: the shards send it each
 //! new event. If its client has too many *unread* bytes (responses not yet received), the watcher
 //! *stalls*: it is [unregistered](Action::Unregister), and later resumes from the history after its
 //! last event. The engine executes the hub's [actions](Action).
 //!
 //! This file handles the streams' inputs. `release` sends live events and progress notifications,
-//! `catch_up` reads history and registers watchers, and `assembly` builds the response for a large
-//! revision. `pins` protects needed history from compaction, and `suspension` moves a stream to
-//! another core.
+//! `catch_up` reads history and registers watchers, and `assembly` builds the response for a
+//! revision that exceeds one history read. `pins` protects needed history from compaction, and
+//! `suspension` moves a stream to another core.
 
 mod assembly;
 mod catch_up;
@@ -52,9 +52,9 @@ const TOO_MANY: &str = "etcdserver: too many requests";
 const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Limit on the inputs that a stream defers while its client has too many unread bytes. Further
-/// inputs are dropped, so that a client that sends requests but reads no responses cannot take
-/// unbounded memory.
+/// Limit on a stream's deferred requests. A stream starts to defer them when its unread bytes
+/// exceed twice `HubConfig::waiting_bytes_max`. Requests beyond this limit are dropped, so that a
+/// client that reads no responses cannot take unbounded memory.
 const DEFERRED_MAX: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,7 +165,7 @@ pub struct Counts {
 /// - Every watcher's stream is open, and maps the watch ID to the watcher's index.
 /// - Every open stream has exactly one entry in `progress_due`.
 /// - `pending_deliveries` is the total number of recipients in `pending`.
-/// - At most one large revision is being assembled, and its watcher has a read in flight.
+/// - At most one revision is being assembled, and its watcher has a read in flight.
 #[derive(Debug, Default)]
 pub struct Hub {
     core: CoreId,
@@ -197,11 +197,11 @@ pub struct Hub {
     /// of the watcher that is reading. The value lists the stream's `Queued` watchers that wait for
     /// that read to complete.
     awaiting_read: BTreeMap<u64, Vec<u64>>,
-    /// The large revision currently being read for a watcher.
+    /// The revision that is being assembled from several history reads.
     assembly: Option<Assembly>,
     /// See [`Hub::set_spare_memory_bytes`].
     spare_memory_bytes: u64,
-    /// `Queued` watchers that reached a large revision while another was being read.
+    /// `Queued` watchers that need an assembly, and found `assembly` in use.
     awaiting_assembly: RoundRobin,
     pins: HistoryPins,
     /// The watchers in phase `Ahead`, as pairs of the awaited watermark and the watcher number.
@@ -331,6 +331,7 @@ impl Hub {
         self.progress_requests.remove(&id);
         let was_scheduled = self.progress_due.remove(&(stream.progress_due_ms, id));
         debug_assert!(was_scheduled, "an open stream has no time for progress notifications");
+        // The stream's unread bytes no longer count toward its client's share.
         stream.received(stream.waiting_bytes);
         for &index in stream.watchers.values() {
             stream.account.remove_watcher(&self.watchers.get(index).range);
@@ -376,6 +377,7 @@ impl Hub {
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         let range = KeyRange::from_request(key, &request.range_end);
         let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
+        // The slot counts the watcher toward its user's quota until it is dropped.
         let slot = match stream.quota.as_ref().map(WatcherQuota::take).transpose() {
             Ok(slot) => slot,
             Err(why) => {
@@ -539,6 +541,7 @@ impl Hub {
         self.start_reads(out);
     }
 
+    /// Sends a response without events. `revision` goes into its header.
     fn send_control(
         &mut self,
         stream: StreamId,

@@ -1,5 +1,6 @@
-//! Pins the history for live watchers that must read a revision from it, because the shards' events
-//! are *incomplete*. There are two cases:
+//! Pins the history for live watchers that must read a revision from it.
+//!
+//! A *live* watcher gets its events directly from the shards. These are *incomplete* in two cases:
 //! - The revision is large, so the shards send only a *placeholder* instead of its events (R12).
 //! - An event lacks the `prev_kv` that a watcher wants, for example if that value is not in memory.
 //!
@@ -32,12 +33,13 @@ impl WatcherPin {
 /// cancel it.
 const PINNED_MS: u64 = 60_000;
 
+/// How often expired pins are removed.
 const CHECK_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct HistoryPins {
     /// For each incomplete event that still waits for the watermark, a pin on the revision before
-    /// it.
+    /// it. That keeps both the event and its `prev_kv` readable.
     pending: Vec<Pin>,
     /// The pins of the watchers that are catching up, by watcher index.
     watchers: BTreeMap<usize, WatcherPin>,

@@ -1,6 +1,11 @@
 //! Sends live watchers their events once the watermark reaches them, and sends progress
 //! notifications.
 //!
+//! A *live* watcher is registered with the shards. Its *batch* is the events that one call of
+//! `release` sends it. It is *synced* if it is live and its next revision is at most one above the
+//! watermark. Only synced watchers get progress notifications: periodically if they were created
+//! with `progress_notify`, and as a whole stream in response to a *progress request*.
+//!
 //! A watcher is identified in three ways. Its `id` is the watch ID that the client sees. Its
 //! `index` is its slot in `Hub::watchers`, and never changes. Its `number` is what the shards know
 //! it by. The number changes with each history read or registration, so that outdated messages find
@@ -25,7 +30,7 @@ const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Limits how many watchers are checked per millisecond, on average, to serve progress requests. A
 /// pending request causes all watchers of its stream to be checked again and again until they are
-/// synced (see `Watcher::is_synced`), and a stream can have any number of watchers.
+/// synced, and a stream can have any number of watchers.
 const CHECKS_PER_MS: usize = 2048;
 
 /// Caches the events and encoded responses of the watcher that was served last. Many watchers watch
@@ -33,6 +38,7 @@ const CHECKS_PER_MS: usize = 2048;
 #[derive(Default)]
 struct SharedBatch<'a> {
     wants: Option<WatchOptions>,
+    /// That watcher's batch, as indexes into the events that are due.
     batch: Vec<u32>,
     events: Vec<&'a Event>,
     bytes: usize,
@@ -146,9 +152,9 @@ impl Hub {
     /// Called when a leader steps down. Drops the events above `watermark`, because the shards roll
     /// their writes back (R7).
     pub fn drop_above(&mut self, watermark: Revision) {
-        let void = self.pending.split_off(&(watermark.next(), 0));
-        probe_if("queued events are rolled back", !void.is_empty());
-        for matched in void.values() {
+        let dropped = self.pending.split_off(&(watermark.next(), 0));
+        probe_if("queued events are rolled back", !dropped.is_empty());
+        for matched in dropped.values() {
             self.pending_deliveries -= matched.watchers.len();
         }
         self.pins.retain(|revision| revision <= watermark);
@@ -161,7 +167,8 @@ impl Hub {
     }
 
     /// Distributes the pending events up to the watermark to their watchers' batches, and sends the
-    /// batches. The events of a watcher that is still registering are held for it instead.
+    /// batches. The events of a watcher that is still registering are held for it instead. A batch
+    /// omits duplicates, events before the watcher's next revision, and those that it filters out.
     fn release(&mut self, out: &mut Vec<Action>) {
         let later = self.pending.split_off(&(self.watermark.next(), 0));
         let due = std::mem::replace(&mut self.pending, later);
@@ -331,8 +338,8 @@ impl Hub {
         self.progress_check_due_ms = now_ms + (checked / CHECKS_PER_MS) as u64;
     }
 
-    /// The lowest watermark at which all of a stream's watchers are synced (see
-    /// `Watcher::is_synced`), or `None` if any of them is not live.
+    /// The lowest watermark at which all of a stream's watchers are synced, or `None` if any of
+    /// them is not live.
     fn synced_at(&self, id: StreamId) -> Option<Revision> {
         let mut synced_at = Revision::ZERO;
         for &index in self.streams.get(&id)?.watchers.values() {
