@@ -16,7 +16,7 @@ use crate::buffer::Buffer;
 /// It has three consecutive regions: bytes that were handed out and are now immutable, bytes that
 /// have arrived and belong to the reader, and the remainder, which the disk is writing to.
 pub struct Area {
-    /// Only keeps the memory alive: dereferencing it would alias the parts that were handed out.
+    /// Keeps the memory alive. Never use it as a slice, which would alias all three regions.
     memory: Arc<Buffer>,
     start: NonNull<u8>,
     handed_out: usize,

@@ -11,8 +11,8 @@ use std::slice;
 
 use memmap2::MmapMut;
 
-/// The alignment of every write; groups are padded to a multiple of it. 4 KiB suits disks with both
-/// 512-byte and 4 KiB sectors.
+/// The size of a *block*. Every write is aligned to blocks, and padded to whole blocks. 4 KiB suits
+/// disks with both 512-byte and 4 KiB sectors.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Buffers of at least this size use `mmap`.
@@ -103,8 +103,8 @@ impl Buffer {
             // holds a slice of it. Its pages read as zero afterwards. If the call fails, they only
             // stay allocated.
             unsafe {
-                let behind = self.start.as_ptr().add(kept_bytes);
-                libc::madvise(behind.cast(), self.capacity_bytes - kept_bytes, libc::MADV_DONTNEED);
+                let tail = self.start.as_ptr().add(kept_bytes);
+                libc::madvise(tail.cast(), self.capacity_bytes - kept_bytes, libc::MADV_DONTNEED);
             }
         }
     }

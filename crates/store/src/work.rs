@@ -1,5 +1,5 @@
 //! Measures the CPU work of a request as it runs, so that the request pauses when it has used one
-//! turn's budget, and fails when it has used its total budget.
+//! turn's budget, and fails when it exceeds its total budget. The meter is then *exhausted*.
 //!
 //! Budgets are given in *keys*: the time to visit one key, about 100 ns. Internally a meter counts
 //! bytes, so that it can charge less than a key. One key equals `BYTES_PER_KEY` bytes.
@@ -27,6 +27,7 @@ pub struct Meter {
 }
 
 impl Meter {
+    /// A meter for work that does not pause, and fails after `keys_max`.
     pub fn new(keys_max: usize) -> Meter {
         Meter::for_turn(keys_max, keys_max)
     }
@@ -61,7 +62,7 @@ impl Meter {
     }
 
     /// How many more keys a scan may visit before it must pause. This is one more than fits in the
-    /// turn's budget, so that every step makes progress.
+    /// turn's budget, so that a scan always makes progress.
     pub fn keys_to_end_turn(&self) -> usize {
         self.turn_bytes.saturating_sub(self.used_bytes.get()) / BYTES_PER_KEY + 1
     }

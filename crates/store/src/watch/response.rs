@@ -170,7 +170,8 @@ pub(super) struct LargeResponse {
 }
 
 impl LargeResponse {
-    /// See [`EncodedHeader::responses`] for the parameters.
+    /// `previous` and `fragment_bytes` are as for [`EncodedHeader::responses`]. Unlike there, the
+    /// watch ID `id` is encoded into each message.
     pub(super) fn new(
         header: EncodedHeader,
         id: i64,
@@ -220,7 +221,8 @@ impl LargeResponse {
     /// Prepares for appending `event_len` bytes to a large message. Growing a buffer copies it
     /// within one turn, which took half a second at 128 MiB. Once a message exceeds
     /// `COPIED_BYTES_MAX`, it therefore moves to a buffer of the maximum message size, if the
-    /// system allows that. Only the pages that are written use memory.
+    /// system allows that. Only the pages that are written use memory. Fragments do not move,
+    /// because `fragment_bytes` bounds their size.
     fn reserve(&mut self, event_len: usize) {
         let len = self.last.len() + event_len;
         if len <= self.last.capacity().max(COPIED_BYTES_MAX) || self.fragment_bytes.is_some() {

@@ -16,6 +16,8 @@ pub(super) struct ClientId {
     pub(super) client: u64,
 }
 
+/// The waiting watchers, by owner and client.
+///
 /// Invariant: an owner or a client is in the queue exactly once if it has a waiting watcher, and
 /// otherwise not at all.
 #[derive(Debug, Default)]
@@ -65,8 +67,8 @@ impl RoundRobin {
         None
     }
 
-    /// Dequeues the client's next watcher out of turn, if that watcher `is_wanted`. Never takes the
-    /// client's last watcher, so the client stays in the queue and keeps its place.
+    /// Dequeues the client's next watcher if it `is_wanted`, bypassing the round-robin order. Never
+    /// takes the client's last watcher, so the client stays in the queue and keeps its place.
     pub(super) fn next_of(
         &mut self,
         client: ClientId,

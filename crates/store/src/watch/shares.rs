@@ -36,6 +36,7 @@ impl ClientAccount {
         self.id
     }
 
+    /// Counts response bytes as unread.
     pub(super) fn add(&self, bytes: usize) {
         self.unread_bytes.change(0, bytes);
     }
@@ -60,9 +61,10 @@ impl ClientAccount {
     }
 }
 
+/// The accounts of a core's clients, and the queue for history reads.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
-    /// Counts each response once, even if many clients get it.
+    /// The *allocated* bytes. Counts each response once, even if many clients get it.
     memory: ResponseMemory,
     /// Counts each response once per client, until that client has received it.
     unread_bytes: Pool,
@@ -136,8 +138,8 @@ impl Shares {
 
     /// Dequeues the next watcher that may start a history read of `more` bytes. Its client must
     /// have room for them, or have disconnected. The pool as a whole must also have room for this
-    /// read and for the `reads` in flight, each counted as `more` bytes. An idle pool always admits
-    /// one read.
+    /// read and for the `reads` in flight, each counted as `more` bytes. If no memory is in use and
+    /// no read is in flight, a read of any size may start.
     pub(super) fn next(&mut self, more: usize, reads: usize) -> Option<u64> {
         let used = self.used() + reads * more;
         if used > 0 && used + more > self.unread_bytes.size() {

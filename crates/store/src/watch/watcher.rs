@@ -48,8 +48,8 @@ pub(super) enum Phase {
     Stalled,
     /// Reading history. Registers with the shards once it has caught up to revision `until`.
     Reading { until: Revision },
-    /// Registering with the shards. Events that become due are buffered in `held` until all shards
-    /// have replied.
+    /// Registering with the shards. Events that the watermark reaches are buffered in `held` until
+    /// all shards have replied.
     Registering { held: Vec<Event>, held_bytes: usize },
     /// Waiting for the watermark to reach `Watcher::next`. The watcher's registration failed,
     /// because a shard already had more of its events than fit in one reply. The watcher cannot
@@ -77,8 +77,8 @@ pub(super) struct Watcher {
     pub(super) phase: Phase,
     /// No event was sent since the last check for progress notifications.
     pub(super) quiet: bool,
-    /// Scratch space for `Hub::release`: this watcher's events, as indexes into the events that are
-    /// due in this turn.
+    /// Scratch space for `Hub::release`: this watcher's events, as indexes into the events that the
+    /// watermark has reached in this turn.
     pub(super) batch: Vec<u32>,
     /// Counts the watcher toward its user's limit.
     pub(super) slot: Option<WatcherSlot>,
@@ -102,8 +102,8 @@ impl Watcher {
         !matches!(self.phase, Phase::Live | Phase::Canceled)
     }
 
-    /// Whether a progress notification at `watermark` is impossible for this watcher, because the
-    /// watcher was canceled or its start revision is above `watermark`.
+    /// Whether the watcher was canceled, or its start revision is above `watermark`. As in etcd, a
+    /// stream with such a watcher gets no response to a progress request.
     pub(super) fn is_beyond(&self, watermark: Revision) -> bool {
         matches!(self.phase, Phase::Canceled) || self.start > watermark
     }
@@ -145,7 +145,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Whether a new request must be deferred. That is the case if the client has far too many
+    /// Whether a new request must be deferred. That is the case if the stream has far too many
     /// unread bytes, because further responses would take unbounded memory. It is also the case if
     /// an earlier request is deferred, because requests are handled in order.
     pub(super) fn must_defer(&self, waiting_bytes_max: usize) -> bool {

@@ -73,10 +73,12 @@ impl Outcome {
     }
 }
 
+/// A job that has started, and its current step.
 pub(super) struct RunningJob {
     kind: Kind,
     segment: u64,
     step: Step,
+    /// The size of the file.
     bytes: u64,
     /// The file's name before and after the rename.
     from: CString,
@@ -133,7 +135,7 @@ impl RunningJob {
     ) -> RunningJob {
         assert_eq!(header.len(), BLOCK_BYTES, "a header is one block");
         let step = if spare.is_some() { Step::Header } else { Step::Open };
-        let zeros = if spare.is_some() { 0 } else { FILL_BYTES };
+        let zeros_bytes = if spare.is_some() { 0 } else { FILL_BYTES };
         let (from, file) = match spare {
             Some(spare) => (c_string(&spare.name), Some(spare.file)),
             None => (c_string(new_name), None),
@@ -147,7 +149,7 @@ impl RunningJob {
             to: c_string(name),
             file,
             header,
-            zeros: Buffer::zeroed(zeros),
+            zeros: Buffer::zeroed(zeros_bytes),
             disk_full: None,
         }
     }
@@ -235,6 +237,7 @@ impl RunningJob {
                 // the error keeps the caller from treating it as temporary.
                 return Err(io::Error::other(format!("sync of the directory: {error}")));
             }
+            // The file is left behind, so this error must not count as temporary either.
             (Step::Unlink, Err(error)) => return Err(io::Error::other(error)),
             (_, Err(error)) if is_full(&error) => {
                 // The disk is full, so unlink the file. A creation then reports the error. A
@@ -251,6 +254,7 @@ impl RunningJob {
                 // SAFETY: the kernel just opened this descriptor for this request, so nothing else
                 // owns it.
                 let file = unsafe { OwnedFd::from_raw_fd(fd) };
+                // The lock makes the next process wait for this one's writes (see `mod.rs`).
                 directory::try_lock(&file)?;
                 directory::make_direct(&file);
                 self.file = Some(file);

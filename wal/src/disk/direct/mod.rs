@@ -3,8 +3,8 @@
 //!
 //! The log's own writes (*group writes*) use `RWF_DSYNC`, so a completed write is durable.
 //! Zero-filling a new segment does not, since one final fsync is enough. Background *jobs* create
-//! and remove files (see `job.rs`). They run one at a time, concurrently with group writes. Freeing
-//! the blocks of a removed file is *deferred* until no other job is queued.
+//! and remove files, or keep them for reuse as *spares* (see `job.rs`). Jobs run one at a time,
+//! concurrently with group writes. Freeing a removed file's blocks is *deferred* behind other jobs.
 //!
 //! **A killed process may still write.** Its last requests can reach the device after the next
 //! process has read the log. Each segment is therefore locked through the same open file
@@ -84,7 +84,7 @@ pub struct DirectDisk {
     writes_started: u64,
     jobs: VecDeque<Job>,
     running: Option<RunningJob>,
-    /// Whether [`Disk::hold_back_jobs`] delayed the next step of `running`, which `reap` retries.
+    /// Whether [`Disk::hold_back_jobs`] delayed the next step of `running`. `reap` starts it later.
     is_step_due: bool,
     holds_back_jobs: bool,
     job_steps: u64,
@@ -341,26 +341,26 @@ impl DirectDisk {
         let mut requested = 0;
         let mut end = bytes;
         let mut failed = None;
-        // The first `upto` bytes have been read. `parts` has one flag for each later read, in file
-        // order, which is set when that read completes.
+        // The first `upto` bytes have been read. `completed` has one flag for each later read, in
+        // file order, which is set when that read completes.
         let mut upto = 0;
-        let mut parts = VecDeque::new();
+        let mut completed = VecDeque::new();
         loop {
             while requested < end && failed.is_none() && self.backend.in_flight() < READS_MAX {
-                let part = READ_BYTES.min(end - requested);
+                let read_bytes = READ_BYTES.min(end - requested);
                 let read = Operation::Read {
                     file,
                     offset_bytes: offset_bytes + requested as u64,
                     start: start.wrapping_add(requested),
-                    bytes: part as u32,
+                    bytes: read_bytes as u32,
                 };
                 // SAFETY: the caller provides the range, the reads do not overlap, and this loop
                 // collects every completion before it exits.
                 if let Err(error) = unsafe { self.backend.start(requested as u64, read) } {
                     failed = Some(error);
                 }
-                requested += part;
-                parts.push_back(false);
+                requested += read_bytes;
+                completed.push_back(false);
             }
             let next = self.backend.next(true);
             match next.unwrap_or_else(|error| abort_reading(&error)) {
@@ -370,13 +370,13 @@ impl DirectDisk {
                     if read < READ_BYTES.min(bytes - at) {
                         end = end.min(at + read);
                     }
-                    parts[(at - upto) / READ_BYTES] = true;
+                    completed[(at - upto) / READ_BYTES] = true;
                 }
                 Some((_, Err(error))) => failed = Some(error),
             }
             let before = upto;
-            while parts.front() == Some(&true) {
-                parts.pop_front();
+            while completed.front() == Some(&true) {
+                completed.pop_front();
                 upto += READ_BYTES;
             }
             if upto.min(end) > before.min(end) && failed.is_none() && !arrived(upto.min(end)) {
@@ -457,8 +457,7 @@ impl Disk for DirectDisk {
         // Direct reads need whole blocks. The capacity of a buffer is a multiple of a block.
         let rounded = wanted.next_multiple_of(BLOCK_BYTES);
         let start = buffer.as_mut_ptr();
-        // SAFETY: the range is in the buffer's capacity, and the buffer is borrowed until this
-        // returns.
+        // SAFETY: the range is in the buffer's capacity, and the buffer stays borrowed.
         let read = unsafe { self.read_into(segment, offset_bytes, start, rounded, &mut |_| true) }?;
         Ok(read.min(wanted))
     }
