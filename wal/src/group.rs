@@ -1,14 +1,15 @@
 //! Batches appended records into *groups*, each of which becomes one disk write. A record is stored
 //! as one or more *frames* (see `record.rs`), whose checksums are filled in when the group is
-//! written. *Carried state* is caller data that is repeated at the start (*head*) of every segment,
-//! so that it survives the removal of older ones (see `Log::set_carry`).
+//! written. *Carried state* is caller data that is repeated in every segment, so that it survives
+//! the removal of older ones (see `Log::set_carry`). A segment's *head* is its first write: the
+//! carried state, followed by one group.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::buffer::Buffer;
 use crate::record::{self, CARRY, FIRST, FRAME_ALIGN, HEADER_BYTES, Header, LAST, SEAL};
 
-/// Buffers kept for reuse: two in flight, one being filled, one spare.
+/// Buffers kept for reuse: two in flight, one being filled, and one extra.
 const POOL_BUFFERS_MAX: usize = 4;
 
 /// The payload of all carried state, by lane and kind.
@@ -30,9 +31,9 @@ pub(crate) struct Group {
     pub(crate) last_record: Option<u64>,
     /// The number of records whose last frame is in this group.
     pub(crate) records: u64,
-    /// Carried state that was set while this group was being filled. It takes effect only once the
-    /// group's write starts. Otherwise, if this group opens a segment, the state at the segment's
-    /// head would be newer than the records that follow it.
+    /// Carried state that was set while this group was being filled. It takes effect only after the
+    /// group's write has been built. If that write is a head, its carried state would otherwise be
+    /// newer than the records that follow it.
     pub(crate) carries: Vec<Carry>,
 }
 
@@ -109,10 +110,10 @@ impl Queue {
     /// Copies a record into the last group, and into new ones if it does not fit. Returns its
     /// sequence.
     pub(crate) fn append(&mut self, lane: u16, kind: u8, payload: &[&[u8]]) -> u64 {
-        let total: usize = payload.iter().map(|part| part.len()).sum();
+        let total: usize = payload.iter().map(|slice| slice.len()).sum();
         assert!(total <= record::PAYLOAD_BYTES_MAX, "a record above 1 GiB");
         let sequence = self.skip();
-        let mut source = Gather { parts: payload, done: 0 };
+        let mut source = Gather { slices: payload, done: 0 };
         let mut remaining = total;
         let mut flags = FIRST;
         self.make_room(record::frame_bytes(total));
@@ -187,10 +188,10 @@ impl Queue {
     }
 }
 
-/// Builds a new segment's first write: the carried state followed by `group`.
+/// Builds a new segment's head: the carried state followed by `group`.
 pub(crate) fn with_head(carried: &CarriedState, group: &Group) -> Buffer {
-    let head_bytes: usize = carried.values().map(|state| record::frame_bytes(state.len())).sum();
-    let mut buffer = Buffer::with_capacity(head_bytes + group.buffer.len());
+    let carry_bytes: usize = carried.values().map(|state| record::frame_bytes(state.len())).sum();
+    let mut buffer = Buffer::with_capacity(carry_bytes + group.buffer.len());
     let sequence = group.begun_before();
     let last = carried.keys().next_back();
     for (&(lane, kind), state) in carried {
@@ -210,23 +211,23 @@ pub(crate) fn with_head(carried: &CarriedState, group: &Group) -> Buffer {
     buffer
 }
 
-/// Reads the parts of a record as one sequence of bytes.
+/// Reads the slices of a payload as one sequence of bytes.
 struct Gather<'a> {
-    parts: &'a [&'a [u8]],
-    /// Bytes of `parts[0]` that were already copied.
+    slices: &'a [&'a [u8]],
+    /// Bytes of `slices[0]` that were already copied.
     done: usize,
 }
 
 impl Gather<'_> {
     fn copy(&mut self, mut bytes: usize, to: &mut Buffer) {
         while bytes > 0 {
-            let (part, rest) = self.parts.split_first().expect("the total was computed");
-            let take = bytes.min(part.len() - self.done);
-            to.extend(&part[self.done..self.done + take]);
+            let (slice, rest) = self.slices.split_first().expect("the total was computed");
+            let take = bytes.min(slice.len() - self.done);
+            to.extend(&slice[self.done..self.done + take]);
             bytes -= take;
             self.done += take;
-            if self.done == part.len() {
-                self.parts = rest;
+            if self.done == slice.len() {
+                self.slices = rest;
                 self.done = 0;
             }
         }

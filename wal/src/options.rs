@@ -1,4 +1,5 @@
-//! Log options and their validation.
+//! Log options and their validation. `log/mod.rs` defines segments, groups, frames and carried
+//! state.
 
 use crate::buffer::BLOCK_BYTES;
 use crate::error::Error;

@@ -39,10 +39,10 @@ pub const SEAL: u8 = 8;
 ///     16     8  acked_through  every record up to this was durable when the frame was written
 ///     24     4  previous       crc32c of the log's previous frame; 0 in the log's first frame
 ///     28     4  len_bytes      payload in this frame
-///     32     2  lane
-///     34     1  kind
+///     32     2  lane           the caller's; see `Log::append`
+///     34     1  kind           the caller's too
 ///     35     1  flags          first 1, last 2, carry 4 (6 in the last carry frame), seal 8
-///     36     4  place          the frame's intended position in its file, in units of 8 bytes
+///     36     4  place          the frame's intended offset in its file, in units of 8 bytes
 ///     40   len  payload        then zeros up to the next multiple of 8
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -55,7 +55,7 @@ pub struct Header {
     pub kind: u8,
     /// [`FIRST`], [`LAST`], [`CARRY`], [`SEAL`].
     pub flags: u8,
-    /// The frame's intended position in its file, in units of [`FRAME_ALIGN`].
+    /// The frame's intended offset in its file, in units of [`FRAME_ALIGN`].
     pub place: u32,
 }
 

@@ -23,7 +23,7 @@ pub const MAGIC: [u8; 8] = *b"coredwal";
 /// ```text
 /// offset  size  field
 ///      0     8  magic          "coredwal"
-///      8     4  crc32c         over bytes 12..4096; at this position in every version
+///      8     4  crc32c         over bytes 12..4096; at this offset in every version
 ///     12     4  version        1
 ///     16     2  log            number of the log in its directory
 ///     18     6  zero

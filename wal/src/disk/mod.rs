@@ -1,7 +1,9 @@
 //! The [`Disk`] trait: block I/O on a log's numbered files (*segments*), with completions that
 //! report durability. It knows nothing about the log's format. A segment that is no longer needed
-//! is *retired*: its file is removed, or kept as a *spare* for a later segment. Production uses
-//! `direct`, the simulation uses `testing::MemoryDisk`.
+//! is *retired*: its file is removed, or kept as a *spare* for a later segment. Creating or
+//! retiring a segment is a background *job*, and each of its file operations is a *step*.
+//!
+//! Production uses `direct`, the simulation uses `testing::MemoryDisk`.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -73,8 +75,8 @@ pub enum Completion {
 /// `list`, `read`, `read_through` and `sync` are used during recovery and may block. `prepare`,
 /// `retire` and `write` only start an operation, and `reap` returns the completions in any order.
 pub trait Disk {
-    /// Lists the segments, in any order. Incomplete files are not listed; they are removed or
-    /// reused.
+    /// Lists the segments, in any order. Spares and incomplete files are not listed, and this call
+    /// may remove them.
     fn list(&mut self) -> io::Result<Vec<SegmentFile>>;
 
     /// Reads a segment from the block-aligned `offset_bytes` until `buffer` is full or the file
@@ -153,7 +155,7 @@ pub trait Disk {
     fn is_busy(&self) -> bool;
 
     /// An eventfd that becomes readable when `reap` has work to do. That may be only an
-    /// intermediate step of `prepare` or `retire`, for which `reap` returns no completion. `None` if
-    /// the disk has no eventfd, like the one for tests.
+    /// intermediate step of `prepare` or `retire`, for which `reap` returns no completion. `None`
+    /// if the disk has no eventfd, like the one for tests.
     fn wake_fd(&self) -> Option<BorrowedFd<'_>>;
 }

@@ -1,6 +1,6 @@
-//! Handling of a full disk. The next segment is created ahead of time. If there is no space for it,
-//! the log continues in the current segment and retries the creation. Records that do not fit wait
-//! in memory. Running out of file descriptors is handled the same way.
+//! Handling of a full disk. The next segment is created (*prepared*) ahead of time. If there is no
+//! space for it, the log continues in the current segment and retries the creation. Records that do
+//! not fit wait in memory. Running out of file descriptors is handled the same way.
 
 use super::Log;
 use crate::disk::Disk;

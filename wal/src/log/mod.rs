@@ -1,14 +1,17 @@
-//! The open log. It writes one *group* (a batch of records) while the next one fills, and tracks
-//! which records are durable. It knows neither how the disk performs I/O nor what records contain.
+//! The open log. It batches records into *groups*, one for each disk write, and tracks which
+//! records are durable. It knows neither how the disk performs I/O nor what records contain.
 //!
+//! - A record is numbered by its *sequence*, and stored as one or more checksummed *frames*.
 //! - Every frame stores `acked_through`, the latest durable sequence when it was written. An idle
 //!   log writes a *seal*, an empty frame, so that recovery can tell that its last records were
 //!   durable.
+//! - A *segment* is one file of the log. It is *prepared* (created) before the log needs it, and
+//!   *recycled* once the caller no longer needs its records (see `recycle_below`).
 //! - A segment's *head* is its first write, which repeats the *carried state* (see `set_carry`).
 //!
-//! This file has the interface. `writes` starts and completes disk writes, `open` prepares the
-//! files at startup, `sizing` chooses the size of segments, and `full_disk` handles a lack of
-//! space.
+//! This file has the interface. `writes` starts and completes disk writes, `open` makes the
+//! files safe to append to at startup, `sizing` chooses the size of segments, and `full_disk`
+//! handles a lack of space.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::BorrowedFd;
@@ -51,6 +54,7 @@ pub struct Log<D> {
     in_flight: VecDeque<GroupWrite>,
     /// See [`Log::hold_back`].
     is_held_back: bool,
+    /// See [`Log::durable`].
     durable: u64,
     /// The highest `acked_through` in a durable frame. If a record up to this sequence is lost,
     /// recovery reports corruption instead of a torn write.
@@ -91,6 +95,7 @@ struct CurrentSegment {
     header: SegmentHeader,
     /// Caches `header.key()`.
     key: Key,
+    /// The offset at which the next group will be written, if it fits.
     offset_bytes: u64,
 }
 
@@ -99,7 +104,7 @@ struct CurrentSegment {
 struct Segments {
     /// Maps each segment to the sequence of the first record that begins in it or later.
     begins: BTreeMap<u64, u64>,
-    /// The latest segment whose first group, and with it the carried state, is durable.
+    /// The latest segment whose head, and with it the carried state, is durable.
     headed: u64,
     /// The first segment whose head includes every lane and kind that has carried state. Nothing is
     /// recycled until `headed` reaches it.
@@ -189,7 +194,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Copies a record, the concatenation of the slices in `payload`, into the current group
+    /// Copies a record, the concatenation of the slices in `payload`, into the queue of groups
     /// without starting a write. The record is durable once [`Log::durable`] reaches the returned
     /// sequence. Records are atomic across crashes. The log stores `lane` and `kind` with the
     /// record for the caller.

@@ -35,8 +35,8 @@ pub(super) fn sync_and_zero_tail<D: Disk>(
     options: &Options,
     found: &RecoveredState,
 ) -> Result<(), Error> {
-    // Sync the last two segments: of the two writes that may have been in flight at the crash, the
-    // second may have been the first write of a new segment.
+    // Sync the segment with the last frame, and the one before it. Two writes may have been in
+    // flight at the crash, one in each.
     let current = found.current;
     for header in &found.headers[current.saturating_sub(1)..=current] {
         disk.sync(header.segment).map_err(|source| {
@@ -69,9 +69,9 @@ pub(super) fn retire_small_segments<D: Disk>(
     Ok(())
 }
 
-/// Removes all spares, and a segment whose number will be used again. That segment must not become
-/// a spare. A spare keeps the number in its file name, so it could collide with the files of the
-/// new segment with that number.
+/// Removes a segment whose number will be used again. Its file must not become a *spare* (a file
+/// kept for reuse): a spare keeps the number in its name, so it could collide with the files of the
+/// new segment. Turning spares off also removes the existing ones.
 fn remove<D: Disk>(disk: &mut D, segment: u64) -> io::Result<()> {
     disk.keep_spares(false)?;
     disk.retire(segment)?;
@@ -87,6 +87,7 @@ fn remove<D: Disk>(disk: &mut D, segment: u64) -> io::Result<()> {
     }
 }
 
+/// Durably zeroes the blocks of `void`.
 fn overwrite<D: Disk>(disk: &mut D, options: &Options, void: &Void) -> Result<(), Error> {
     let mut at = void.from_bytes;
     while at < void.to_bytes {

@@ -1,5 +1,6 @@
-//! Chooses the size of new segments and how many retired files to keep. Both adapt to the bytes
-//! written per *cycle*, the interval between two of the caller's checkpoints.
+//! Chooses the size of new segments and the total size of the *spare* files, which are kept for
+//! reuse. Both adapt to the bytes written per *cycle*, the interval between two of the caller's
+//! checkpoints.
 //!
 //! The size is chosen so that a cycle fills two to six segments, whose files the next cycle reuses.
 //! Smaller segments would cost more CPU for each byte. Larger ones would waste space, because the
@@ -26,7 +27,7 @@ pub(super) struct Cycle {
 impl<D: Disk> Log<D> {
     /// Notifies the log of a checkpoint. Call this before [`Log::recycle_below`]. The log assumes
     /// that the next cycle writes as much as the one that just finished, and chooses the size of
-    /// new segments and the number of spare files accordingly.
+    /// new segments and the total size of the spare files accordingly.
     pub fn end_cycle(&mut self) -> Result<(), Error> {
         self.check()?;
         let previous_bytes = self.stats.bytes - self.cycle.began_bytes;

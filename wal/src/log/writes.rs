@@ -1,5 +1,5 @@
 //! Starts the writes of queued groups, and processes the disk's completions. Also requests each
-//! segment before the log needs it.
+//! segment before the log needs it. The parent module defines the terms.
 
 use super::{CurrentSegment, Log, Offset};
 use crate::buffer::{BLOCK_BYTES, Buffer};
@@ -127,7 +127,8 @@ impl<D: Disk> Log<D> {
     }
 
     /// Whether the first queued group may be written now. A second concurrent write starts only for
-    /// a group that is full or has at least `Options::second_write_bytes`.
+    /// a group that is full (another is queued behind it) or has at least
+    /// `Options::second_write_bytes`.
     fn can_start_write(&self) -> bool {
         if self.queue.is_empty() || self.in_flight.len() >= self.options.in_flight_max {
             return false;

@@ -1,6 +1,7 @@
-//! Recovery: reads a log from its first segment, finds its end, and distinguishes a torn tail (an
+//! Recovery: reads a log from its oldest segment, finds its end, and distinguishes a torn tail (an
 //! incomplete last write) from corruption. It never writes, but returns the blocks that must be
-//! zeroed before the log is appended to.
+//! zeroed before the log is appended to. A record is stored as one or more *frames*, and a *group*
+//! is the frames of one disk write.
 //!
 //! Frames form a chain: each contains the previous frame's checksum, and is valid only in the
 //! segment that it was written to. The next frame is in one of three places: directly after the
@@ -64,7 +65,7 @@ use tail::{Suspect, Tail};
 pub struct Record<'a> {
     pub lane: u16,
     pub kind: u8,
-    /// Whether this is carried state, repeated at the head of a segment. Among the carried and
+    /// Whether this is carried state (see [`crate::Log::set_carry`]). Among the carried and
     /// ordinary records of one lane and kind, the last one wins.
     pub carry: bool,
     /// Carried state has the sequence of the preceding record.
@@ -169,7 +170,7 @@ pub(crate) fn recover<D: Disk>(
         let mut reader =
             SegmentReader { header, index, at: FIRST_FRAME, entered: false, quiet_bytes };
         let bytes = usize::try_from(header.segment_bytes).expect("at most 1 GiB");
-        let next = match area.take() {
+        let unread = match area.take() {
             Some(area) => area.reuse(bytes),
             None => Area::new(bytes),
         };
@@ -178,11 +179,11 @@ pub(crate) fn recover<D: Disk>(
             read_upto = reader.on_data(arrived, &mut chain, &mut tail, &mut found, visit);
             read_upto.is_none()
         };
-        let read = disk.read_through(header.segment, next, &mut on_data);
-        let (read, used) = read.map_err(|source| {
+        let read = disk.read_through(header.segment, unread, &mut on_data);
+        let (read, filled) = read.map_err(|source| {
             Error::io("read", segment::file_name(options.log, header.segment), 0, source)
         })?;
-        area = Some(used);
+        area = Some(filled);
         match read_upto {
             Some(read_upto) => {
                 sample_remainder(disk, options, &header, read_upto, &found, &mut tail)?
@@ -250,11 +251,12 @@ fn is_untouched<D: Disk>(
     options: &Options,
     header: &SegmentHeader,
 ) -> Result<bool, Error> {
-    let mut head = Tail::default();
-    head.search_at(disk, options, header, FIRST_FRAME, in_flight_bytes_bound(options))?;
-    Ok(head.voids.is_empty())
+    let mut sample = Tail::default();
+    sample.search_at(disk, options, header, FIRST_FRAME, in_flight_bytes_bound(options))?;
+    Ok(sample.voids.is_empty())
 }
 
+/// Follows the chain through one segment while its bytes arrive, then searches the bytes after it.
 #[derive(Debug)]
 struct SegmentReader {
     header: SegmentHeader,
@@ -284,12 +286,14 @@ impl SegmentReader {
         let header = self.header;
         let key = self.header.key();
         let end = arrived.range().end as u64;
-        let mut is_complete = end == header.segment_bytes;
+        let mut has_read_enough = end == header.segment_bytes;
         if !self.entered {
             let continues = chain.continues_at(Window::of(arrived), FIRST_FRAME, key);
             self.entered = match self.index {
                 // The chain starts in the oldest segment, even if that segment has no frames.
-                0 => continues || is_complete,
+                0 => continues || has_read_enough,
+                // The chain skips no segment. If the oldest one had no valid frame and the chain is
+                // therefore not `known`, any valid frame would seem to continue it.
                 _ => chain.known && continues && tail.missing.is_none(),
             };
             if self.entered {
@@ -312,10 +316,10 @@ impl SegmentReader {
                 gap.search(&Window::of(arrived), &header, self.at);
                 if gap.suspect.is_none() {
                     quiet = Some(gap);
-                    is_complete = true;
+                    has_read_enough = true;
                 }
             }
-            if is_complete {
+            if has_read_enough {
                 chain.keep_open_part(Window::of(arrived));
                 found.offset_bytes = self.at.next_multiple_of(BLOCK_BYTES as u64);
                 match quiet {
@@ -325,7 +329,7 @@ impl SegmentReader {
                 arrived.release_after(self.at as usize);
             }
             chain.hand_out(arrived, self.at, found, visit);
-        } else if is_complete {
+        } else if has_read_enough {
             let window = Window::of(arrived);
             if let Some(first) = window.decode(FIRST_FRAME, key)
                 && first.header.belongs_at(FIRST_FRAME)
@@ -338,7 +342,7 @@ impl SegmentReader {
             tail.search(&window, &header, FIRST_FRAME);
             tail.missing.get_or_insert(self.index);
         }
-        if is_complete { Some(end) } else { None }
+        if has_read_enough { Some(end) } else { None }
     }
 }
 
@@ -355,7 +359,7 @@ impl<'a> Window<'a> {
         Window { from: arrived.range().start, bytes: arrived.bytes() }
     }
 
-    /// The valid frame at this position of the segment. Does not check whether it belongs there.
+    /// The valid frame at this offset of the segment. Does not check whether it belongs there.
     fn decode(&self, at: u64, key: Key) -> Option<Frame<'_>> {
         record::decode(self.bytes, usize::try_from(at).ok()?.checked_sub(self.from)?, key)
     }

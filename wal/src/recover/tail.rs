@@ -1,5 +1,6 @@
 //! Examines the *tail*: the bytes after the last frame of the checksum chain. It is empty, holds a
-//! torn write, or holds valid frames which prove that acknowledged records are missing.
+//! torn write, or holds valid frames which prove that records reported durable are missing. The
+//! parent module defines the chain, `acked_through` and a segment's tag.
 
 use super::{Chain, RecoveredState, TornTail, Void, Window, read};
 use crate::buffer::{BLOCK_BYTES, Buffer};
@@ -9,6 +10,7 @@ use crate::options::Options;
 use crate::record::{self, FRAME_ALIGN, HEADER_BYTES};
 use crate::segment::{self, SegmentHeader};
 
+/// What the searches of the tail have found so far.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
     /// Index in `RecoveredState::headers` of the first segment that does not continue the chain.
@@ -55,17 +57,18 @@ impl Tail {
         Ok(())
     }
 
-    /// Searches `window` for frames from offset `end` on, and updates `acked_through` and
-    /// `suspect`. Adds the blocks up to the last frame found to `voids`, except for a block that
-    /// `end` lies inside: that block also holds frames of the chain.
-    pub(super) fn search(&mut self, window: &Window<'_>, header: &SegmentHeader, end: u64) {
+    /// Searches `window` for frames from offset `start` on, and updates `acked_through` and
+    /// `suspect`. `start` is the end of the chain, or a block boundary after it. Adds the blocks up
+    /// to the last frame found to `voids`. If `start` is inside a block, that block is left out,
+    /// because it also holds frames of the chain.
+    pub(super) fn search(&mut self, window: &Window<'_>, header: &SegmentHeader, start: u64) {
         let key = header.key();
         let from = window.from;
-        let end = usize::try_from(end).expect("at most 1 GiB");
-        let block = end.next_multiple_of(BLOCK_BYTES);
+        let start = usize::try_from(start).expect("at most 1 GiB");
+        let boundary = start.next_multiple_of(BLOCK_BYTES);
         // The end of the last valid frame, or of the last invalid header with this segment's tag.
-        let mut tagged_to = end;
-        let mut at = end;
+        let mut tagged_to = start;
+        let mut at = start;
         while at + HEADER_BYTES <= from + window.bytes.len() {
             if !record::has_tag(window.bytes, at - from, key) {
                 at += FRAME_ALIGN;
@@ -79,37 +82,37 @@ impl Tail {
             }
             tagged_to = at;
         }
-        self.locate_suspect(window, header, end, tagged_to > end);
+        self.locate_suspect(window, header, start, tagged_to > start);
         let to = tagged_to.next_multiple_of(BLOCK_BYTES);
-        if to > block {
+        if to > boundary {
             self.voids.push(Void {
                 segment: header.segment,
-                from_bytes: block as u64,
+                from_bytes: boundary as u64,
                 to_bytes: to as u64,
             });
         }
     }
 
     /// Sets `suspect` to where the chain's next frame should have been, unless it is already set.
-    /// If non-zero bytes directly follow the chain's `end` in the same block, that place is `end`.
-    /// If not, but the segment's tag was found further on (`tagged`), it is the next block.
-    /// Otherwise this segment ends cleanly, and any break is in a later segment.
+    /// If non-zero bytes directly follow `start` in the same block, that place is `start`. If not,
+    /// but the segment's tag was found further on (`tagged`), it is the first block boundary from
+    /// `start` on. Otherwise this segment ends cleanly, and any break is in a later segment.
     fn locate_suspect(
         &mut self,
         window: &Window<'_>,
         header: &SegmentHeader,
-        end: usize,
+        start: usize,
         tagged: bool,
     ) {
         if self.suspect.is_some() {
             return;
         }
-        let block = end.next_multiple_of(BLOCK_BYTES);
-        let remains = window.get(end..block.min(end + HEADER_BYTES));
+        let boundary = start.next_multiple_of(BLOCK_BYTES);
+        let remains = window.get(start..boundary.min(start + HEADER_BYTES));
         let at = if remains.iter().any(|&byte| byte != 0) {
-            end
+            start
         } else if tagged {
-            block
+            boundary
         } else {
             return;
         };

@@ -140,11 +140,11 @@ unsafe fn write_durably(
     bytes: usize,
     offset: i64,
 ) -> io::Result<usize> {
-    let part = libc::iovec { iov_base: start.cast_mut(), iov_len: bytes };
+    let iovec = libc::iovec { iov_base: start.cast_mut(), iov_len: bytes };
     // SAFETY: guaranteed by the caller.
     unsafe {
         let written =
-            syscall_result(libc::pwritev2(file, &raw const part, 1, offset, libc::RWF_DSYNC));
+            syscall_result(libc::pwritev2(file, &raw const iovec, 1, offset, libc::RWF_DSYNC));
         if written.as_ref().is_err_and(is_unsupported) {
             // Some kernels, such as gVisor, do not support `RWF_DSYNC`. Write and sync separately.
             let written = syscall_result(libc::pwrite(file, start, bytes, offset))?;
