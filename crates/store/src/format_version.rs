@@ -25,7 +25,7 @@ const V0_5: Release = Release::new(0, 5);
 /// version number that the release can read.
 pub type Formats = &'static [(Release, u8)];
 
-/// Redo record tags (`redo`).
+/// The tags of log records: writes, control records and memberships (the module `redo`).
 pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23)];
 
 /// Peer message tags (the engine's `codec`).
@@ -136,8 +136,8 @@ impl Release {
 }
 
 /// The default is the cluster version of a cluster that has not logged one yet. All releases must
-/// agree on this value, so it does not rise with [`Release::OLDEST`]. At this cluster version, a
-/// member writes the formats of `OLDEST`.
+/// agree on this value, so it does not rise with [`Release::OLDEST`]. Although it is older than
+/// `OLDEST`, members then write the formats of `OLDEST`, which every member can read.
 impl Default for Release {
     fn default() -> Release {
         V0_3
@@ -151,8 +151,9 @@ impl fmt::Display for Release {
     }
 }
 
-/// The cluster version: members write and send only formats that this release knows. It advances
-/// once all members support a newer release.
+/// The cluster version: members write and send only formats that this release knows, or that
+/// [`Release::OLDEST`] knows if that is newer. It advances once all members support a newer
+/// release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterVersion {
     pub release: Release,

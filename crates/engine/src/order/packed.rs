@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use cored_store::types::{Position, Revision};
 
-/// What a write and a control record add to a word.
+/// What a write adds to a word.
 pub const WRITE: u64 = 1;
+/// What a control record adds to a word.
 pub const CONTROL: u64 = 1 << 32;
 
 /// A sentinel that no position packs to.

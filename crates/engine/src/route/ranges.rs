@@ -58,12 +58,12 @@ impl RangeMap {
         lane
     }
 
-    /// The index of the range that contains `key`.
+    /// The index of the *slot*, one of the map's own ranges, that contains `key`.
     fn slot_of(&self, key: &[u8]) -> usize {
         self.starts[1..].partition_point(|(start, _)| start.as_ref() <= key)
     }
 
-    /// The keys of the range with index `at`.
+    /// The keys of the slot with index `at`.
     pub(super) fn slot(&self, at: usize) -> KeyRange {
         KeyRange {
             start: self.starts[at].0.to_vec(),

@@ -198,7 +198,7 @@ impl Shard {
                 && let Some(checkpoint) = self.store.checkpoint()
                 && let Some(held) = checkpoint.held_key(key)
             {
-                self.attached.insert((lease::AttachedKey::held(held), lease));
+                self.attached.insert((lease::AttachedKey::shared(held), lease));
             } else {
                 self.attached.bind(key, lease);
             }

@@ -27,21 +27,21 @@ pub type Binding = (AttachedKey, LeaseId);
 pub enum AttachedKey {
     Copied(Arc<[u8]>),
     /// A shared key: a slice of a checkpoint's block. It keeps the whole block in memory.
-    Held(Arc<Bytes>),
+    Shared(Arc<Bytes>),
 }
 
 const _: () = assert!(size_of::<AttachedKey>() == 16, "part of the cost of a leased key");
 
 impl AttachedKey {
-    pub fn held(key: Bytes) -> AttachedKey {
-        AttachedKey::Held(Arc::new(key))
+    pub fn shared(key: Bytes) -> AttachedKey {
+        AttachedKey::Shared(Arc::new(key))
     }
 
     /// Returns the key as `Bytes`, without copying it.
     pub fn to_bytes(&self) -> Bytes {
         match self {
             AttachedKey::Copied(key) => Bytes::from_owner(Arc::clone(key)),
-            AttachedKey::Held(key) => Bytes::clone(key),
+            AttachedKey::Shared(key) => Bytes::clone(key),
         }
     }
 }
@@ -53,7 +53,7 @@ impl Deref for AttachedKey {
     fn deref(&self) -> &[u8] {
         match self {
             AttachedKey::Copied(key) => key,
-            AttachedKey::Held(key) => key,
+            AttachedKey::Shared(key) => key,
         }
     }
 }
@@ -119,7 +119,8 @@ impl AttachedKeys {
         }
     }
 
-    /// Like [`AttachedKeys::bind`], but keeps the given bytes instead of a copy.
+    /// Like [`AttachedKeys::bind`], but keeps the given bytes instead of a copy. `lease` must not
+    /// be `LeaseId::NONE`.
     pub fn insert(&mut self, (key, lease): Binding) {
         self.bind(&key, LeaseId::NONE);
         self.attach(key, lease);
@@ -162,7 +163,7 @@ impl AttachedKeys {
             if key.len() > copied_bytes_max {
                 steps += 256.max(key.len() / 256);
                 if let Some(bytes) = find(key) {
-                    shared.push((AttachedKey::held(bytes), lease));
+                    shared.push((AttachedKey::shared(bytes), lease));
                 }
             }
         }

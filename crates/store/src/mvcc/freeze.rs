@@ -69,9 +69,9 @@ impl Store {
     pub fn swap(&mut self, checkpoint: Arc<Checkpoint>) -> ReplacedLayers {
         let frozen = self.frozen.as_ref().expect("a layer was frozen");
         let layer = Arc::clone(&frozen.layer);
-        // A read at or above `highest` counts as a read of the latest state, so `highest` must cover
-        // the checkpoint. That holds even if this store wrote nothing, because a range move can give
-        // it keys that other stores wrote.
+        // A read at or above `highest` counts as a read of the latest state, so `highest` must
+        // cover the checkpoint. That holds even if this store wrote nothing, because a range move
+        // can give it keys that other stores wrote.
         self.highest = self.highest.max(frozen.at);
         let mut referenced = Vec::new();
         if checkpoint.is_partial() {

@@ -27,14 +27,13 @@ use crate::types::{KeyRange, Revision};
 /// - No part's layer has a version above `at`.
 /// - `parts` are sorted and disjoint.
 /// - Unless `is_shared`, the only part is all of `layer`.
-/// - If `is_shared`, every part has a key. Removing a range without keys therefore never drops a
-///   whole part. A part may hold the last reference to its layer, so dropping it could free the
-///   layer, which would block the core.
+/// - If `is_shared`, every part contains at least one key. An empty part could be dropped by the
+///   next `clear`. If it held the last reference to its layer, the core would block to free it.
 pub(super) struct FrozenView {
     /// The layer that this store froze. Its memory is attributed to this store, even if other
     /// stores read it.
     pub(super) layer: Arc<Layer>,
-    /// The frozen versions are at or below this revision, those of the active layer above.
+    /// Frozen versions are at or below this revision. The active layer's versions are above it.
     pub(super) at: Revision,
     /// A key outside all parts has no frozen version in this store.
     pub(super) parts: Vec<FrozenPart>,

@@ -32,7 +32,7 @@ impl<'a> Value<'a> {
     pub fn bytes(self) -> &'a [u8] {
         match self {
             Value::Loaded(bytes) => bytes,
-            Value::Stored(_) => panic!("a value is loaded before it is used"),
+            Value::Stored(_) => panic!("a value was used before it was read from the disk"),
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Computes how much a write would add to the store, and checks that against the quota and the
 //! limits of prefixes. Only the shards that own the keys can compute it: a put may replace a larger
 //! value, or keep an existing value (`ignore_value`) that the request does not contain.
+//!
+//! A *limited prefix* is a key prefix on which an operator has set a limit (see `tenants`).
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -19,7 +21,7 @@ use crate::types::{KeyRange, Revision};
 /// The net effect of a write.
 #[derive(Clone, Debug, Default)]
 pub struct Growth {
-    /// The bytes of the existing values that `ignore_value` puts store again.
+    /// The total size of the existing values that are stored again by puts with `ignore_value`.
     pub kept_bytes: i64,
     /// The limited prefixes that the write touches.
     prefixes: BTreeMap<Bytes, PrefixGrowth>,
@@ -45,6 +47,7 @@ impl Growth {
     ///
     /// The keys that the transaction deletes are subtracted from its growth. To bound the work, at
     /// most [`Limits::chunk_writes`] of them are examined, so the growth may be overestimated.
+    /// A key that the transaction puts and then deletes is not subtracted either.
     pub fn add(
         &mut self,
         store: &Store,
@@ -60,7 +63,8 @@ impl Growth {
                 Request::RequestPut(put) if put.ignore_value || store.has_limited_prefixes() => {
                     let key = KeyRange::single(&put.key);
                     if within(&key, owned).next().is_some() {
-                        // No key is put twice (`has_duplicates`), so a written key was deleted.
+                        // `written` holds the earlier puts and deletions. No key is put twice
+                        // (`has_duplicates`), so if it contains this key, the key was deleted.
                         self.put(store, put, written.contains(&put.key));
                         written.add(&put.key, b"");
                     }

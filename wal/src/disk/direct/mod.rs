@@ -504,7 +504,7 @@ impl Disk for DirectDisk {
 
     fn keep_spares(&mut self, keep: bool) -> io::Result<()> {
         self.keeps_spares = keep;
-        // `keep` is false when the disk is full, so the space is needed immediately.
+        // `keep` is false on a full disk and during startup, so free the space immediately.
         self.releases_now = !keep;
         if !keep {
             self.jobs.extend(self.spares.files.drain(..).map(|spare| Job::Discard { spare }));

@@ -40,7 +40,8 @@ impl Core {
         fx.mesh.push((to, CoreMessage { message: message.into() }));
     }
 
-    /// Like [`Core::send`], but another core receives the message after this turn's events (R11).
+    /// Like [`Core::send`], but if `to` is another core, the message is sent only after this turn's
+    /// watch events (R11).
     pub fn send_after_events(&mut self, to: CoreId, message: impl Into<Message>) {
         if to == self.id {
             self.mailbox.local.push_back(message.into());

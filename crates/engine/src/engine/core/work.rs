@@ -42,15 +42,15 @@ pub enum Work {
 /// The kinds of work that get equal shares of a core's time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// Requests for one key. Also registrations of watchers, which must not wait behind range reads
-    /// because their start revision could be compacted meanwhile.
+    /// Puts, reads and transactions of one key. Also registrations of watchers, which must not wait
+    /// behind range reads because their start revision could be compacted meanwhile.
     Short,
     /// Reads of key ranges or of history.
     Read,
     /// The messages of latching operations that have already begun, and so may be blocking other
     /// writes. Also the resumption of the writes that they blocked.
     Latched,
-    /// The other transactions and deletions of this member's clients.
+    /// Deletions, and the transactions that are not `Short`, from this member's clients.
     OwnWrite,
     /// Like `OwnWrite`, but forwarded by a follower.
     ForwardedWrite,

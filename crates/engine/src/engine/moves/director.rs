@@ -91,12 +91,14 @@ impl RangeMoves {
         self.is_handing_over
     }
 
+    /// Whether `op` is the ID under which the current move latches its range.
     pub fn is_operation(&self, op: ClaimId) -> bool {
         self.current.as_ref().is_some_and(|current| current.op == Some(op))
     }
 
     /// Once per second, passes the measured load to the balancer. A follower sends it to the leader
-    /// instead. Also publishes the core that owns all keys, if the range map has only one range.
+    /// instead. Also publishes which core owns all keys, if one range covers them. The frontend
+    /// uses that to place new connections.
     pub fn tick(&mut self, core: &Core, fx: &mut Effects) {
         let Some(second) = self.loads.take(core) else { return };
         // The core that owns all keys, or `usize::MAX` if the range map has several ranges.

@@ -130,8 +130,9 @@ impl ShardsQueries {
         let resumed = digest.walks.iter().position(HashWalk::lacks_values);
         for (index, walk) in digest.walks.iter_mut().enumerate() {
             let is_due = match resumed {
-                // The query was parked for this walk's values. Continue only this walk, because its
-                // shard holds the values just for this attempt.
+                // The query was parked for this walk's values, which its shard holds only during
+                // this call. Continue only this walk: another one could park the query first, and
+                // the values would be dropped unused.
                 Some(resumed) => index == resumed,
                 None => walk.next() == furthest_behind,
             };

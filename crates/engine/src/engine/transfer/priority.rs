@@ -61,8 +61,8 @@ pub struct Priorities {
     /// transfer leadership because of priorities.
     chosen_until_ms: u64,
     /// When an operator last chose a leader through this member, or a peer last reported that this
-    /// member is the chosen one. If the chosen member does not lead a request timeout later, the
-    /// choice is cleared.
+    /// member is the chosen one. The chosen member must become leader within `Timeouts::request_ms`
+    /// of this time, or the choice is cleared.
     choice_seen_ms: u64,
 }
 

@@ -184,12 +184,13 @@ impl Group {
         raft.term > 0 && raft.term == self.election.led_term && raft.state == StateRole::Follower
     }
 
-    /// Starts an ordinary election now, beginning with a pre-vote.
+    /// Starts an ordinary election now, beginning with a pre-vote. This member must be a voter;
+    /// raft-rs does not check that.
     pub fn campaign(&mut self) {
         // raft-rs panics if the only voter wins before all its entries are durable.
         if self.is_durable() {
             self.node.raft.election_elapsed = 0;
-            // This fails only if the member is not a voter.
+            // The result is always `Ok`.
             let _ = self.node.campaign();
         }
     }

@@ -1,6 +1,7 @@
-//! Builds a first checkpoint from a stream of sorted keys, for example to restore a backup or to
-//! convert a checkpoint from `Format::Inline`. Unlike other builds, it writes the values in key
-//! order, because sorting them by revision would take memory for every value.
+//! Builds a checkpoint from scratch, from a stream of sorted keys: for example to restore a backup,
+//! or to convert a checkpoint from the old `Format::Inline`, which has no segments. Unlike other
+//! builds, it writes the values in key order, because sorting them by revision would take memory
+//! for every value.
 
 use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
 use super::super::value::Value;

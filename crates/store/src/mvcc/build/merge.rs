@@ -1,7 +1,9 @@
 //! Builds a member's next checkpoint by merging all shards' frozen layers into the previous
 //! checkpoint. Only the blocks that change are rewritten.
 //!
-//! Values are written first, because the blocks record their places:
+//! A *block* holds consecutive keys of the index with their versions. A key with many versions
+//! spans several blocks, its *parts*. Values are written first, because the blocks record their
+//! places:
 //!
 //! 1. The layers' values are appended to new segments.
 //! 2. [Cleaning](super::cleaning) chooses old files to empty, and their live values are appended.

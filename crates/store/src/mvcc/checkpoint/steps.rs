@@ -72,8 +72,8 @@ impl CheckpointLoader<'_> {
     /// Loads blocks until they take [`step_bytes`](super::ValueSettings::step_bytes) of memory, or
     /// 1/`STEPS_MAX` of the previous index if that is more, and continues to the next `Boundary`.
     /// There it returns a partial checkpoint, which the caller passes as `previous` to the next
-    /// step's loader. If no boundary follows, it loads all remaining blocks and returns the complete
-    /// checkpoint. Calls `pause` after each block, with the overall progress in percent.
+    /// step's loader. If no boundary follows, it loads all remaining blocks and returns the
+    /// complete checkpoint. Calls `pause` after each block, with the overall progress in percent.
     ///
     /// A step never stops between two blocks of one key. That adds little memory: a build rewrites
     /// only a few of a key's blocks, and the unchanged ones are shared with `previous`.
