@@ -17,6 +17,7 @@ mod balance;
 mod checkpointing;
 mod corruption;
 mod cross_shard;
+mod digests;
 mod elections;
 mod follower;
 mod imports;
