@@ -5,6 +5,8 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Downgrade;
 use cored_store::redo::Control;
 
+use crate::engine::coordinator::Coordinator;
+use crate::engine::core::Core;
 use crate::engine::message::moves::RangeMove;
 use crate::engine::turn::{Effects, LogEvent};
 use crate::engine::{Engine, members};
@@ -76,22 +78,34 @@ impl Engine {
         if let Some(range_move) = range_move {
             coordinator.moves.applied(range_move);
         }
-        match control {
-            Control::Version(version) => {
-                coordinator.checkpoint.version_changed();
-                fx.log_events.push(LogEvent::Version(*version));
-            }
-            // Run a turn to reject a queued membership change whose caller is no longer authorized.
-            Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
-            Control::Member(_) => members::publish_members(core, fx),
-            // The *fence* is the alarm that a standby raises in this cluster to take over from it.
-            // It blocks lease renewals, so give clients time to renew once it is cleared.
-            Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
-                coordinator.leases.ends.clock.restart(core.now_ms());
-            }
-            // Only the leader tracks lease expiry. A new leader rebuilds it in `Leases::begin`.
-            _ if core.is_leading() => coordinator.leases.applied(core, control),
-            _ => {}
+        update_coordinator(coordinator, core, control, was_fenced, fx);
+    }
+}
+
+/// Passes `control` to the coordinator once core 0 has applied it.
+/// `was_fenced` describes the state before the record.
+fn update_coordinator(
+    coordinator: &mut Coordinator,
+    core: &mut Core,
+    control: &Control,
+    was_fenced: bool,
+    fx: &mut Effects,
+) {
+    match control {
+        Control::Version(version) => {
+            coordinator.checkpoint.version_changed();
+            fx.log_events.push(LogEvent::Version(*version));
         }
+        // Run a turn to reject a queued membership change whose caller is no longer authorized.
+        Control::Auth(_) if coordinator.members.has_waiting() => core.want_turn(),
+        Control::Member(_) => members::publish_members(core, fx),
+        // The *fence* is the alarm that a standby raises in this cluster to take over from it.
+        // It blocks lease renewals, so give clients time to renew once it is cleared.
+        Control::Alarm { .. } if was_fenced && !core.control.alarms.is_fenced() => {
+            coordinator.leases.ends.clock.restart(core.now_ms());
+        }
+        // Only the leader tracks lease expiry. A new leader rebuilds it in `Leases::begin`.
+        _ if core.is_leading() => coordinator.leases.applied(core, control),
+        _ => {}
     }
 }

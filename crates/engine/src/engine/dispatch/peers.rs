@@ -66,7 +66,6 @@ impl Engine {
                     coordinator.on_space_report(core, from, report, fx)
                 });
             }
-            // Release 0.4 sends this instead of `Space`.
             PeerMessage::Disk { is_full } => {
                 let report = SpaceReport { is_disk_full: is_full, ..SpaceReport::default() };
                 self.coordinate(|coordinator, core| {
@@ -78,7 +77,6 @@ impl Engine {
                     coordinator.moves.loads.follower_reported(core, from, load, busy_us)
                 });
             }
-            // Release 0.4 sends this instead of `Load`.
             PeerMessage::Reads(load) => {
                 let busy_us = load.operations.saturating_mul(UNMEASURED_READ_US);
                 self.peer_message(from, PeerMessage::Load { load, busy_us }, fx);
