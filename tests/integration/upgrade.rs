@@ -177,6 +177,27 @@ fn a_standby_is_upgraded_and_downgraded_without_its_source() {
 
 #[test]
 #[ignore = "it needs another build"]
+fn an_empty_member_says_that_it_waits_for_an_upgraded_leader() {
+    let mut cluster = start(&previous_release());
+    let member = &mut cluster.members[2];
+    member.process.kill();
+    std::fs::remove_dir_all(member.place.data()).expect("removed");
+    member.place.binary = binary();
+    member.flags.push("--membership=auto".into());
+    cluster.restart(2);
+    assert!(cluster.members[2].process.output.wait_for("The leader must run 0.5", 0));
+
+    for at in 0..2 {
+        cluster.members[at].process.kill();
+        cluster.members[at].place.binary = binary();
+        cluster.restart(at);
+    }
+    cluster.wait_ready(2);
+    check_large_values(&cluster, 2, 0);
+}
+
+#[test]
+#[ignore = "it needs another build"]
 fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
         // One member keeps the cluster version at 0.4.
