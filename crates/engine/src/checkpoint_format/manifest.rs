@@ -1,7 +1,8 @@
 //! The checkpoint manifest: revision, per-lane cuts, control state, blocks and segments.
 //!
-//! A *block* holds a sorted run of the index, and a *segment* holds values. The manifest describes
-//! each one and says where it is. `file` is the number of the checkpoint that wrote it.
+//! A *block* holds a sorted run of the index, and a *segment* holds values. The manifest has one
+//! entry for each block and each segment. An entry's `file` is the number of the checkpoint that
+//! wrote the block or segment.
 //!
 //! ```text
 //! offset  size  field, little-endian
@@ -42,8 +43,8 @@
 //!
 //! ```text
 //!  size  field
-//!     4  number
-//!     8  ID, or 0 if the segment has none; from version 4 on
+//!     4  number by which this member's blocks refer to the segment
+//!     8  ID that identifies the segment across members, or 0 if it has none; from version 4 on
 //! 2 × 8  file, offset
 //! 2 × 4  length, crc32c
 //! ```

@@ -42,7 +42,7 @@ pub struct CoreStats {
     pub has_newer_formats: bool,
     /// Heartbeats that this member sent late as leader.
     pub late_heartbeats: u64,
-    /// The number of records that this core has merged or applied as a follower.
+    /// How many times this core has decoded a record as a follower, to merge it or to apply it.
     pub decoded: u64,
     /// Read index requests that failed because the leader changed or rejected them.
     pub read_indexes_failed: u64,

@@ -100,7 +100,7 @@ pub(super) struct Core {
     pub(super) tenants: Arc<Tenants>,
     pub(super) members: Membership,
     pub(super) lanes: Lanes,
-    /// The number of records that this core has merged or applied as a follower.
+    /// How many times this core has decoded a record as a follower, to merge it or to apply it.
     pub(super) decoded: u64,
 
     // What the member is doing.

@@ -8,6 +8,9 @@
 //! attempt     the operation runs again from its start, including every check
 //! ```
 //!
+//! A digest, or the reads of a transaction that holds its latches, continues where it stopped
+//! instead of starting again.
+//!
 //! *Small* operations (few values) and *large* operations have separate queues, which take turns
 //! sending disk reads. A large operation therefore delays a small one by about one disk read.
 //! Within a queue, the oldest operation sends all its reads first, so only about as many small
@@ -120,7 +123,8 @@ impl ValueReads {
             read.fills_cache = !is_digest;
         }
         // Digests and claims continue where they stopped, so they never need the values of an
-        // earlier attempt. Any other operation starts over, and needs all its values again.
+        // earlier attempt. Any other operation needs all its values in one attempt. It *starts
+        // over* if this attempt was already a retry, and still lacked values.
         let continues = is_digest || matches!(waiter, ValueWaiter::Claim(..));
         let starts_over = missing.is_retry && !continues;
         let needed_bytes = if starts_over { missing.needed_bytes() } else { missing.read_bytes() };
@@ -128,8 +132,8 @@ impl ValueReads {
             || needed_bytes > SMALL_BYTES_MAX
             || (starts_over && self.was_large);
         // An operation that starts over keeps its earlier values, and goes to the front of its
-        // queue. But if it has grown from small to large, it goes to the back of the large queue.
-        // It then drops its values, because a long queue could otherwise hold unbounded memory.
+        // queue, unless it has grown from small to large. All other operations go to the back and
+        // drop their values, because a long queue could otherwise hold unbounded memory.
         let keeps_place = starts_over && is_large == self.was_large;
         if !keeps_place {
             missing.held = HeldValues::default();
