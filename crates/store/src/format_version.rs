@@ -20,6 +20,7 @@ const V0_2: Release = Release::new(0, 2);
 const V0_3: Release = Release::new(0, 3);
 const V0_4: Release = Release::new(0, 4);
 const V0_5: Release = Release::new(0, 5);
+const V0_6: Release = Release::new(0, 6);
 
 /// The history of one kind of format: each release that extended it, paired with the highest tag or
 /// version number that the release can read.
@@ -48,11 +49,11 @@ pub const MANIFESTS: Formats = &[(V0_1, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4)];
 pub const IDENTITIES: Formats = &[(V0_1, 1), (V0_2, 3), (V0_3, 5)];
 
 impl Release {
-    pub const OWN: Release = V0_5;
+    pub const OWN: Release = V0_6;
 
     /// The oldest release whose members can be in a cluster with members of this release. Backups
     /// from older releases can still be restored.
-    pub const OLDEST: Release = V0_4;
+    pub const OLDEST: Release = V0_5;
 
     /// The first release that can *reseed* a standby, that is, replace it with a *successor*: a new
     /// copy of the source on the same members. One member copies the source, and the other members
@@ -61,7 +62,7 @@ impl Release {
     pub const WITH_SUCCESSORS: Release = V0_5;
 
     /// All releases that can be in a cluster, oldest first.
-    const ALL: &'static [Release] = &[V0_4, V0_5];
+    const ALL: &'static [Release] = &[V0_5, V0_6];
 
     /// The release whose formats this thread accepts: [`Release::OWN`], except inside
     /// [`Release::run`].

@@ -50,7 +50,7 @@ const LOADGEN: Need = Need {
 };
 const PREVIOUS_RELEASE: Need = Need {
     name: "previous-release",
-    steps: &["release_from_git 0.4.0 31e9fc2b99657cfd132c049cae6dec587a1fb919"],
+    steps: &["release_from_git 0.5.0 8a1143c804062aa2b3d9c2da474a7b19addd04dd"],
 };
 const STORAGE_TESTS: Need =
     Need { name: "storage-tests-build", steps: &["tests/kubernetes/storage/run"] };
@@ -169,11 +169,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        about: "a rolling upgrade from 0.4.0, a downgrade, and checkpoints copied between both",
+        about: "a rolling upgrade from 0.5.0, a downgrade, and checkpoints copied between both",
         mode: Mode::Foreground,
         needs: &[DEBUG, PREVIOUS_RELEASE],
         steps: &[
-            "CORED_PREVIOUS=$CACHED/cored-0.4.0 tests --test integration upgrade:: -- --ignored --nocapture",
+            "CORED_PREVIOUS=$CACHED/cored-0.5.0 tests --test integration upgrade:: -- --ignored --nocapture",
         ],
     },
     Suite {
