@@ -253,8 +253,7 @@ pub(crate) fn copy(
 ) -> io::Result<Option<Revision>> {
     let attempt = |checkpoints: &mut Checkpoints| {
         let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
-        let (mut peer, release) = peers.connect(member, urls)?;
-        let request = request.for_peer(release);
+        let mut peer = peers.connect(member, urls)?;
         peer.write_all(&request.encode())?;
         checkpoints.receive(&request, &mut peer).map_err(|error| {
             let kind =

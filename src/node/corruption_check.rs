@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use cored_api::request_queue::RequestQueue;
 use cored_api::services::alarm::{self, AlarmAction};
-use cored_engine::request::{self, Error, HashReply, Reply, Request, StatusReply};
+use cored_engine::request::{self, Error, HashReply, Reply, StatusReply};
 use cored_net::runtime;
 use cored_proto::etcdserverpb::AlarmType;
 use cored_store::auth::Permit;
@@ -59,8 +59,7 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
     let per_peer = Duration::from_millis(crate::timeouts(&shared.config).request_ms);
     let timeout = format!("{}s", per_peer.as_secs());
     tracing::info!("local-member-id" = local, timeout, "starting initial corruption check");
-    let hashes_content = can_hash_content(queue);
-    let own = match digest(queue, 0, hashes_content).await {
+    let own = match digest(queue, 0).await {
         Ok(own) => own,
         // Hashing fails on a lost value. Start anyway: the running member repairs it.
         Err(error) => {
@@ -69,7 +68,7 @@ pub(super) async fn at_start(queue: &RequestQueue, shared: &Shared) -> Result<()
         }
     };
     let mut differs = false;
-    let others = peer_digests(queue, member, own.revision, hashes_content, per_peer).await;
+    let others = peer_digests(queue, member, own.revision, per_peer).await;
     let Ok(others) = others.inspect_err(|error| tracing::warn!(%error, "failed to fetch hash"))
     else {
         return Ok(());
@@ -148,9 +147,8 @@ fn leads(shared: &Shared) -> bool {
 /// On the leader: compares the other members with this one, at the current revision.
 async fn compare(queue: &RequestQueue, shared: &Shared) -> Result<(), Error> {
     let member = shared.identity.member;
-    let hashes_content = can_hash_content(queue);
-    let own = digest(queue, 0, hashes_content).await?;
-    let others = peer_digests(queue, member, own.revision, hashes_content, CHECK_TIMEOUT).await?;
+    let own = digest(queue, 0).await?;
+    let others = peer_digests(queue, member, own.revision, CHECK_TIMEOUT).await?;
     // Confirm that this member is still the leader, so no other member can be ahead of it.
     queue.call(Permit::MEMBER, request::ReadIndex).await?;
     let now = compacted(queue).await?;
@@ -221,10 +219,9 @@ async fn compare_compacted(
     let leader = id(member);
     let timeout = format!("{}s", CHECK_TIMEOUT.as_secs());
     tracing::info!("local-member-id" = leader, timeout, "starting compact hash check");
-    let hashes_content = can_hash_content(queue);
-    let own = digest(queue, revision, hashes_content).await?;
+    let own = digest(queue, revision).await?;
     let mut digests = vec![(member, own.hash)];
-    let others = peer_digests(queue, member, revision, hashes_content, CHECK_TIMEOUT).await?;
+    let others = peer_digests(queue, member, revision, CHECK_TIMEOUT).await?;
     for (other, theirs) in &others {
         let reason = match theirs {
             Some(theirs) if theirs.compact_revision == own.compact_revision => {
@@ -289,28 +286,14 @@ fn judge(digests: &[(u64, u32)], count: usize) -> Verdict {
     Verdict::Mismatch(by_hash.into_values().flatten().collect())
 }
 
-/// Members of release 0.4 offer only HashKV. One comparison must use one hash throughout.
-fn can_hash_content(queue: &RequestQueue) -> bool {
-    Request::can_hash_content(queue.view().version.release)
-}
-
 /// Hashes this member's store at `revision`, or at the current revision if it is 0.
-async fn digest(
-    queue: &RequestQueue,
-    revision: i64,
-    hashes_content: bool,
-) -> Result<Digest, Error> {
-    let reply = if hashes_content {
-        queue.call(Permit::MEMBER, request::HashContent { revision }).await
-    } else {
-        queue.call(Permit::MEMBER, request::HashKv { revision }).await
-    };
-    reply.map(read)
+async fn digest(queue: &RequestQueue, revision: i64) -> Result<Digest, Error> {
+    queue.call(Permit::MEMBER, request::HashContent { revision }).await.map(read)
 }
 
 /// Returns the current and compaction revisions. Hashing at revision -1 reads no data.
 async fn compacted(queue: &RequestQueue) -> Result<Digest, Error> {
-    digest(queue, -1, false).await
+    digest(queue, -1).await
 }
 
 /// Requests each peer's digest at `revision`, one at a time so that they are not all busy together.
@@ -318,14 +301,13 @@ async fn peer_digests(
     queue: &RequestQueue,
     local: u64,
     revision: i64,
-    hashes_content: bool,
     within: Duration,
 ) -> Result<Vec<PeerDigest>, Error> {
     let within_ms = u64::try_from(within.as_millis()).expect("the timeout fits in u64");
     let mut responses = Vec::new();
     let members = status(queue).await?.members;
     for member in members.iter().map(|member| member.id).filter(|id| *id != local) {
-        let request = request::PeerHash { member, revision, within_ms, hashes_content };
+        let request = request::PeerHash { member, revision, within_ms };
         let reply = queue.call(Permit::MEMBER, request).await;
         if let Err(error) = &reply {
             tracing::warn!(

@@ -217,8 +217,8 @@ impl Reseeder {
     }
 
     fn successor(&self, situation: &Situation) -> Result<Successor, String> {
-        // Members of 0.4 would not follow.
-        if situation.release < Release::WITH_SUCCESSORS {
+        // Members of 0.5 do not follow while the cluster version is the placeholder.
+        if !situation.release.is_supported() {
             return Err("the cluster version must be 0.5 or later".into());
         }
         if situation.members.iter().any(|it| it.is_learner || it.name.is_empty()) {

@@ -103,8 +103,8 @@ fn defrag_and_downgrade_concern_the_standby_and_not_its_source() {
     ctl::run(&[standby.port()], &["defrag"]).expect("it is defragmented");
     assert!(standby.process.output.wait_for("created a checkpoint", from));
 
-    wait_until("it has the latest version", || status_of(&standby)["coredClusterVersion"] == "0.5");
-    ctl::run(&[standby.port()], &["downgrade", "enable", "0.4"]).expect("it is enabled");
+    wait_until("it has the latest version", || status_of(&standby)["coredClusterVersion"] == "0.6");
+    ctl::run(&[standby.port()], &["downgrade", "enable", "0.5"]).expect("it is enabled");
     assert_eq!(status_of(&standby)["downgradeInfo"]["enabled"], true);
     assert_ne!(status_of(&source)["downgradeInfo"]["enabled"], true);
     wait_for_revision(standby.port(), source.put("key", "y"));

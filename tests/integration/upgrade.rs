@@ -1,4 +1,4 @@
-//! Clusters with members of release 0.4.0: a rolling upgrade under load, a downgrade, and
+//! Clusters with members of release 0.5.0: a rolling upgrade under load, a downgrade, and
 //! checkpoints that are copied between the releases. The suite `upgrade` builds that release from
 //! its commit, and passes it as `CORED_PREVIOUS`.
 
@@ -18,7 +18,7 @@ fn previous_release() -> PathBuf {
 /// Starts three members, and stores values that are large enough for segments.
 fn start(binary: &Path) -> Cluster {
     let cluster = Cluster::start_three(binary, "http", |_| Vec::new());
-    wait_for_version(&cluster, "0.4");
+    wait_for_version(&cluster, "0.5");
     write_large_values(&cluster, 0);
     cluster
 }
@@ -91,7 +91,7 @@ fn rotate_leadership(cluster: &Cluster, writers: &Writers) {
 }
 
 fn downgrade(cluster: &Cluster, action: &str) -> (u16, Value) {
-    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.4" }))
+    cluster.call(0, "/v3/maintenance/downgrade", &json!({ "action": action, "version": "0.5" }))
 }
 
 #[test]
@@ -107,11 +107,11 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     writers.wait_for(200);
     writers.measure();
     for at in 0..3 {
-        assert_eq!(versions(&cluster, at), ["0.4", "0.4"]);
+        assert_eq!(versions(&cluster, at), ["0.5", "0.5"]);
         replace(&mut cluster, at, next.clone());
         rotate_leadership(&cluster, &writers);
     }
-    wait_for_version(&cluster, "0.5");
+    wait_for_version(&cluster, "0.6");
     write_large_values(&cluster, 1);
     writers.wait_for(200);
 
@@ -128,10 +128,10 @@ fn a_cluster_is_upgraded_and_downgraded_while_clients_write() {
     cluster.wait_ready(2);
 
     let (status, response) = downgrade(&cluster, "ENABLE");
-    assert_eq!((status, &response["version"]), (200, &json!("0.4")), "{response}");
+    assert_eq!((status, &response["version"]), (200, &json!("0.5")), "{response}");
     let (_, response) = downgrade(&cluster, "VALIDATE");
     assert_eq!(response["message"], "etcdserver: cluster has a downgrade job in progress");
-    wait_for_version(&cluster, "0.4");
+    wait_for_version(&cluster, "0.5");
     for at in 0..3 {
         replace(&mut cluster, at, old.clone());
         rotate_leadership(&cluster, &writers);
@@ -164,12 +164,12 @@ fn a_standby_is_upgraded_and_downgraded_without_its_source() {
     write_and_wait(&standby, 1);
 
     (0..3).for_each(|at| replace(&mut standby, at, binary()));
-    wait_for_version(&standby, "0.5");
+    wait_for_version(&standby, "0.6");
     write_and_wait(&standby, 2);
 
     let (status, response) = downgrade(&standby, "ENABLE");
     assert_eq!(status, 200, "{response}");
-    wait_for_version(&standby, "0.4");
+    wait_for_version(&standby, "0.5");
     (0..3).for_each(|at| replace(&mut standby, at, previous_release()));
     write_and_wait(&standby, 3);
     assert_ne!(source.status(0)["downgradeInfo"]["enabled"], true);
@@ -177,30 +177,50 @@ fn a_standby_is_upgraded_and_downgraded_without_its_source() {
 
 #[test]
 #[ignore = "it needs another build"]
-fn an_empty_member_says_that_it_waits_for_an_upgraded_leader() {
+fn a_directory_that_was_downgraded_once_more_is_rejected() {
     let mut cluster = start(&previous_release());
-    let member = &mut cluster.members[2];
-    member.process.kill();
-    std::fs::remove_dir_all(member.place.data()).expect("removed");
-    member.place.binary = binary();
-    member.flags.push("--membership=auto".into());
+    let body = json!({ "action": "ENABLE", "version": "0.4" });
+    assert_eq!(cluster.call(0, "/v3/maintenance/downgrade", &body).0, 200);
+    wait_for_version(&cluster, "0.4");
+    cluster.members[2].process.kill();
+    cluster.members[2].place.binary = binary();
     cluster.restart(2);
-    assert!(cluster.members[2].process.output.wait_for("The leader must run 0.5", 0));
+    let (status, output) = cluster.members[2].process.end();
+    assert_eq!(status.code(), Some(16), "{output}");
+    assert!(output.contains("has the cluster version 0.4"), "{output}");
+}
 
-    for at in 0..2 {
-        cluster.members[at].process.kill();
-        cluster.members[at].place.binary = binary();
-        cluster.restart(at);
+/// Until all members have started once, those of the previous release use even older formats.
+#[test]
+#[ignore = "it needs another build"]
+fn a_cluster_without_a_version_is_upgraded() {
+    let mut cluster = start(&previous_release());
+    for member in &mut cluster.members {
+        member.process.kill();
+        std::fs::remove_dir_all(member.place.data()).expect("removed");
     }
+    (0..2).for_each(|at| cluster.restart(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    let (key, value) = large_value(0, 5);
+    Http::connect(cluster.ports()[0]).put(&key, &value).expect("a response").expect("written");
+    for at in 0..2 {
+        assert_eq!(versions(&cluster, at)[0], "0.3");
+        assert_eq!(cluster.call(at, "/v3/maintenance/defragment", &json!({})).0, 200);
+        replace(&mut cluster, at, binary());
+    }
+    cluster.members[2].place.binary = binary();
+    cluster.restart(2);
     cluster.wait_ready(2);
-    check_large_values(&cluster, 2, 0);
+    wait_for_version(&cluster, "0.6");
+    assert!(Http::connect(cluster.ports()[2]).get(&key).expect("a response") == Some(value));
+    cluster.wait_equal();
 }
 
 #[test]
 #[ignore = "it needs another build"]
 fn members_of_both_releases_copy_checkpoints_from_each_other() {
     for (senders, receiver) in [(previous_release(), binary()), (binary(), previous_release())] {
-        // One member keeps the cluster version at 0.4.
+        // One member keeps the cluster version at 0.5.
         let mut cluster = start(&previous_release());
         (0..2).for_each(|at| replace(&mut cluster, at, senders.clone()));
         write_large_values(&cluster, 1);
@@ -231,7 +251,7 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         rotate_leadership(&cluster, &writers);
         write_large_values(&cluster, 2);
         writers.end(&cluster, &[0, 1, 2]);
-        assert!((0..3).all(|at| versions(&cluster, at) == ["0.4", "0.4"]));
+        assert!((0..3).all(|at| versions(&cluster, at) == ["0.5", "0.5"]));
         cluster.wait_equal();
     }
 }

@@ -416,13 +416,6 @@ pub const MUTANTS: &[Mutant] = &[
         replace: "unneeded.max(state.newer_formats_index)",
         with: "unneeded",
     },
-    Mutant {
-        name: "a checkpoint keeps the newer format during a downgrade",
-        rule: "version",
-        file: "crates/engine/src/engine/turn/build.rs",
-        replace: "if !release_of(&self.control).knows(",
-        with: "if !Release::own().knows(",
-    },
 ];
 
 /// Detected sooner in clusters that start with two members, where every vote is needed.

@@ -77,7 +77,7 @@ pub async fn page(client: &Client, path: &str) -> Option<String> {
 }
 
 /// A member's conditions, which it serves without a login, also while it starts. `None` if it does
-/// not respond, or is an etcd or a cored 0.4.
+/// not respond, or is an etcd.
 pub async fn conditions(client: &Client) -> Option<Vec<Value>> {
     let mut list: Value =
         serde_json::from_str(&page(client, cored_conditions::PATH).await?).ok()?;

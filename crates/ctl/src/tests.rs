@@ -62,7 +62,6 @@ fn cored_backup_with(change: impl FnOnce(&mut Backup)) -> Vec<u8> {
         builder.add(key, &versions).expect("memory");
     }
     let mut contents = builder.finish().expect("memory");
-    contents.omit_ids();
     contents.format = CheckpointFormat::Inline;
     let mut backup = snapshot.backup.clone();
     change(&mut backup);

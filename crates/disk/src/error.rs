@@ -62,8 +62,9 @@ pub enum Error {
     Preview { path: PathBuf },
     #[error(
         "{path} has the cluster version {found}, and this release opens only the directories of \
-         {oldest} and later. Nothing was changed. Run cored {oldest} on all members until `coredctl \
-         endpoint status -w fields` shows the cluster version {oldest}, and then this release. Or \
+         {oldest} and later. Nothing was changed. Upgrade one release at a time. Run cored {oldest} \
+         on all members until `coredctl endpoint status -w fields` shows the cluster version \
+         {oldest}, and then this release. Or \
          restore a backup with this release. See docs/operations/upgrades.md",
         oldest = Release::OLDEST
     )]

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cored_store::mvcc::checkpoint::{BlockRef, Contents, Format, ValueSettings};
+use cored_store::mvcc::checkpoint::{BlockRef, Contents, ValueSettings};
 
 use crate::Error;
 use crate::checkpoints::Checkpoints;
@@ -20,12 +20,8 @@ const WORKING_BYTES: u64 = 48 << 20;
 /// its key is always written with the same value.
 const PACKING_SAVES_BYTES: u64 = 56;
 
-/// An estimate of the memory that the index of a checkpoint takes, rather too low than too high. 0
-/// for the oldest format, whose blocks have the values too, and are not loaded as they are.
+/// An estimate of the memory that the index of a checkpoint takes, rather too low than too high.
 pub fn index_bytes(contents: &Contents) -> u64 {
-    if contents.format == Format::Inline {
-        return 0;
-    }
     let packed_bytes = |block: &BlockRef| {
         let old_versions = u64::from(block.versions.saturating_sub(block.keys));
         u64::from(block.len).saturating_sub(old_versions * PACKING_SAVES_BYTES)

@@ -14,7 +14,6 @@ use std::io;
 use cored_engine::Invitation;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
-use cored_store::format_version::Release;
 use cored_store::redo::Reader;
 use cored_store::redo::fields::Field;
 
@@ -63,15 +62,12 @@ impl Applicant {
         Applicant { first, intent, admission: None }
     }
 
-    /// Returns the reply to any hello, or `None` if the sender's release would misread it.
-    pub fn accept(&mut self, theirs: &Hello) -> Option<Hello> {
+    /// Returns the reply to any hello.
+    pub fn accept(&mut self, theirs: &Hello) -> Hello {
         // A member that was added later is not asked before bootstrapping, but it dials this address.
         let is_asked = self.first.others().any(|it| it.id == theirs.from);
         if theirs.data_identity.incarnation != 0 && !is_asked {
             self.intent = Intent::Rejoin;
-        }
-        if !Release::from_number(theirs.latest).has_roster() {
-            return None;
         }
         let core = match self.intent {
             Intent::Bootstrap => FOUNDER,
@@ -79,7 +75,7 @@ impl Applicant {
             Intent::Rejoin => 0,
         };
         let own = Hello { core, ..Hello::of(&self.first, 0, 0) };
-        Some(own.with_verdict(own.check_version(theirs).and(Err(Rejection::Applicant))))
+        own.with_verdict(own.check_version(theirs).and(Err(Rejection::Applicant)))
     }
 
     /// Takes the encoded [`ClusterInfo`] of an invitation, and returns the application to send.
@@ -160,7 +156,7 @@ mod tests {
     }
 
     fn reply(first: Members, intent: Intent) -> Option<Hello> {
-        Applicant::new(first, intent).accept(&Hello::without_id(JOIN))
+        Some(Applicant::new(first, intent).accept(&Hello::without_id(JOIN)))
     }
 
     #[test]

@@ -75,9 +75,8 @@ pub struct Hello {
 pub enum Rejection {
     #[error(
         "one of the two members runs a release older than the cluster version. Upgrade it, or \
-         downgrade the cluster first: `etcdctl downgrade enable`. A member of 0.2 can never be in \
-         a cluster with a later release: restore a backup of its cluster, or follow it with \
-         --follow"
+         downgrade the cluster first: `etcdctl downgrade enable`. Only consecutive releases can \
+         be in one cluster"
     )]
     Version = 1,
     #[error(

@@ -101,8 +101,9 @@ impl Greeter {
         self.durable_version = self.durable_version.max(version);
     }
 
+    /// Peers older than [`Release::OLDEST`] are rejected whatever the cluster version is.
     pub fn set_version(&mut self, version: Release) {
-        self.version = version;
+        self.version = version.max(Release::OLDEST);
     }
 
     /// Must be called before any message of that term is sent.

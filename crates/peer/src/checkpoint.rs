@@ -37,17 +37,15 @@ impl CheckpointClient {
     }
 
     /// Connects to `member` at `urls`. Fails if it is unreachable or not a member of this cluster.
-    /// Also returns its release.
-    pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<(Connection, Release)> {
+    pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<Connection> {
         let own = self.greeter.hello(member, CHECKPOINT);
         let (connection, theirs) =
             connect(urls, &own, &self.tls, self.timeouts, &|_| ()).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
-        let release = Release::from_number(theirs.latest);
         self.greeter
             .conclude(own, theirs)
             .and_then(|greeting| greeting.checked)
             .map_err(io::Error::other)?;
-        Ok((connection.for_copy()?, release))
+        connection.for_copy()
     }
 }

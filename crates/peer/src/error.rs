@@ -21,11 +21,6 @@ pub(super) enum Error {
     /// The peer accepted us, but we rejected it.
     #[error("rejected the member at this address as if it had connected: {0}")]
     Rejects(Rejection),
-    #[error(
-        "this member is waiting for admission, but the other one runs 0.4, which cannot admit it. \
-         The leader must run 0.5 or later"
-    )]
-    CannotAdmit,
     #[error("the other side is not a member of a cored cluster")]
     NotAHello,
     #[error(
@@ -46,7 +41,7 @@ impl Error {
             // Members learn of a change of the membership one after the other.
             Error::Rejected(Rejection::UnknownMember | Rejection::Unlisted)
             | Error::Rejects(Rejection::UnknownMember | Rejection::Unlisted) => false,
-            Error::Rejected(Rejection::Applicant) | Error::CannotAdmit => false,
+            Error::Rejected(Rejection::Applicant) => false,
             Error::Rejected(_) | Error::Rejects(_) | Error::NotAHello | Error::Certificates(_) => {
                 true
             }

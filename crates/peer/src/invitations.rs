@@ -112,7 +112,7 @@ pub(super) fn respond(
     theirs: &Hello,
 ) -> Result<(), Error> {
     let applicant = || applicant.lock().unwrap_or_else(PoisonError::into_inner);
-    let own = applicant().accept(theirs).ok_or(Error::CannotAdmit)?;
+    let own = applicant().accept(theirs);
     connection.send_hello(&own)?;
     own.check_version(theirs)?;
     let is_invitation = theirs.core == JOIN && theirs.from != 0;

@@ -36,10 +36,6 @@ const STALL_MS: u64 = 250;
 
 const PING_INTERVAL_MS: u64 = 500;
 
-/// A ping's number is its sender's Unix time in microseconds. Release 0.4 sends the time since its
-/// machine's start instead, which is always below this.
-const UNIX_US_MIN: u64 = 1_000_000_000_000_000;
-
 /// Proxies close idle connections, and do not see TCP's keepalive probes. An idle core ticks once a
 /// second, so a connection is silent for at most four.
 const KEEP_ALIVE_INTERVAL_MS: u64 = 1500;
@@ -218,11 +214,12 @@ impl Link {
         }
     }
 
+    /// A ping's number is its sender's Unix time in microseconds.
     pub(super) fn on_ping(&mut self, number: u64) {
         self.heard_ms = now_ms();
         let lead_ms = (number / 1000).cast_signed() - cored_os::unix_ms().cast_signed();
         self.clock_leads_ms.rotate_right(1);
-        self.clock_leads_ms[0] = (number >= UNIX_US_MIN).then_some(lead_ms);
+        self.clock_leads_ms[0] = Some(lead_ms);
         if self.control.is_connected() {
             self.control.push(PeerMessage::Pong(number));
         }

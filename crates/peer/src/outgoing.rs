@@ -245,12 +245,6 @@ impl Outgoing {
     /// cannot be sent.
     pub(super) fn push(&mut self, message: PeerMessage) -> Option<UnsentRequest> {
         let requester = match &message {
-            // A downgrade has begun since the request was admitted.
-            PeerMessage::Forward { requester, request }
-                if !codec::can_encode(request, self.version) =>
-            {
-                return Some((*requester, Error::Timeout));
-            }
             PeerMessage::Forward { requester, .. } => Some(*requester),
             _ => None,
         };

@@ -51,12 +51,8 @@ pub(super) fn corrupt_message(message: &mut PeerMessage, random: &mut Random) {
             (_, reply) => *reply = Ok(Reply { revision: Revision(3), body: ReplyBody::Done }),
         },
         PeerMessage::Load { busy_us, .. } if random.one_in(2) => number(busy_us, random),
-        PeerMessage::Load { load, .. } | PeerMessage::Reads(load) => {
-            number(&mut load.operations, random)
-        }
-        PeerMessage::Space { is_disk_full: is_full, .. } | PeerMessage::Disk { is_full } => {
-            *is_full = !*is_full
-        }
+        PeerMessage::Load { load, .. } => number(&mut load.operations, random),
+        PeerMessage::Space { is_disk_full: is_full, .. } => *is_full = !*is_full,
         PeerMessage::Priority { chosen_ms, .. } => number(chosen_ms, random),
         PeerMessage::Token(_) | PeerMessage::Ping(_) | PeerMessage::Pong(_) => {}
     }

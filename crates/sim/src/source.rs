@@ -242,7 +242,7 @@ impl Source {
                 pb::AuthStatusResponse { header, enabled: false, auth_revision }.encode_to_vec()
             }
             Method::Status => {
-                pb::StatusResponse { cored_version: "0.3.0".into(), ..<_>::default() }
+                pb::StatusResponse { cored_version: "0.5.0".into(), ..<_>::default() }
                     .encode_to_vec()
             }
             Method::LimitList => Vec::new(),

@@ -55,12 +55,6 @@ impl Release {
     /// from older releases can still be restored.
     pub const OLDEST: Release = V0_5;
 
-    /// The first release that can *reseed* a standby, that is, replace it with a *successor*: a new
-    /// copy of the source on the same members. One member copies the source, and the other members
-    /// then copy that member. All members must therefore support reseeding, so the cluster version
-    /// must be at least this release.
-    pub const WITH_SUCCESSORS: Release = V0_5;
-
     /// All releases that can be in a cluster, oldest first.
     const ALL: &'static [Release] = &[V0_5, V0_6];
 
@@ -99,19 +93,15 @@ impl Release {
         Release::ALL.iter().rev().find(|release| **release < self).copied()
     }
 
-    /// Whether this release can read the tag or version `number` of this kind of format.
+    /// Whether the tag or version `number` of this kind of format may be used with this release as
+    /// the cluster version. The formats of [`Release::OLDEST`] always may.
     pub fn knows(self, formats: Formats, number: u8) -> bool {
-        number <= self.latest(formats)
+        number <= self.max(Release::OLDEST).latest(formats)
     }
 
-    /// Whether a leader of this release enforces a request's [allowance](crate::txn::Allowance).
-    pub fn has_allowances(self) -> bool {
-        self >= V0_5
-    }
-
-    /// Whether this release knows the roster's record and requests.
-    pub fn has_roster(self) -> bool {
-        self >= V0_5
+    /// False for the [placeholder](Release::default), and for a version from the history of the log.
+    pub fn is_supported(self) -> bool {
+        self >= Release::OLDEST
     }
 
     /// The highest tag or version number in `formats` that this release knows, or 0 if there is
@@ -190,12 +180,13 @@ mod tests {
     fn a_release_knows_its_formats_and_older_ones() {
         assert_eq!((V0_1.latest(RECORDS), V0_2.latest(RECORDS)), (10, 14));
         assert_eq!((V0_1.latest(MESSAGES), V0_2.latest(MANIFESTS)), (0, 1));
-        assert!(V0_2.knows(RECORDS, 14) && !V0_2.knows(RECORDS, 15) && !V0_1.knows(RECORDS, 11));
+        assert!(V0_5.knows(RECORDS, 23) && !V0_5.knows(RECORDS, 24));
+        assert!(Release::default().knows(RECORDS, 23) && !Release::default().knows(RECORDS, 24));
     }
 
     #[test]
-    #[should_panic(expected = "members of release 0.1 do not know tag 11")]
+    #[should_panic(expected = "members of release 0.5 do not know tag 24")]
     fn writing_an_unknown_tag_panics() {
-        V0_1.check(RECORDS, 11);
+        V0_5.check(RECORDS, 24);
     }
 }

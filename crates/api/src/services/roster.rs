@@ -17,10 +17,10 @@ const ENTRIES_MAX: usize = 32;
 /// Enough for a DNS name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// With this code, clients treat the cluster like one of an older release.
-const OLD_CLUSTER: Status = Status::fixed(
+/// With this code, clients treat the cluster like an etcd.
+const NO_VERSION: Status = Status::fixed(
     Code::Unimplemented,
-    "cored: the roster needs the cluster version 0.5, so every member must have run that release",
+    "cored: the roster needs a cluster version, so every member must have started once",
 );
 
 impl Api {
@@ -63,7 +63,7 @@ impl Api {
     /// Catches up with the leader, and checks the cluster version.
     async fn require_roster(&self) -> Result<(), Status> {
         self.queue.read_index().await?;
-        if self.queue.view().version.release.has_roster() { Ok(()) } else { Err(OLD_CLUSTER) }
+        if self.queue.view().version.release.is_supported() { Ok(()) } else { Err(NO_VERSION) }
     }
 }
 

@@ -157,7 +157,6 @@ fn blocked_locks_count_as_small_requests_and_do_not_delay_status() {
     let memory = response_memory::Memory::new(shares, Duration::MAX, Duration::MAX);
     let caller = Caller { memory: memory.account(None), ..Caller::default() };
     let mut world = World::new();
-    world.queue.publish(|view| view.version.release = cored_store::format_version::Release::OWN);
     world.model.is_paused = true;
     let put = pb::PutRequest { key: "m/1".into(), ..Default::default() };
     let get = pb::RangeRequest { key: "m/".into(), range_end: "m0".into(), ..Default::default() };

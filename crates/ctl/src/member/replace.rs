@@ -1,7 +1,8 @@
 //! `member replace`: exchanges a lost member for an empty one with the same peer URLs.
 //!
 //! That is one change, and the roster keeps the name until the new member has started. The command
-//! can therefore be repeated from any machine. etcd and older releases need two changes.
+//! can therefore be repeated from any machine. etcd needs two changes, and so does a cluster
+//! that has no cluster version yet.
 
 use std::time::Duration;
 

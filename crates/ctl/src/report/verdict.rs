@@ -62,7 +62,7 @@ impl Condition {
         }
     }
 
-    /// For etcd and cored 0.4, which have only the errors of their status.
+    /// For etcd, which has only the errors of its status.
     pub fn from_status_error(member: &str, error: &str) -> Condition {
         let is_symptom = error.contains("no leader");
         Condition {

@@ -23,8 +23,7 @@ use cored_engine::CheckpointBuild;
 use cored_engine::checkpoint_format::{Manifest, ManifestError};
 use cored_engine::replay::CheckpointState;
 use cored_store::mvcc::checkpoint::{
-    Checkpoint, CheckpointFile, CheckpointLoader, Corruption, FileId, Format, ReadError,
-    ValueSettings,
+    Checkpoint, CheckpointFile, CheckpointLoader, Corruption, FileId, ReadError, ValueSettings,
 };
 use cored_store::probe::{probe, probe_if};
 use cored_store::redo::DecodeError;
@@ -34,7 +33,6 @@ use super::data_dir::identity::{self, Identity};
 use super::file_system::{Access, File, FileSystem};
 use crate::Error;
 
-mod inline;
 pub mod latest;
 mod parts;
 mod reclaim;
@@ -156,18 +154,8 @@ impl Checkpoints {
         // durable before removing the files that it supersedes.
         fs.sync_directory(&path).map_err(directory)?;
         let mut checkpoints = Checkpoints::empty(fs, data_dir, identity, settings)?;
-        match checkpoints.latest_manifest()? {
-            Some(manifest) if manifest.contents.format == Format::Inline => {
-                let path = checkpoints.name(manifest.number, MANIFEST);
-                let converted = checkpoints.convert(&manifest).map_err(|error| match error {
-                    BuildError::Io { path, source } => Error::Directory { path, source },
-                    BuildError::Corrupt(source) => Error::Index { path, source },
-                    error => Error::Checkpoint { path, why: error.to_string() },
-                });
-                checkpoints.set_latest(converted?);
-            }
-            Some(manifest) => checkpoints.set_latest(checkpoints.load(manifest)?),
-            None => {}
+        if let Some(manifest) = checkpoints.latest_manifest()? {
+            checkpoints.set_latest(checkpoints.load(manifest)?);
         }
         Ok(checkpoints)
     }

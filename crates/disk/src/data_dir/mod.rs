@@ -14,11 +14,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cored_config::{Config, MEMBER_DIR, Url};
+use cored_engine::checkpoint_format::last_version;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
-use cored_store::mvcc::checkpoint::Checkpoint;
+use cored_store::mvcc::checkpoint::{Checkpoint, Format};
 use cored_wal::disk::direct::FileLock;
 use cored_wal::disk::is_full;
 
@@ -245,36 +246,40 @@ pub(crate) fn member_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     })
 }
 
-/// Fails with [`Error::OlderRelease`] if the directory has data that no supported release has
-/// upgraded. Changes nothing.
+/// Fails with [`Error::OlderRelease`] if the directory's cluster version is older than
+/// [`Release::OLDEST`]. Changes nothing.
 ///
-/// 0.3 and 0.4 write the same identity file, so only the cluster version tells them apart.
-fn check_release(config: &Config) -> Result<(), Error> {
+/// A cluster that has not logged a version yet is judged by the release that wrote the identity file.
+pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
     let path = member_dir(&config.data_dir)?;
     let Some(identity) = read_identity(&OsFileSystem, &path)? else { return Ok(()) };
     let text = fs::read_to_string(path.join(IDENTITY)).map_err(Error::directory(&path))?;
-    // Without logs it is new or restored, and 0.4 records no cluster version when it restores.
-    if identity.logs.is_empty() || text.lines().any(|line| line.starts_with("release: ")) {
+    let writer = text.lines().find_map(|line| line.strip_prefix("release: "));
+    // A new member may stop while it applies an old part of the log, with the version of that time.
+    if writer == Some(&Release::OWN.to_string()) {
         return Ok(());
     }
     let directory = path.join(checkpoints::DIRECTORY);
     let numbers = checkpoints::published(&OsFileSystem, &directory);
-    let mut found = Release::default();
+    let mut version = None;
     if let Some(number) = numbers.map_err(Error::directory(&directory))?.last() {
         let file = checkpoints::manifest_file(&directory, *number);
         // Startup reports a corrupt manifest, with advice.
         let Ok(manifest) = checkpoints::read_manifest(&OsFileSystem, &file) else { return Ok(()) };
-        found = manifest.release();
+        version = last_version(&manifest.control);
+        if manifest.contents.format == Format::Inline {
+            return Err(Error::OlderRelease { path, found: version.unwrap_or_default().release });
+        }
     }
-    if found < Release::OLDEST
-        && let Some(logged) = logs::cluster_version(&identity, &config.wal_dir)?
-    {
-        found = logged.release;
+    if !version.unwrap_or_default().release.is_supported() && !identity.logs.is_empty() {
+        version = logs::cluster_version(&identity, &config.wal_dir)?.or(version);
     }
-    if found < Release::OLDEST {
-        return Err(Error::OlderRelease { path, found });
+    let found = version.unwrap_or_default().release;
+    // Releases before 0.5 do not name themselves in the identity file.
+    if found.is_supported() || version.is_none() && writer.is_some() {
+        return Ok(());
     }
-    Ok(())
+    Err(Error::OlderRelease { path, found })
 }
 
 /// Returns whether `member` contains a [`DB`] file other than [`DB_PLACEHOLDER`].

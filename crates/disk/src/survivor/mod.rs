@@ -37,6 +37,7 @@ impl Survivor {
     /// Opens `config.data_dir`, with its logs in `config.wal_dir`. Fails with [`Error::Locked`] if
     /// its member is running, and otherwise as startup would.
     pub fn open(mut config: Config) -> Result<Survivor, Error> {
+        crate::data_dir::check_release(&config)?;
         let _owner = OwnerGuard::new(&config.data_dir, &config.wal_dir);
         let mut data_dir = DataDirectory::existing(&config.data_dir)?;
         // Another number of cores would rewrite the logs.

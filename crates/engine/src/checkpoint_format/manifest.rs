@@ -124,7 +124,10 @@ impl Manifest {
     /// a downgrade had only just begun (`Downgrade::Begun`), the result is this binary's release,
     /// because the log after the checkpoint may still hold the newer formats.
     pub fn release(&self) -> Release {
-        release_of(&self.control)
+        match last_version(&self.control).unwrap_or_default() {
+            ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
+            version => version.release,
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -217,15 +220,6 @@ impl Manifest {
         }
         reader.end()?;
         Ok(manifest)
-    }
-}
-
-/// The release whose formats a checkpoint with this control state uses.
-pub(crate) fn release_of(control: &[u8]) -> Release {
-    match last_version(control).unwrap_or_default() {
-        // The log after the checkpoint may still hold records in the newer format.
-        ClusterVersion { downgrade: Downgrade::Begun, .. } => Release::own(),
-        version => version.release,
     }
 }
 

@@ -10,6 +10,5 @@ mod snapshot;
 mod tests;
 
 pub use coding::DecodeError;
-pub(crate) use manifest::release_of;
 pub use manifest::{Manifest, ManifestError, last_version};
 pub use snapshot::{ALIGN_BYTES, HEAD_BYTES, Snapshot};

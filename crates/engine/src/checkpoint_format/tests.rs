@@ -50,7 +50,9 @@ fn manifest() -> Manifest {
 fn a_manifest_round_trips() {
     let mut manifest = manifest();
     assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Ok(&manifest));
-    manifest.contents.omit_ids();
+    manifest.contents.format = Format::Anonymous;
+    manifest.contents.blocks.iter_mut().for_each(|block| block.hash = None);
+    manifest.contents.segments.iter_mut().for_each(|segment| segment.id = None);
     assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
     let empty = Manifest::default();
     assert_eq!(Manifest::decode(&empty.encode()), Ok(empty));

@@ -47,8 +47,6 @@ variants! { PeerMessage {
     9 Token(credentials),
     10 Ping(number),
     11 Pong(number),
-    12 Disk { is_full },
-    13 Reads(load),
     14 Space { is_disk_full, is_memory_full, index_bytes_max },
     15 Load { load, busy_us },
     16 Priority { priority, chosen_ms },
@@ -114,7 +112,6 @@ fields! {
 
 /// A request's `Allowance`, which limits its response size and its scans, is encoded in six bits of
 /// its request number, from this bit up. Request numbers never grow large enough to use those bits.
-/// Release 0.4 does not enforce the allowance, but returns the bits unchanged with the reply.
 const ALLOWANCE_SHIFT: u32 = 55;
 
 impl Field for RequestId {
@@ -153,35 +150,12 @@ mod outcome {
     }
 }
 
-/// Whether `request` can be forwarded while the cluster version is `release`.
-pub fn can_encode(request: &Request, release: Release) -> bool {
-    release == Release::OWN || release.knows(REQUESTS, request.tag())
-}
-
 /// Appends a message in a format that `release` can read. Appends nothing for a Raft message of a
-/// type that is never sent between members, or for a `Priority` if `release` does not know that
-/// message.
+/// type that is never sent between members.
 pub fn encode(out: &mut Vec<u8>, message: &PeerMessage, release: Release) {
     if let PeerMessage::Raft(_, message) = message
         && !raft::is_sent(message)
     {
-        return;
-    }
-    // A message that `release` does not know is replaced by an older equivalent, or dropped. The
-    // engine cannot do this when it creates the message, because a downgrade can begin while the
-    // message is queued. `Space` becomes `Disk`, with full memory reported as a full disk, so that
-    // an older leader still rejects writes when no quorum has room.
-    if let PeerMessage::Space { is_disk_full, is_memory_full, .. } = *message
-        && !release.knows(MESSAGES, message.tag())
-    {
-        return PeerMessage::Disk { is_full: is_disk_full || is_memory_full }.put(out);
-    }
-    if let PeerMessage::Load { load, .. } = message
-        && !release.knows(MESSAGES, message.tag())
-    {
-        return encode(out, &PeerMessage::Reads(load.clone()), release);
-    }
-    if matches!(message, PeerMessage::Priority { .. }) && !release.knows(MESSAGES, message.tag()) {
         return;
     }
     let tag_at = out.len();
@@ -207,7 +181,7 @@ pub fn decode<E: From<DecodeError>>(
 ) -> Result<(), E> {
     let mut reader = Reader::new(frame);
     while !reader.is_at_end() {
-        let message = match PeerMessage::get(&mut reader)? {
+        let message = match get_message(&mut reader)? {
             PeerMessage::Raft(lane, message) => {
                 PeerMessage::Raft(lane, RaftMessage { from, to, ..message })
             }
@@ -219,6 +193,22 @@ pub fn decode<E: From<DecodeError>>(
         visit(message)?;
     }
     Ok(())
+}
+
+/// A member of 0.5 sends shorter forms of `Space` and `Load` until it has applied a cluster version,
+/// for example while it joins.
+fn get_message(from: &mut Reader<'_>) -> Result<PeerMessage, DecodeError> {
+    const SHORT_SPACE: u8 = 12;
+    const SHORT_LOAD: u8 = 13;
+    match from.byte()? {
+        SHORT_SPACE => Ok(PeerMessage::Space {
+            is_disk_full: Field::get(from)?,
+            is_memory_full: false,
+            index_bytes_max: u64::MAX,
+        }),
+        SHORT_LOAD => Ok(PeerMessage::Load { load: Field::get(from)?, busy_us: 0 }),
+        tag => PeerMessage::get_fields(tag, from),
+    }
 }
 
 /// Whether the request would pass the API's validation, which the engine relies on.

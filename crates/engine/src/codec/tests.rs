@@ -300,20 +300,15 @@ impl Generator {
                 PeerMessage::Priority { priority: self.number(), chosen_ms: self.number() }
             }
             9 => PeerMessage::Pong(self.number()),
-            10 if self.flag() => PeerMessage::Space {
+            10 => PeerMessage::Space {
                 is_disk_full: self.flag(),
                 is_memory_full: self.flag(),
                 index_bytes_max: self.number(),
             },
-            10 => PeerMessage::Disk { is_full: self.flag() },
-            11 if self.flag() => PeerMessage::Load {
+            11 => PeerMessage::Load {
                 load: Load { operations: self.number(), keys: self.many(Generator::bytes) },
                 busy_us: self.number(),
             },
-            11 => PeerMessage::Reads(Load {
-                operations: self.number(),
-                keys: self.many(Generator::bytes),
-            }),
             _ => PeerMessage::Reply {
                 requester,
                 reply: self.reply_or_error(),
@@ -401,6 +396,15 @@ fn requests_that_the_api_rejects_are_malformed() {
         encode(&mut frame, &forward, Release::OWN);
         assert!(decoded(&frame).is_err(), "{forward:?}");
     }
+}
+
+#[test]
+fn the_reports_of_a_member_of_0_5_without_a_cluster_version_are_decoded() {
+    let space =
+        PeerMessage::Space { is_disk_full: true, is_memory_full: false, index_bytes_max: u64::MAX };
+    let load = PeerMessage::Load { load: Load { operations: 7, keys: Vec::new() }, busy_us: 0 };
+    let found = decoded(&[12, 1, 13, 7, 0]).expect("valid");
+    assert_eq!(format!("{found:?}"), format!("{:?}", [space, load]));
 }
 
 #[test]

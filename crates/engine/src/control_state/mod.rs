@@ -130,14 +130,14 @@ impl ControlState {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
             Control::Standby(change) => self.standby.apply(change),
-            Control::Roster(roster) if self.version.release.has_roster() => {
+            Control::Roster(roster) if self.version.release.is_supported() => {
                 self.roster.clone_from(roster);
             }
-            // Ignore a roster logged after a downgrade: the older checkpoint format cannot hold it.
+            // Members of 0.5 have no roster below their own cluster version, and all must agree.
             Control::Roster(_) => {}
             Control::Version(version) => {
                 self.version = *version;
-                if !version.release.has_roster() {
+                if !version.release.is_supported() {
                     self.roster.clear();
                 }
             }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_roster_survives_a_checkpoint_but_not_a_downgrade() {
+    fn a_roster_survives_a_checkpoint_and_needs_a_cluster_version() {
         let version = |release| Control::Version(ClusterVersion { release, ..Default::default() });
         let roster = Control::Roster(vec![pb::Member::default()]);
         let mut state = ControlState::default();
@@ -255,7 +255,7 @@ mod tests {
         let mut again = ControlState::default();
         state.controls().for_each(|control| again.change(&control));
         assert_eq!(again.roster.len(), 1);
-        for control in [version(Release::OLDEST), roster] {
+        for control in [version(Release::default()), roster] {
             state.change(&control);
             assert_eq!(state.roster, []);
         }

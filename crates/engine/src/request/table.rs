@@ -14,7 +14,7 @@ use std::sync::Arc;
 use cored_proto::coredpb::RosterEntry;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{self, ForbiddenKeys, Principal};
-use cored_store::format_version::{REQUESTS, Release};
+use cored_store::format_version::Release;
 use cored_store::tenants::Limit;
 use cored_store::txn::cost;
 use cored_store::types::LeaseId;
@@ -55,15 +55,13 @@ requests! {
         /// List the members, and the roster's entries that have no member yet (R18). The reply
         /// comes from this core's state.
         Roster -> Vec<RosterEntry>, This, None;
-        /// Run [`Request::HashContent`] or [`Request::HashKv`] on another member.
+        /// Run [`Request::HashContent`] on another member.
         PeerHash {
             member: u64,
             /// The revision to hash. This member has already reached it.
             revision: i64,
             /// How long to wait for that member's response.
             within_ms: u64,
-            /// Whether to run [`Request::HashContent`] instead of [`Request::HashKv`].
-            hashes_content: bool,
         } -> HashReply, ThisSlowly, None;
     }
 
@@ -126,9 +124,8 @@ requests! {
 
 // The tags of the requests that are sent to other members; see `codec`. `Members` uses the tags of
 // `MemberChange` below. The requests after `never` have no encoding:
-// - `PeerHash` is sent as `HashKv` or `HashContent`.
-// - `ConfirmPermit` is sent as `ReadIndex`. That also works with a leader of release 0.4, which
-//   checks the permit of a `ReadIndex`.
+// - `PeerHash` is sent as `HashContent`.
+// - `ConfirmPermit` is sent as `ReadIndex`.
 // - The others stay on the member that made them. A `Slice`, for example, reads at a revision that
 //   is pinned only there.
 variants! { Request {
@@ -157,14 +154,6 @@ variants! { Request {
     flat Members,
     never Slice Watermark Import PeerHash ConfirmPermit Defragment Roster,
 } }
-
-impl Request {
-    /// Whether members that run `release` know [`Request::HashContent`].
-    pub fn can_hash_content(release: Release) -> bool {
-        // 26 is the tag of `HashContent` above.
-        release.knows(REQUESTS, 26)
-    }
-}
 
 variants! { MemberChange {
     18 Add(member),

@@ -224,8 +224,7 @@ fn a_checkpoint_is_copied_with_and_without_tls() {
             Arc::new(second.clone()),
             Timeouts::default(),
         );
-        let (mut peer, release) = checkpoints.connect(1, &[url]).expect("accepted");
-        assert_eq!(release, Release::OWN);
+        let mut peer = checkpoints.connect(1, &[url]).expect("accepted");
         peer.write_all(&[3]).expect("sent");
         let mut bytes = Vec::new();
         peer.read_to_end(&mut bytes).expect("all of it");

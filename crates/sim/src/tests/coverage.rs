@@ -11,8 +11,6 @@ use crate::{Batch, Category, Plan, Statistics};
 /// Kinds that cannot occur in the simulation, each with the reason.
 const EXCEPTIONS: &[(Category, &str, &str)] = &[
     (Category::PeerMessage, "Token", "the server issues tokens outside the engine"),
-    (Category::PeerMessage, "Disk", "only the codec creates it, for a leader of release 0.4"),
-    (Category::PeerMessage, "Reads", "only the codec creates it, for a leader of release 0.4"),
     (Category::PeerMessage, "Ping", "the server measures round trips outside the engine"),
     (Category::PeerMessage, "Pong", "the response to a `Ping`"),
     (Category::CoreMessage, "Control::Revoked", "core 0 sends it only to itself, within a turn"),

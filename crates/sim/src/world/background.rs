@@ -177,10 +177,7 @@ impl World {
         self.log(Actor::Member(self.members[at].id), what);
         dialed.ok()?;
         let sender = &self.members[peer as usize - 1];
-        let common = self.members[at].release.min(sender.release);
-        let request = request.for_peer(common);
-        let received =
-            Request::read(&mut &request.encode()[..], common).expect("a request round-trips");
+        let received = Request::read(&mut &request.encode()[..]).expect("a request round-trips");
         let source = sender.checkpoints.sender(sender.order.clone());
         let release = self.members[at].release;
         let now_ms = sender.clock.now_ms(self.now_ms);

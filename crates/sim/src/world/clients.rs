@@ -107,9 +107,8 @@ impl World {
         let auth = &self.members[place.0].cores[place.1].engine.control().auth;
         self.restarts.pending(id, place.0, &request, auth);
         let permit = self.users.permit(id, &request, auth);
-        let core = &self.members[place.0].cores[place.1];
         let mut request_id = RequestId::new(id, permit);
-        if has_small_allowance(id, &request) && core.engine.version().release.has_allowances() {
+        if has_small_allowance(id, &request) {
             request_id.allowance = Allowance::small(SMALL_ALLOWANCE_BYTES);
         }
         self.record_request(place, request_id, &request);

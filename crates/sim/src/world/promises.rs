@@ -48,10 +48,6 @@ impl World {
         let voters = Voters::from(&self.configuration).voters;
         let present = self.present().filter(|at| voters.contains(&self.members[*at].id));
         let present: Vec<usize> = present.collect();
-        // The formats of release 0.4 have no message for priorities.
-        if self.plan.releases {
-            return self.run_until_idle();
-        }
         let best = present.iter().map(|at| self.members[*at].priority).max();
         self.work_within(
             WITHIN_MS,
@@ -96,7 +92,6 @@ impl World {
             member: self.members[peer].id,
             revision: self.members[member].order.watermark().0,
             within_ms: 1000,
-            hashes_content: self.random.coin(),
         };
         self.send_to_member(member, 0, hash);
         for client in 1..self.clients.len() {

@@ -141,7 +141,7 @@ impl World {
         self.hosts.unwanted.extend((1..=self.hosts.count).filter(|host| !roster.contains(host)));
         let change = MemberChange::Apply(roster.iter().copied().map(entry).collect());
         let (member, core) = self.any_core();
-        if !self.members[member].cores[core].engine.version().release.has_roster() {
+        if !self.members[member].cores[core].engine.version().release.is_supported() {
             return None;
         }
         Some(self.send_request_to((member, core), 0, Request::Members(change)))
@@ -187,7 +187,7 @@ impl World {
             let reply = match self.running_member(other) {
                 _ if unreachable.contains(&other) => None,
                 Some(at) => Some(self.members[at].transport.greeter.reply_to_join(&hello)),
-                None => self.applicant(other).and_then(|it| it.accept(&hello)),
+                None => self.applicant(other).map(|it| it.accept(&hello)),
             };
             Obstacle::of(&first, other, Intent::Bootstrap, reply.as_ref()).is_some()
         });
@@ -212,7 +212,7 @@ impl World {
         for ((_, host), invitation) in due {
             let greeter = self.members[from].transport.greeter.clone();
             let Some(applicant) = self.applicant(host) else { continue };
-            let reply = applicant.accept(&greeter.hello(0, JOIN)).expect("the same release");
+            let reply = applicant.accept(&greeter.hello(0, JOIN));
             let bytes = applicant.receive_invitation(&greeter.cluster_info()).expect("valid");
             if let Some((members, _)) = applicant.admission().cloned() {
                 self.start_admitted(host, &members);

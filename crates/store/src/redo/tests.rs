@@ -80,7 +80,7 @@ fn control_records_of_earlier_releases_can_be_read() {
 }
 
 #[test]
-fn a_standbys_state_is_logged_as_in_0_4_until_the_cluster_version_is_0_5() {
+fn a_standbys_state_is_decoded_from_the_records_of_0_5_without_a_cluster_version() {
     let alarm = |on| Control::Alarm { member: 0, alarm: -2_147_483_647, on };
     let member = |name: &str| {
         Control::Member(pb::Member {
@@ -104,9 +104,8 @@ fn a_standbys_state_is_logged_as_in_0_4_until_the_cluster_version_is_0_5() {
         (StandbyChange::Promote, alarm(false)),
     ] {
         let control = Control::Standby(change);
-        let old = encoded(&control, Release::OLDEST);
+        let old = encoded(&old_record, Release::OLDEST);
         let new = encoded(&control, Release::OWN);
-        assert_eq!(old, encoded(&old_record, Release::OLDEST));
         assert_eq!(new[0], 22);
         let expected = [Record::Control { at: Position::START, control }];
         for bytes in [old, new] {

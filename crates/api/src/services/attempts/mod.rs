@@ -28,7 +28,7 @@ impl Api {
         let small = Allowance::small(SMALL_ROWS_BYTES + len_bytes);
         let may_scan =
             || matches!(write, Request::Txn(_)) && write.work(small) < write.work(Allowance::NONE);
-        if rows_bytes == 0 && !may_scan() || !self.queue.view().version.release.has_allowances() {
+        if rows_bytes == 0 && !may_scan() {
             return Allowance::NONE;
         }
         if let Some(share) = caller.memory.share()

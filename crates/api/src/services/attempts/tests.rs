@@ -2,7 +2,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_proto::{Method, etcdserverpb as pb};
-use cored_store::format_version::Release;
 use futures_lite::future::{block_on, poll_once};
 use pb::request_op::Request as Op;
 use prost::Message;
@@ -15,10 +14,8 @@ use crate::{Call, Response};
 const POOL_BYTES: usize = 64 << 20;
 const TXN: &str = "etcdserverpb.KV/Txn";
 
-/// A world whose cluster has `release`, and a connection to it.
-fn connect(release: Release) -> (World, Caller) {
+fn connect() -> (World, Caller) {
     let world = World::new();
-    world.queue.publish(|view| view.version.release = release);
     let memory = TestMemory::new(POOL_BYTES, Duration::MAX).account();
     (world, Caller { memory, ..Caller::default() })
 }
@@ -45,7 +42,7 @@ fn a_connection_has_a_thousand_updates_or_locks_in_flight() {
     let update = txn(vec![Op::RequestPut(put("a", 2000))], vec![get("a", "")]);
     let lock = txn(vec![Op::RequestPut(put("m/1", 0)), get("m/", "m0")], Vec::new());
     for request in [update, lock] {
-        let (mut world, caller) = connect(Release::OWN);
+        let (mut world, caller) = connect();
         world.model.is_paused = true;
         let start = |_| world.start_as(caller.clone(), TXN, request.clone());
         let calls: Vec<_> = (0..1000).map(start).collect();
@@ -58,21 +55,10 @@ fn a_connection_has_a_thousand_updates_or_locks_in_flight() {
 }
 
 #[test]
-fn a_leader_that_ignores_allowances_gets_few_requests() {
-    let (mut world, caller) = connect(Release::OLDEST);
-    world.model.is_paused = true;
-    let lock = txn(vec![Op::RequestPut(put("m/1", 0)), get("m/", "m0")], Vec::new());
-    for _ in 0..100 {
-        world.start_as(caller.clone(), TXN, lock.clone());
-    }
-    assert_eq!(world.queue.in_flight(), 7);
-}
-
-#[test]
 fn large_responses_that_nobody_reads_stay_within_the_share() {
     const CALLS: usize = 100;
     const VALUE_BYTES: usize = 1 << 20;
-    let (mut world, caller) = connect(Release::OWN);
+    let (mut world, caller) = connect();
     let _: pb::PutResponse =
         world.call("etcdserverpb.KV/Put", &put("large", VALUE_BYTES)).expect("puts");
     let request = txn(vec![Op::RequestPut(put("a", 1)), get("large", "")], Vec::new());

@@ -511,18 +511,3 @@ fn a_read_back_mismatch_is_an_error() {
         assert!(matches!(error, ReadError::Corrupt(it) if it.file.to_string() == name), "{error}");
     }
 }
-
-#[test]
-fn a_checkpoint_with_all_values_in_its_blocks_is_converted_at_startup() {
-    let (disk, _) = TestDirectory::with(3_000);
-    disk.rewrite(|manifest| manifest.contents.format = Format::Inline);
-    let disk = TestDirectory { settings: ValueSettings::default(), ..disk };
-    let mut checkpoints = disk.open();
-    checkpoints.tidy_up();
-    let names = ["000000000002.1.values", "000000000002.blocks", "000000000002.manifest"];
-    assert_eq!(disk.names(), names);
-    assert!(latest(&checkpoints).checkpoint.index_bytes() < 3_000 * 100);
-    let again = disk.open();
-    assert_eq!(latest(&again).manifest, latest(&checkpoints).manifest);
-    assert!((0..3_000).all(|number| value(latest(&again), number) == Some(1)));
-}

@@ -5,9 +5,8 @@ use std::io::{self, Read};
 
 use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use cored_engine::checkpoint_format::{ALIGN_BYTES, Manifest};
-use cored_store::format_version::{MANIFESTS, Release};
 use cored_store::mvcc::VersionId;
-use cored_store::mvcc::checkpoint::{Contents, Format, SegmentId, SegmentRef};
+use cored_store::mvcc::checkpoint::{Contents, SegmentId, SegmentRef};
 use cored_store::probe::probe_if;
 use cored_store::types::{LaneId, Position, Revision};
 
@@ -30,7 +29,7 @@ pub enum Purpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::checkpoints) struct SegmentCopy {
     pub number: u32,
-    /// `None` only in the request of a member that runs release 0.4.
+    /// A request never offers a segment that has none.
     pub id: Option<SegmentId>,
     /// The size and the CRC-32C of the file, with its padding.
     pub len: u32,
@@ -61,14 +60,10 @@ impl SegmentCopy {
 ///      .     …  values    each revision (8), sub-revision (4), key length (4), key. It wants only these
 ///      .     4  crc32c    over all preceding bytes
 /// ```
-///
-/// If one of the members runs release 0.4, `space` and the IDs of the segments are omitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub(super) purpose: Purpose,
     pub(super) own: Position,
-    /// Whether both members know the IDs of segments.
-    has_ids: bool,
     /// `u64::MAX` if it is unknown.
     pub(super) space_bytes: u64,
     pub(super) segments: BTreeSet<SegmentCopy>,
@@ -80,31 +75,15 @@ impl Request {
         Request {
             purpose,
             own,
-            has_ids: true,
             space_bytes: u64::MAX,
             segments: BTreeSet::new(),
             values: Vec::new(),
         }
     }
 
-    /// The request that a peer with this release understands.
-    pub fn for_peer(mut self, release: Release) -> Request {
-        self.has_ids = release.min(Release::own()).knows(MANIFESTS, Format::Current as u8);
-        if !self.has_ids {
-            self.segments.clear();
-            self.space_bytes = u64::MAX;
-        }
-        self
-    }
-
-    /// Whether the response omits this segment. A member of release 0.4 expects that for every
-    /// segment with the size and the CRC of one of its own, whether or not it is the same.
+    /// Whether the response omits this segment.
     pub(super) fn omits(&self, row: &SegmentRef) -> bool {
-        let mut copy = SegmentCopy::of(row);
-        if !self.has_ids {
-            copy.id = None;
-        }
-        self.segments.contains(&copy)
+        self.segments.contains(&SegmentCopy::of(row))
     }
 
     /// The size of the blocks and segments in a response with `contents`.
@@ -127,15 +106,11 @@ impl Request {
             .for_each(|it| out.put_u64_le(*it));
         out.put_u32_le(crc32c::crc32c(&out));
         let mut lists = Vec::new();
-        if self.has_ids {
-            lists.put_u64_le(self.space_bytes);
-        }
+        lists.put_u64_le(self.space_bytes);
         lists.put_u32_le(self.segments.len() as u32);
         for segment in &self.segments {
             lists.put_u32_le(segment.number);
-            if self.has_ids {
-                lists.put_u64_le(SegmentId::encode(segment.id));
-            }
+            lists.put_u64_le(SegmentId::encode(segment.id));
             lists.put_u32_le(segment.len);
             lists.put_u32_le(segment.crc);
         }
@@ -151,8 +126,7 @@ impl Request {
         out
     }
 
-    /// Reads the request of a peer that runs `release`.
-    pub fn read(from: &mut impl Read, release: Release) -> io::Result<Request> {
+    pub fn read(from: &mut impl Read) -> io::Result<Request> {
         let mut bytes = vec![0; 31];
         from.read_exact(&mut bytes)?;
         let mut head = &bytes[..];
@@ -165,7 +139,7 @@ impl Request {
             _ => Purpose::Repair,
         };
         let own = Position { revision: Revision(head.get_i64_le()), others: head.get_u64_le() };
-        let mut request = Request::new(purpose, own).for_peer(release);
+        let mut request = Request::new(purpose, own);
         let mut len = [0; 4];
         from.read_exact(&mut len)?;
         bytes.extend(len);
@@ -178,12 +152,10 @@ impl Request {
     }
 
     fn read_lists(&mut self, mut bytes: &[u8]) -> Result<(), TryGetError> {
-        if self.has_ids {
-            self.space_bytes = bytes.try_get_u64_le()?;
-        }
+        self.space_bytes = bytes.try_get_u64_le()?;
         for _ in 0..bytes.try_get_u32_le()? {
             let number = bytes.try_get_u32_le()?;
-            let id = if self.has_ids { SegmentId::decode(bytes.try_get_u64_le()?) } else { None };
+            let id = SegmentId::decode(bytes.try_get_u64_le()?);
             let len = bytes.try_get_u32_le()?;
             let crc = bytes.try_get_u32_le()?;
             self.segments.insert(SegmentCopy { number, id, len, crc });

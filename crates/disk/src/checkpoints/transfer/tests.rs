@@ -37,17 +37,15 @@ fn a_request_round_trips_and_corruption_is_detected() {
     scrub(&checkpoints).expect_err("a bit has flipped");
     let catch_up = Purpose::CatchUp { lane: LaneId(1), index: u64::MAX };
     let purposes = [JOIN, Purpose::Join { must_lead: true }, catch_up, Purpose::Repair];
-    for (purpose, release) in
-        purposes.into_iter().flat_map(|it| [(it, Release::OLDEST), (it, Release::OWN)])
-    {
-        let request = checkpoints.request(purpose).expect("needed").for_peer(release);
+    for purpose in purposes {
+        let request = checkpoints.request(purpose).expect("needed");
         let bytes = request.encode();
-        assert_eq!(Request::read(&mut &bytes[..], release).ok(), Some(request));
+        assert_eq!(Request::read(&mut &bytes[..]).ok(), Some(request));
         for at in 0..bytes.len() {
             let mut corrupt = bytes.clone();
             corrupt[at] ^= 4;
-            assert!(Request::read(&mut &corrupt[..], release).is_err(), "byte {at}");
-            assert!(Request::read(&mut &bytes[..at], release).is_err(), "{at} bytes");
+            assert!(Request::read(&mut &corrupt[..]).is_err(), "byte {at}");
+            assert!(Request::read(&mut &bytes[..at]).is_err(), "{at} bytes");
         }
     }
 }
@@ -215,17 +213,6 @@ fn a_copy_never_keeps_another_segment_with_the_same_number_and_size() {
     assert_eq!(copy(&checkpoints, &mut to.open(), catch_up), 0);
     let own = to.open();
     assert!((0..100).all(|number| value(latest(&own), number) == Some(2)));
-}
-
-#[test]
-fn a_peer_of_release_0_4_is_offered_no_segments_and_its_own_offer_is_honored() {
-    let (_disk, mut checkpoints) = TestDirectory::with_segments(100);
-    let mut request = checkpoints.request(JOIN).expect("needed").for_peer(Release::OLDEST);
-    assert!(request.segments.is_empty());
-    let rows = &latest(&checkpoints).manifest.contents.segments;
-    request.segments.insert(SegmentCopy { id: None, ..SegmentCopy::of(&rows[0]) });
-    assert_eq!(request.encode().len(), 31 + 4 + 4 + 12 + 4);
-    assert!(request.omits(&rows[0]) && !request.omits(&rows[1]));
 }
 
 #[test]

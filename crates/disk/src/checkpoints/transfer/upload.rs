@@ -47,7 +47,7 @@ impl CheckpointSender {
         clock: Clock,
         ring: impl Fn(),
     ) -> io::Result<()> {
-        let mut upload = self.upload(Request::read(peer, release)?, release, clock.now_ms());
+        let mut upload = self.upload(Request::read(peer)?, release, clock.now_ms());
         loop {
             let builds = self.latest.builds();
             let now_ms = clock.now_ms();

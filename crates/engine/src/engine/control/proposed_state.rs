@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{self, Permit, Principal};
+use cored_store::auth::{self, Principal};
 use cored_store::redo::Control;
 use cored_store::standby::{SourceRecord, Standby, StandbyChange, is_fence};
 use cored_store::tenants::{self, Limit};
@@ -157,14 +157,7 @@ impl ProposedState {
         by: Option<&Principal>,
         command: &auth::Command,
     ) {
-        let mut permitted = self.auth.check_admin(by);
-        // The caller's permit (R13) normally shows whether its password has changed since it
-        // authenticated. A follower of release 0.4 forwards this request with the member's own
-        // permit instead, so check the caller's credential here.
-        if permitted.is_ok() && origin.id.permit == Permit::MEMBER {
-            permitted = self.auth.check_credential(by);
-        }
-        let change = permitted.and_then(|()| self.auth.change(command));
+        let change = self.auth.check_admin(by).and_then(|()| self.auth.change(command));
         let bytes_max = core.order.usage().control_bytes_max();
         let (control, reply) = match change {
             Ok(Some(change)) if self.auth.would_exceed(&change, bytes_max) => {

@@ -50,7 +50,7 @@ const TRANSFER_RETRY_MS: u64 = 10_000;
 pub struct SpaceReport {
     pub is_disk_full: bool,
     pub is_memory_full: bool,
-    /// See [`Memory::index_bytes_max`]. Release 0.4 does not report it, which counts as no limit.
+    /// See [`Memory::index_bytes_max`].
     pub index_bytes_max: u64,
 }
 

@@ -12,10 +12,6 @@ use crate::engine::{
 };
 use crate::lane::RaftMessage;
 
-/// A member of release 0.4 reports only the number of its reads. Its busy time is estimated as this
-/// many microseconds per read.
-const UNMEASURED_READ_US: u64 = 36;
-
 /// The core that handles `message`, or `None` if the engine ignores it.
 fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
     match message {
@@ -33,9 +29,7 @@ fn destination(core: &Core, message: &PeerMessage) -> Option<CoreId> {
         }
         PeerMessage::Members(_)
         | PeerMessage::Space { .. }
-        | PeerMessage::Disk { .. }
         | PeerMessage::Load { .. }
-        | PeerMessage::Reads(_)
         | PeerMessage::Priority { .. }
         | PeerMessage::Frontier(_) => Some(CoreId(0)),
         PeerMessage::Forward { .. } => Some(core.id),
@@ -66,20 +60,10 @@ impl Engine {
                     coordinator.on_space_report(core, from, report, fx)
                 });
             }
-            PeerMessage::Disk { is_full } => {
-                let report = SpaceReport { is_disk_full: is_full, ..SpaceReport::default() };
-                self.coordinate(|coordinator, core| {
-                    coordinator.on_space_report(core, from, report, fx)
-                });
-            }
             PeerMessage::Load { load, busy_us } => {
                 self.coordinate(|coordinator, core| {
                     coordinator.moves.loads.follower_reported(core, from, load, busy_us)
                 });
-            }
-            PeerMessage::Reads(load) => {
-                let busy_us = load.operations.saturating_mul(UNMEASURED_READ_US);
-                self.peer_message(from, PeerMessage::Load { load, busy_us }, fx);
             }
             PeerMessage::Priority { priority, chosen_ms } => {
                 self.coordinate(|coordinator, core| {

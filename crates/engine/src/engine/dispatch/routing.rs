@@ -155,16 +155,8 @@ impl Engine {
                 let body = ReplyBody::Roster(roster::entries(core));
                 core.reply(id, Ok(Reply { revision: core.revision(), body }), fx);
             }
-            LocalRequest::PeerHash { member, revision, within_ms, hashes_content } => {
-                let request = if !hashes_content {
-                    Request::HashKv { revision }
-                } else if Request::can_hash_content(core.release()) {
-                    Request::HashContent { revision }
-                } else {
-                    // A downgrade has begun since the caller chose the content hash, and the
-                    // cluster version no longer supports it.
-                    return fx.replies.push((id, Err(Error::Timeout)));
-                };
+            LocalRequest::PeerHash { member, revision, within_ms } => {
+                let request = Request::HashContent { revision };
                 self.forwarding.request_digest(core, id, member, within_ms, request, fx);
             }
             // A linearizable read must see the latest membership change (R14). Reply with the

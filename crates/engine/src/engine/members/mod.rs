@@ -112,9 +112,8 @@ impl MemberChanges {
                 core.respond(origin, Err(error.into()), fx);
                 continue;
             }
-            // The caller has checked that the cluster version supports rosters, but a downgrade may
-            // have begun since.
-            if matches!(change, MemberChange::Apply(_)) && !core.release().has_roster() {
+            // The members would ignore the roster; see `ControlState::change`.
+            if matches!(change, MemberChange::Apply(_)) && !core.release().is_supported() {
                 core.respond(origin, Err(Error::Timeout), fx);
                 continue;
             }

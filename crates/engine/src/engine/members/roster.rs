@@ -119,7 +119,7 @@ pub fn next_step(core: &Core) -> Option<Step> {
 /// roster. Otherwise the leader would undo those changes to match the roster. A replacement always
 /// yields a roster, which keeps the old member's name for the new one.
 pub fn after(core: &Core, change: &MemberChange) -> Option<Vec<pb::Member>> {
-    if !core.release().has_roster() {
+    if !core.release().is_supported() {
         return None;
     }
     let (old, new) = match change {

@@ -76,18 +76,12 @@ pub enum PeerMessage {
         /// The size of a checkpoint's index above which the sender's memory counts as full.
         index_bytes_max: u64,
     },
-    /// The form of [`PeerMessage::Space`] in release 0.4. Only the codec creates it.
-    Disk {
-        is_full: bool,
-    },
     /// The reads that a follower has served in the last second, if any, for the leader's balancer.
     Load {
         load: Load,
         /// The total busy time of the cores that served these reads.
         busy_us: u64,
     },
-    /// The form of [`PeerMessage::Load`] in release 0.4. Only the codec creates it.
-    Reads(Load),
     /// The sender's leader priority. Sent to all members periodically, as long as any member's
     /// priority differs from the default.
     Priority {

@@ -71,8 +71,7 @@ impl PeerMessage {
                 check_position(*at)?;
                 check_numbers(&**commits)
             }
-            PeerMessage::Load { load: Load { operations, keys }, .. }
-            | PeerMessage::Reads(Load { operations, keys }) => {
+            PeerMessage::Load { load: Load { operations, keys }, .. } => {
                 if keys.len() > SAMPLES_MAX || keys.iter().any(|key| key.len() > SAMPLE_BYTES_MAX) {
                     return Err(InvalidMessage::Samples);
                 }
@@ -86,7 +85,6 @@ impl PeerMessage {
             PeerMessage::Forward { .. }
             | PeerMessage::Reply { .. }
             | PeerMessage::Space { .. }
-            | PeerMessage::Disk { .. }
             | PeerMessage::Priority { .. }
             | PeerMessage::Token(_)
             | PeerMessage::Ping(_)
@@ -201,7 +199,8 @@ mod tests {
     }
 
     fn reads(operations: u64, count: usize, key_bytes: usize) -> PeerMessage {
-        PeerMessage::Reads(Load { operations, keys: vec![vec![b'k'; key_bytes].into(); count] })
+        let load = Load { operations, keys: vec![vec![b'k'; key_bytes].into(); count] };
+        PeerMessage::Load { load, busy_us: 0 }
     }
 
     fn heartbeat(index: u64, commit: u64) -> PeerMessage {

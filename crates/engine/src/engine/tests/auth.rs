@@ -138,19 +138,6 @@ fn every_kind_of_request_is_rejected_with_an_outdated_permit() {
     }
 }
 
-/// A follower of release 0.4 forwards it with the member's permit.
-#[test]
-fn an_auth_change_without_a_permit_is_rejected_if_its_callers_password_has_changed() {
-    let mut node = node_with_auth();
-    let revision = node.engines[0].control().auth.revision();
-    let by = Some(Principal { user: ROOT.into(), revision });
-    let password = Some(Hash("new".into()));
-    let change = Command::UserChangePassword { name: ROOT.into(), password };
-    node.change_users(0, ROOT, change).expect("changed");
-    let rejected = node.call(0, Request::Auth { by, command: user("eve") }).err();
-    assert_eq!(rejected, Some(AuthError::OldRevision.into()));
-}
-
 #[test]
 fn no_unauthorized_write_appears_after_the_response_to_a_repeated_change() {
     let mut node = Node::new(1, 1);

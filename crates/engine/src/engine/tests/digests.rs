@@ -47,10 +47,10 @@ fn client_requests_do_not_postpone_the_timeout_of_a_peers_request() {
 #[test]
 fn a_peer_digest_request_completes_or_times_out() {
     let mut node = following(None);
-    let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000, hashes_content: false };
+    let want = Request::PeerHash { member: 3, revision: 4, within_ms: 1000 };
     let id = node.send(0, want.clone());
     let (to, requester, request) = node.forwarded();
-    assert_eq!((to, request), (3, Request::HashKv { revision: 4 }));
+    assert_eq!((to, request), (3, Request::HashContent { revision: 4 }));
     let body = ReplyBody::Hash(HashReply { hash: 8, compact_revision: -1, hash_revision: 4 });
     let reply = Ok(Reply { revision: Revision(5), body });
     node.hear(3, PeerMessage::Reply { requester, reply, others: 0 });

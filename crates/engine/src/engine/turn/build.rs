@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_store::format_version::{MANIFESTS, Release};
+use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::build::{Build, Cleaning, Sink};
-use cored_store::mvcc::checkpoint::{Checkpoint, Contents, Format, ValueSettings};
+use cored_store::mvcc::checkpoint::{Checkpoint, Contents, ValueSettings};
 use cored_store::redo::{self, Control};
 use cored_store::types::{Position, Revision};
 
-use crate::checkpoint_format::{Manifest, release_of};
+use crate::checkpoint_format::Manifest;
 use crate::lane::Cut;
 
 /// Everything needed to build a checkpoint. It is a snapshot, so the build can take arbitrarily
@@ -70,18 +70,7 @@ impl CheckpointBuild {
         Build { cleaning, ..build }.run(sink)
     }
 
-    /// The manifest for `contents`, in a format that the cluster version allows.
-    pub fn manifest(
-        &self,
-        number: u64,
-        cluster: u64,
-        member: u64,
-        mut contents: Contents,
-    ) -> Manifest {
-        if !release_of(&self.control).knows(MANIFESTS, Format::Current as u8) {
-            // The older format has the same files, but no segment IDs or block hashes.
-            contents.omit_ids();
-        }
+    pub fn manifest(&self, number: u64, cluster: u64, member: u64, contents: Contents) -> Manifest {
         Manifest {
             number,
             cluster,

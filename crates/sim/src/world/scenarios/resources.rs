@@ -5,7 +5,6 @@ use cored_engine::Pressure;
 use cored_engine::lane::Voters;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
-use cored_store::format_version::Release;
 
 use crate::trace::Actor;
 use crate::world::World;
@@ -79,9 +78,7 @@ impl World {
     pub(in crate::world) fn fill_memory(&mut self) -> Result<(), EarlyStop> {
         let member = self.any_member();
         let leader = self.leader().expect("there is a leader after all work");
-        // A follower cannot tell a leader of the previous release.
-        let release = self.members[leader].cores[0].engine.version().release;
-        if member != leader && release < Release::OWN || self.members[member].is_removed {
+        if self.members[member].is_removed {
             return Ok(());
         }
         let rejected = self.rejected;

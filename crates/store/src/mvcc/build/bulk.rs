@@ -1,6 +1,6 @@
-//! Builds a checkpoint from scratch, from a stream of sorted keys: for example to restore a backup,
-//! or to convert a checkpoint from the old `Format::Inline`, which has no segments. Unlike other
-//! builds, it writes the values in key order, because sorting them by revision would take memory
+//! Builds a checkpoint from scratch, from a stream of sorted keys: for example to restore a backup
+//! of etcd, or one in the old `Format::Inline`, which has no segments. Unlike other builds,
+//! it writes the values in key order, because sorting them by revision would take memory
 //! for every value.
 
 use super::super::checkpoint::{Checkpoint, Contents, Format, ValueSettings};

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::checkpoint::{Checkpoint, FileId, Format, SegmentUse};
+use super::super::checkpoint::{Checkpoint, FileId, SegmentUse};
 use super::segments::SEGMENT_VALUES_MAX;
 
 /// Cleaning keeps the segments' total size at this percentage of their live bytes. Under uniform
@@ -71,9 +71,8 @@ struct FileUse {
     bytes: u64,
     live_bytes: u64,
     live_values: u64,
-    /// Whether this is a segment without a `SegmentId`, although the checkpoint's format records
-    /// them. Cleaning rewrites it even without garbage, so that its values get tags that can be
-    /// verified (R17).
+    /// Whether this is a segment without a `SegmentId`. Cleaning rewrites it even without garbage,
+    /// so that its values get tags that can be verified (R17).
     is_outdated: bool,
 }
 
@@ -238,13 +237,12 @@ impl Checkpoint {
     }
 
     fn segment_files(&self) -> Vec<FileUse> {
-        let has_ids = self.contents().format == Format::Current;
         let files = self.segments().values().map(|segment| FileUse {
             id: segment.file,
             bytes: segment.len_bytes(),
             live_bytes: segment.live_bytes,
             live_values: segment.live_values,
-            is_outdated: has_ids && segment.id.is_none(),
+            is_outdated: segment.id.is_none(),
         });
         files.collect()
     }

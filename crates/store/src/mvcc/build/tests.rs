@@ -167,7 +167,6 @@ fn a_build_moves_a_bounded_number_of_values() {
     checkpoints.omits_ids = true;
     checkpoints.build(at, &[], Revision::ZERO);
     checkpoints.omits_ids = false;
-    checkpoints.build(at, &[], Revision::ZERO);
     let cleaned = checkpoints.build(at, &[], Revision::ZERO);
     let segments = cleaned.segments().values();
     let moved: u64 = segments.filter(|it| it.id.is_some()).map(|it| it.live_values).sum();

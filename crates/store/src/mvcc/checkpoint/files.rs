@@ -113,7 +113,7 @@ impl SegmentId {
 pub struct SegmentRef {
     /// The number by which blocks refer to the segment. It is local to this member.
     pub number: u32,
-    /// `None` if the segment has ever been part of a checkpoint in the format of release 0.4, which
+    /// `None` if the segment has ever been part of a checkpoint in the anonymous format, which
     /// records no IDs. Such a segment never counts as a copy of another member's segment. Its
     /// values are verified only by their CRC, because checking a tag requires the ID.
     pub id: Option<SegmentId>,

@@ -28,30 +28,15 @@ pub struct Contents {
 /// The format of a checkpoint. Its discriminant is the version of the manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// All values are in the blocks. Using such a checkpoint would keep them all in memory, so a
-    /// member [converts](crate::mvcc::build::BulkBuild) it first. Backups from before release 0.4
-    /// have this format. So does a data directory that 0.4 has restored, until its next checkpoint.
+    /// All values are in the blocks. Only backups from before release 0.4 have this format, and a
+    /// restore [converts](crate::mvcc::build::BulkBuild) them.
     Inline = 2,
-    /// The format that release 0.4 can read. The files are the same as in the current format, but
-    /// the manifest omits the IDs of segments and the hashes of blocks. Only the manifest differs,
-    /// so neither an upgrade nor a downgrade copies data.
+    /// The files are the same as in the current format, but the manifest omits the IDs of segments
+    /// and the hashes of blocks. No build yields this format. Backups of 0.4 have it, and so do the
+    /// checkpoints that 0.5 creates before its cluster has the version 0.5.
     Anonymous = 3,
     #[default]
     Current = 4,
-}
-
-impl Contents {
-    /// Changes the format to [`Format::Anonymous`].
-    pub fn omit_ids(&mut self) {
-        assert_eq!(self.format, Format::Current);
-        self.format = Format::Anonymous;
-        for block in &mut self.blocks {
-            block.hash = None;
-        }
-        for segment in &mut self.segments {
-            segment.id = None;
-        }
-    }
 }
 
 /// How a member stores values.

@@ -30,8 +30,8 @@ pub struct BlockRef {
     /// CRC-32C of the block.
     pub crc: u32,
     /// The block's [hash](BlockRef::hash_of). The CRC alone is not enough: it stays the same if two
-    /// values of equal length are swapped, provided that each ends in its own CRC. `None` in a
-    /// checkpoint for release 0.4.
+    /// values of equal length are swapped, provided that each ends in its own CRC. `None` in the
+    /// older formats.
     pub hash: Option<u64>,
     /// The lowest key in the block. Blocks that share one key's versions have the same first key.
     ///

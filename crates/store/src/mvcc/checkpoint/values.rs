@@ -280,8 +280,8 @@ impl Checkpoint {
         self.segments[&value.place.segment].verify(value, stored).ok_or(corrupt)
     }
 
-    /// The descriptor of a block, including its hash even if the manifest omits it, as one for
-    /// release 0.4 does.
+    /// The descriptor of a block, including its hash even if the manifest omits it, as the older
+    /// formats do.
     pub fn row_with_hash(&self, block: usize) -> BlockRef {
         let mut row = self.contents.blocks[block].clone();
         row.hash.get_or_insert(self.loaded[block].hash);

@@ -170,21 +170,20 @@ fn defragmenting_needs_room_for_one_segment_and_every_step_frees_some() {
 }
 
 #[test]
-fn a_change_of_format_copies_nothing_and_old_segments_get_ids_later() {
+fn a_build_on_an_anonymous_checkpoint_gives_its_segments_ids() {
     let mut member = Member::new(0, 0..30);
     let before = member.history();
     member.checkpoint();
     let has_ids = |member: &Member| member.built().segments().values().all(|it| it.id.is_some());
-    for omits_ids in [true, true, false] {
-        member.checkpoints.omits_ids = omits_ids;
-        assert_eq!(member.checkpoint(), []);
-        assert!(member.built().blocks().iter().all(|row| row.hash.is_none() == omits_ids));
-        member.store = Store::default();
-        member.store.set_checkpoint(member.checkpoints.reopen());
-        assert!(member.history() == before && !has_ids(&member));
-    }
+    member.checkpoints.omits_ids = true;
+    assert_eq!(member.checkpoint(), []);
+    member.store = Store::default();
+    member.store.set_checkpoint(member.checkpoints.reopen());
+    assert!(member.history() == before && !has_ids(&member));
+    member.checkpoints.omits_ids = false;
     member.checkpoint();
     assert!(member.history() == before && has_ids(&member));
+    assert!(member.built().blocks().iter().all(|row| row.hash.is_some()));
 }
 
 #[test]
