@@ -232,6 +232,7 @@ impl From<request::Error> for Status {
             request::Error::Rejected(rejection) => rejection.into(),
             request::Error::Member(error) => error.into(),
             request::Error::Auth(rejection) => rejection.into(),
+            request::Error::Invalid(invalid) => invalid.into(),
             request::Error::LeaseExists => Status::LEASE_EXISTS,
             request::Error::NoSpace => Status::NO_SPACE,
             request::Error::Corrupt => Status::CORRUPT,

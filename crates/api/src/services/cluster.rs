@@ -11,10 +11,6 @@ use crate::Api;
 use crate::call::Call;
 use crate::status::Status;
 
-/// Maximum total length of a member's peer URLs. Every status request copies them, without reserving
-/// memory.
-const PEER_URLS_BYTES_MAX: usize = 2 << 10;
-
 impl Api {
     pub(crate) async fn member_add(
         &self,
@@ -111,9 +107,6 @@ pub(super) fn new_member(urls: &[String], is_learner: bool) -> Result<pb::Member
 
 /// Sorts and normalizes peer URLs, which is how the membership stores them.
 pub(super) fn peer_urls(texts: &[String]) -> Result<Vec<String>, Status> {
-    if texts.iter().map(String::len).sum::<usize>() > PEER_URLS_BYTES_MAX {
-        return Err(Status::MEMBER_BAD_URLS);
-    }
     let urls = Url::parse_all(texts).filter(|urls| !urls.is_empty());
     let urls = urls.ok_or(Status::MEMBER_BAD_URLS)?;
     // As text, like those from `--initial-cluster`.

@@ -26,9 +26,6 @@ const DELAY_MAX: Duration = Duration::from_millis(250);
 /// A stream's message may wait longer, so that its user's calls cannot starve it.
 const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Every shard holds each limited prefix.
-const PREFIX_BYTES_MAX: usize = 1024;
-
 /// A user whose requests wait this long for a rate is [throttled](crate::shares::Share::throttle).
 const THROTTLED_WAIT_NS: u64 = 10_000_000;
 
@@ -67,11 +64,14 @@ impl Api {
                 Err(status) if status.code == Code::Unimplemented => {}
                 Err(status) => return Err(status),
                 // The limits of a user who has not been copied yet arrive with the next poll.
-                Ok(_) => request.limits.retain(|limit| self.validated(limit.clone()).is_ok()),
+                Ok(_) => request.limits.retain(|limit| !self.lacks_user(limit)),
             }
         }
-        let limits = request.limits.into_iter().map(|limit| self.validated(limit));
-        let limits = Request::Limits(limits.collect::<Result<_, _>>()?);
+        if request.limits.iter().any(|limit| self.lacks_user(limit)) {
+            return Err(AuthError::UserNotFound.into());
+        }
+        let without_usage = |limit| coredpb::Limit { used: 0, rejected: 0, ..limit };
+        let limits = Request::Limits(request.limits.into_iter().map(without_usage).collect());
         let header = Some(self.queue.header(self.call_as_root(call, limits).await?.revision.0));
         // The limits stand even if this member fails to catch up with them.
         let _ = self.queue.read_index().await;
@@ -87,23 +87,15 @@ impl Api {
         Ok(coredpb::LimitListResponse { header, limits: self.queue.tenants().report() })
     }
 
-    fn validated(&self, limit: coredpb::Limit) -> Result<coredpb::Limit, Status> {
-        let invalid = |message| Status::fixed(Code::InvalidArgument, message);
-        let kind = Kind::try_from(limit.kind).map_err(|_| invalid("unknown kind of limit"))?;
-        let is_user = |name| self.queue.auth().is_ok_and(|auth| auth.user(name).is_some());
-        if limit.max < -1 {
-            Err(invalid("a limit must not be negative"))
-        } else if PREFIX_KINDS.contains(&kind) && limit.subject.len() > PREFIX_BYTES_MAX {
-            Err(invalid("a limited prefix must not exceed 1024 bytes"))
-        } else if PREFIX_KINDS.contains(&kind)
-            || limit.max < 0
-            || limit.subject == tenants::DEFAULT_USER
-            || std::str::from_utf8(&limit.subject).is_ok_and(is_user)
-        {
-            Ok(coredpb::Limit { used: 0, rejected: 0, ..limit })
-        } else {
-            Err(AuthError::UserNotFound.into())
+    /// Whether `limit` sets a limit for a user who does not exist.
+    fn lacks_user(&self, limit: &coredpb::Limit) -> bool {
+        let is_for_user =
+            Kind::try_from(limit.kind).is_ok_and(|kind| !PREFIX_KINDS.contains(&kind));
+        if !is_for_user || limit.max < 0 || limit.subject == tenants::DEFAULT_USER {
+            return false;
         }
+        let is_user = |name| self.queue.auth().is_ok_and(|auth| auth.user(name).is_some());
+        !std::str::from_utf8(&limit.subject).is_ok_and(is_user)
     }
 
     /// The caller's limit of this kind, if it has one.

@@ -13,7 +13,6 @@ use cored_engine::request::{
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Store;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
-use cored_store::redo::is_internal_alarm;
 use cored_store::standby::is_fence;
 use pb::alarm_request::AlarmAction;
 use pb::downgrade_request::DowngradeAction;
@@ -226,12 +225,6 @@ impl Api {
         let mut permit = self.permit(&call.who, check)?;
         if request.action() != AlarmAction::Get {
             permit = self.confirm_root(call, permit).await?;
-        }
-        if AlarmAction::try_from(request.action).is_err() {
-            return Err(Status::fixed(Code::InvalidArgument, "unknown alarm action"));
-        }
-        if is_internal_alarm(request.alarm) {
-            return Err(Status::fixed(Code::InvalidArgument, "this alarm type is reserved"));
         }
         let wanted = request.alarm();
         let is_list = request.action() == AlarmAction::Get;

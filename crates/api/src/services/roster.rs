@@ -1,7 +1,5 @@
 //! The Roster service: the members that the cluster should have.
 
-use std::collections::BTreeSet;
-
 use cored_engine::request::{self, MemberChange};
 use cored_proto::coredpb::{self, RosterEntry};
 use cored_proto::etcdserverpb as pb;
@@ -10,12 +8,6 @@ use super::cluster::{new_member, peer_urls};
 use crate::Api;
 use crate::call::Call;
 use crate::status::{Code, Status};
-
-/// The leader dials each absent entry with a thread of its own.
-const ENTRIES_MAX: usize = 32;
-
-/// Enough for a DNS name.
-const NAME_BYTES_MAX: usize = 255;
 
 /// With this code, clients treat the cluster like an etcd.
 const NO_VERSION: Status = Status::fixed(
@@ -29,7 +21,7 @@ impl Api {
         call: &Call,
         request: coredpb::RosterApplyRequest,
     ) -> Result<coredpb::RosterApplyResponse, Status> {
-        let roster = validate(request.entries, &self.roster(call).await?)?;
+        let roster = normalize(request.entries, &self.roster(call).await?)?;
         let (header, members) = self.change_members(call, MemberChange::Apply(roster)).await?;
         Ok(coredpb::RosterApplyResponse { header, members })
     }
@@ -69,33 +61,20 @@ impl Api {
 
 /// Returns the roster with normalized URLs. An entry that has only the name or only the URLs of a
 /// `current` member is probably a typing error.
-fn validate(entries: Vec<RosterEntry>, current: &[RosterEntry]) -> Result<Vec<pb::Member>, Status> {
-    let invalid = |why: String| {
-        let message = format!("cored: invalid roster: {why}").into();
-        Err(Status { code: Code::InvalidArgument, message })
-    };
-    if !(1..=ENTRIES_MAX).contains(&entries.len()) {
-        return invalid(format!("it must have 1 to {ENTRIES_MAX} members"));
-    }
-    let mut roster: Vec<pb::Member> = Vec::new();
-    let mut all_urls = BTreeSet::new();
+fn normalize(
+    entries: Vec<RosterEntry>,
+    current: &[RosterEntry],
+) -> Result<Vec<pb::Member>, Status> {
+    let mut roster = Vec::new();
     for RosterEntry { name, peer_urls: urls, .. } in entries {
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
-            return invalid(format!("a name must have 1 to {NAME_BYTES_MAX} bytes"));
-        }
-        if roster.iter().any(|it| it.name == name) {
-            return invalid(format!("duplicate name {name}"));
-        }
         let urls = peer_urls(&urls)?;
-        for url in &urls {
-            if !all_urls.insert(url.clone()) {
-                return invalid(format!("duplicate URL {url}"));
-            }
-        }
         for member in current.iter().filter(|it| it.member_id != 0 && !it.name.is_empty()) {
             if (member.name == name) != (member.peer_urls == urls) {
+                let given = format!("{name}={}", urls.join(","));
                 let found = format!("{}={}", member.name, member.peer_urls.join(","));
-                return invalid(format!("{name}={} conflicts with member {found}", urls.join(",")));
+                let message =
+                    format!("cored: invalid roster: {given} conflicts with member {found}");
+                return Err(Status { code: Code::InvalidArgument, message: message.into() });
             }
         }
         roster.push(pb::Member { name, peer_ur_ls: urls, ..pb::Member::default() });

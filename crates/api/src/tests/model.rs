@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cored_engine::control_state::Alarms;
+use cored_engine::request::validate;
 use cored_engine::request::{
     DefragmentResult, Error, HashReply, LargeRange, RangeReply, ReadLimits, Reply, ReplyBody,
     Request, StatusReply, TimeToLiveReply,
@@ -95,6 +96,7 @@ impl Model {
     pub(super) fn request(&mut self, request: Request) -> Result<Reply, Error> {
         use pb::request_op::Request as Op;
         use pb::response_op::Response as OpResponse;
+        validate::request(&request, validate::Sender::ThisMember)?;
         if let Some(error) = self.rejects {
             if matches!((&request, error), (Request::Status, Error::NoLeader | Error::Corrupt)) {
                 return Ok(self.reply(ReplyBody::Status(self.status())));

@@ -1,12 +1,12 @@
 //! Stateless request validation. Checks run in etcd's order, so that a request with two mistakes
-//! gets the same error. Checks that depend on state are left to the engine.
+//! gets the same error. All other checks are left to the engine.
 
 use cored_engine::request::validate::{InvalidRequest, LEASE_TTL_MAX_S, TXN_LEVELS_MAX};
 use cored_proto::etcdserverpb as pb;
 use cored_store::txn::is_filtered;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::status::Status;
+use crate::status::{Code, Status};
 use crate::wire;
 
 pub use cored_engine::request::validate::{delete_range, put, range, txn};
@@ -83,8 +83,11 @@ impl From<InvalidRequest> for Status {
             InvalidRequest::InvalidSortOption => Status::INVALID_SORT_OPTION,
             InvalidRequest::KeyNotFound => Status::KEY_NOT_FOUND,
             InvalidRequest::LeaseProvided => Status::LEASE_PROVIDED,
+            InvalidRequest::MemberBadUrls => Status::MEMBER_BAD_URLS,
             InvalidRequest::TooManyOps => Status::TOO_MANY_OPS,
             InvalidRequest::ValueProvided => Status::VALUE_PROVIDED,
+            // etcd has no error for the others.
+            _ => Status { code: Code::InvalidArgument, message: invalid.to_string().into() },
         }
     }
 }

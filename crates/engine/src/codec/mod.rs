@@ -18,7 +18,6 @@
 
 mod raft;
 
-use cored_proto::etcdserverpb::alarm_request::AlarmAction;
 use cored_store::auth::Permit;
 use cored_store::format_version::{ERRORS, MESSAGES, REPLIES, REQUESTS, Release};
 use cored_store::redo::fields::{Field, Tagged};
@@ -28,10 +27,9 @@ use cored_store::{fields, variants};
 
 use crate::engine::{Frontier, PeerMessage, RemoteOrigin};
 use crate::lane::{CommittedEntry, Cut, RaftMessage};
-use crate::request::validate;
 use crate::request::{
-    Error, HashReply, MemberChange, MemberError, RangeReply, Reply, ReplyBody, Request, RequestId,
-    StatusReply, TimeToLiveReply,
+    Error, HashReply, MemberError, RangeReply, Reply, ReplyBody, RequestId, StatusReply,
+    TimeToLiveReply,
 };
 use crate::route::load::Load;
 
@@ -82,6 +80,7 @@ variants! { Error {
     11 Stopped,
     12 Timeout,
     flat Rejected Member Auth,
+    never Invalid,
 } }
 
 variants! { MemberError {
@@ -185,9 +184,6 @@ pub fn decode<E: From<DecodeError>>(
             PeerMessage::Raft(lane, message) => {
                 PeerMessage::Raft(lane, RaftMessage { from, to, ..message })
             }
-            PeerMessage::Forward { request, .. } if !is_valid(&request) => {
-                return Err(reader.malformed().into());
-            }
             message => message,
         };
         visit(message)?;
@@ -208,22 +204,6 @@ fn get_message(from: &mut Reader<'_>) -> Result<PeerMessage, DecodeError> {
         }),
         SHORT_LOAD => Ok(PeerMessage::Load { load: Field::get(from)?, busy_us: 0 }),
         tag => PeerMessage::get_fields(tag, from),
-    }
-}
-
-/// Whether the request would pass the API's validation, which the engine relies on.
-fn is_valid(request: &Request) -> bool {
-    match request {
-        Request::Range(range) => validate::range(range).is_ok(),
-        Request::Put(put) => validate::put(put).is_ok(),
-        Request::DeleteRange(delete) => validate::delete_range(delete).is_ok(),
-        Request::Txn(txn) => validate::txn(txn, usize::MAX).is_ok(),
-        Request::LeaseGrant { id, ttl_s, .. } => {
-            id.is_some() && (1..=validate::LEASE_TTL_MAX_S).contains(ttl_s)
-        }
-        Request::Alarm(alarm) => AlarmAction::try_from(alarm.action).is_ok(),
-        Request::Members(MemberChange::Add(new) | MemberChange::Replace { new, .. }) => new.id != 0,
-        _ => true,
     }
 }
 

@@ -14,7 +14,7 @@ use cored_store::types::{CoreId, KeyRange, LaneId, LeaseId, Revision};
 
 use super::raft::KINDS;
 use super::*;
-use crate::request::{HashReply, TimeToLiveReply};
+use crate::request::{HashReply, MemberChange, Request, TimeToLiveReply};
 
 const FROM: u64 = 7;
 const TO: u64 = u64::MAX;
@@ -372,30 +372,6 @@ fn local_raft_messages_are_not_sent() {
     let mut frame = Vec::new();
     encode(&mut frame, &PeerMessage::Raft(LaneId(0), hup), Release::OWN);
     assert!(frame.is_empty());
-}
-
-#[test]
-fn requests_that_the_api_rejects_are_malformed() {
-    let alarm = pb::AlarmRequest { action: 77, ..Default::default() };
-    let twice = pb::request_op::Request::RequestPut(Generator(Random::new(1)).put());
-    let success = vec![pb::RequestOp { request: Some(twice) }; 2];
-    for request in [
-        Request::Put(pb::PutRequest::default()),
-        Request::Txn(pb::TxnRequest { success, ..Default::default() }),
-        Request::LeaseGrant { id: LeaseId::NONE, ttl_s: 5, user: None },
-        Request::LeaseGrant { id: LeaseId(1), ttl_s: i64::MAX, user: None },
-        Request::Alarm(alarm),
-        Request::Members(MemberChange::Add(pb::Member::default())),
-    ] {
-        let mut frame = Vec::new();
-        let id = RequestId::of_member(1);
-        let forward = PeerMessage::Forward {
-            requester: RemoteOrigin { session: 1, core: CoreId(0), id },
-            request,
-        };
-        encode(&mut frame, &forward, Release::OWN);
-        assert!(decoded(&frame).is_err(), "{forward:?}");
-    }
 }
 
 #[test]

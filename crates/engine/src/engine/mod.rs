@@ -221,7 +221,7 @@ impl Engine {
         self.catch_up(fx);
         let Engine { core, reads, .. } = self;
         match input {
-            Input::Request(id, request) => self.request(id, request, fx),
+            Input::Request(id, request) => self.own_request(id, request, fx),
             Input::Abandoned(id) => self.abandon(id, fx),
             Input::Watch(stream, input) => self.watches.input(core, reads, stream, input, fx),
             Input::Mesh(from, message) => self.message(from, message.message, fx),

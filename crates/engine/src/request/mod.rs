@@ -1,5 +1,5 @@
-//! The engine's requests and replies. Requests have passed the checks in `validate` and
-//! `api::validate`, so the engine assumes that they are well-formed. `table` declares all requests,
+//! The engine's requests and replies. `validate` checks each request where it enters a
+//! member, so the other modules assume that it is well-formed. `table` declares all requests,
 //! with the macros in `declare`. `slice` has the types for reading a large range in slices.
 //!
 //! A *row* of a reply is one `KeyValue`. *Garbage* is the versions that a compaction has made
@@ -415,6 +415,9 @@ pub enum Error {
     /// The caller lacks permission, or the change to users and roles is invalid.
     #[error(transparent)]
     Auth(#[from] auth::AuthError),
+    /// Never the reply to a forwarded request: its sender has validated it.
+    #[error(transparent)]
+    Invalid(#[from] validate::InvalidRequest),
     #[error("lease already exists")]
     LeaseExists,
     /// The `NOSPACE` alarm is raised.

@@ -100,7 +100,7 @@ requests! {
         /// Like [`Request::HashKv`], but with a stronger hash. HashKV is a CRC, which cannot tell
         /// certain values apart.
         HashContent { revision: i64 } -> HashReply, ThisSlowly, None;
-        /// List alarms, or raise or clear one and return it. The action has been validated.
+        /// List alarms, or raise or clear one and return it.
         Alarm(alarm: pb::AlarmRequest) -> Vec<pb::AlarmMember>, Leader, None;
         /// Change users or roles. The caller `by` must have the root role.
         Auth { by: Option<Principal>, command: auth::Command } -> (), Leader, None;

@@ -21,7 +21,7 @@ use cored_store::redo::Control;
 
 use super::records::{ControlRecords, OnEffect};
 use crate::engine::{core::Core, message::Origin};
-use crate::request::ReplyBody;
+use crate::request::{Error, ReplyBody};
 
 #[derive(Default)]
 pub struct VersionChanges {
@@ -72,9 +72,12 @@ impl VersionChanges {
     ) {
         let current = self.logged.unwrap_or(core.control.version);
         let next = match to {
-            Some(to) => {
-                ClusterVersion { release: to.min(current.release), downgrade: Downgrade::Begun }
+            Some(to) if to.is_supported() && to < Release::OWN && to <= current.release => {
+                ClusterVersion { release: to, downgrade: Downgrade::Begun }
             }
+            // A member of the previous release offers a downgrade to the one before its own. It
+            // knows no error that says more.
+            Some(_) => return core.reply_state(origin, Err(Error::Timeout)),
             None => ClusterVersion { downgrade: Downgrade::No, ..current },
         };
         self.log(core, records, next, OnEffect::Reply(origin, Ok(ReplyBody::Done)));

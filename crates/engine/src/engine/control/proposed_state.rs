@@ -15,7 +15,7 @@ use pb::alarm_request::AlarmAction;
 use super::records::{ControlRecords, OnEffect};
 use crate::control_state::Alarms;
 use crate::engine::{core::Core, message::Origin};
-use crate::request::{Error, ReplyBody};
+use crate::request::{Error, MemberError, ReplyBody};
 
 /// The limit on raised alarms. It is needed because a client may raise alarms of any kind for any
 /// ID, and every status response lists them all.
@@ -221,6 +221,9 @@ impl ProposedState {
 
 /// Logs a member's published name and client URLs.
 pub fn publish_member(core: &mut Core, origin: Origin, member: pb::Member) {
+    if core.members.voters.excludes(member.id) {
+        return core.reply_state(origin, Err(MemberError::NotFound.into()));
+    }
     if core.control.published.get(&member.id) == Some(&member) {
         return core.reply_state(origin, Ok(ReplyBody::Done));
     }

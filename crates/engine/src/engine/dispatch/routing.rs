@@ -10,10 +10,20 @@ use crate::engine::message::{Origin, operations};
 use crate::engine::requests::backpressure::STARTED_MAX;
 use crate::engine::requests::writes::ranges_of;
 use crate::engine::{Engine, turn::Effects};
+use crate::request::validate::{self, Sender};
 use crate::request::{Error, LocalRequest, Reply, ReplyBody, Request, RequestId, Route};
 
 impl Engine {
-    /// Handles a request from a client or forwarded by another member.
+    /// Handles a request of this member or of one of its clients.
+    #[inline]
+    pub(crate) fn own_request(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
+        match validate::request(&request, Sender::ThisMember) {
+            Ok(()) => self.request(id, request, fx),
+            Err(invalid) => fx.replies.push((id, Err(invalid.into()))),
+        }
+    }
+
+    /// Handles a validated request, which another member may have forwarded.
     pub(crate) fn request(&mut self, id: RequestId, request: Request, fx: &mut Effects) {
         let core = &mut self.core;
         if core.is_stopping() {

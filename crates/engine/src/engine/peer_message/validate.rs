@@ -7,6 +7,7 @@ use cored_store::types::{LaneId, Position};
 
 use super::{Frontier, PeerMessage};
 use crate::lane::{Cut, RaftMessage};
+use crate::request::validate::{self, InvalidRequest, Sender};
 use crate::route::load::{Load, SAMPLE_BYTES_MAX, SAMPLES_MAX};
 
 /// An upper bound on terms, indexes, versions and revisions, so that arithmetic on them cannot
@@ -31,6 +32,8 @@ pub enum InvalidMessage {
     Control { lane: u16, index: u64 },
     #[error("a load report with too many or too long keys")]
     Samples,
+    #[error("an invalid request: {0}")]
+    Request(#[from] InvalidRequest),
 }
 
 impl PeerMessage {
@@ -81,9 +84,8 @@ impl PeerMessage {
             PeerMessage::Reply { reply: Ok(reply), others, .. } => {
                 check_position(Position { revision: reply.revision, others: *others })
             }
-            // A forwarded request is validated like a client's, when it is decoded.
-            PeerMessage::Forward { .. }
-            | PeerMessage::Reply { .. }
+            PeerMessage::Forward { request, .. } => Ok(validate::request(request, Sender::Peer)?),
+            PeerMessage::Reply { .. }
             | PeerMessage::Space { .. }
             | PeerMessage::Priority { .. }
             | PeerMessage::Token(_)

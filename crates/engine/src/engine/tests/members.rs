@@ -1,5 +1,6 @@
 //! Tests when a membership change is accepted, and when a new member becomes a voter.
 
+use cored_store::format_version::Release;
 use raft::eraftpb::MessageType;
 
 use super::follower::{LEADER, starting, three};
@@ -7,6 +8,7 @@ use super::*;
 use crate::engine::message::members::Message;
 use crate::engine::message::{Origin, transfer};
 use crate::lane::{ELECTION_TICKS, RaftMessage};
+use crate::request::validate::InvalidRequest;
 use crate::request::{MemberChange, MemberError};
 
 /// If a voter's directory ID were missing from the membership, two restarted members could reject
@@ -111,4 +113,29 @@ fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
         members.proceed(core, &mut fx);
     }
     panic!("the change was not rejected");
+}
+
+#[test]
+fn a_downgrade_to_an_unsupported_release_is_not_logged() {
+    let mut node = Node::new(1, 1);
+    node.turn(0, vec![Input::Release { member: 1, release: Release::OWN }]);
+    node.tick(100);
+    let before = node.engines[0].version();
+    assert_eq!(before.release, Release::OWN);
+    for number in [1, Release::OLDEST.number() - 1, Release::OWN.number(), u16::MAX] {
+        let to = Some(Release::from_number(number));
+        node.call(0, Request::Downgrade { to }).expect_err("rejected");
+        assert_eq!(node.engines[0].version(), before);
+    }
+    node.call(0, Request::Downgrade { to: Some(Release::OLDEST) }).expect("supported");
+}
+
+#[test]
+fn only_a_member_is_published() {
+    let mut node = Node::new(1, 1);
+    let mut publish =
+        |id| node.call(0, Request::Publish(pb::Member { id, ..Default::default() })).err();
+    assert_eq!(publish(0), Some(InvalidRequest::Member.into()));
+    assert_eq!(publish(2), Some(MemberError::NotFound.into()));
+    assert_eq!(publish(1), None);
 }
