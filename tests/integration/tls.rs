@@ -41,6 +41,31 @@ fn responds(port: u16, client: &Arc<ClientConfig>, first: &[u8]) -> bool {
 }
 
 #[test]
+fn a_member_does_not_dial_a_peer_whose_certificate_is_revoked() {
+    let place = ServerSetup::new();
+    let authority = Authority::new(place.directory.path(), "authority");
+    let own = authority.issue_with("server", |params| {
+        params.serial_number = Some(SerialNumber::from(7));
+    });
+    let port = place.client;
+    let _server =
+        start(place, &[flag("cert-file", &own.cert_file), flag("key-file", &own.key_file)]);
+    let dial = |revoked: u64| {
+        let tls = cored_config::tls::Tls {
+            trusted_ca_file: Some(authority.file.clone()),
+            crl_file: Some(authority.revoke(&[revoked])),
+            ..Default::default()
+        };
+        let config = cored_net::tls::member(&tls).expect("valid files");
+        let mut socket = std::net::TcpStream::connect(("127.0.0.1", port)).expect("it listens");
+        cored_net::tls::connect(config, "127.0.0.1", &mut socket).map(drop)
+    };
+    dial(8).expect("another certificate is revoked");
+    let error = dial(7).expect_err("revoked").to_string();
+    assert!(error.contains("Revoked"), "{error}");
+}
+
+#[test]
 fn only_clients_with_a_valid_certificate_are_accepted() {
     let place = ServerSetup::new();
     let directory = place.directory.path().to_owned();

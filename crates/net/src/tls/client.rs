@@ -16,6 +16,7 @@ use rustls::{
 
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
+use super::files::Revoked;
 use super::{Error, Session, files, hosts, provider, versions};
 
 /// Which server certificates are accepted.
@@ -32,7 +33,8 @@ pub enum Trust<'a> {
 /// invalid.
 pub fn client(trust: Trust<'_>, pair: Option<&Pair>) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
-    client_config(provider, rustls::DEFAULT_VERSIONS, trust, &CertificateFilter::All, pair)
+    let revoked = Revoked::default();
+    client_config(provider, rustls::DEFAULT_VERSIONS, trust, &CertificateFilter::All, revoked, pair)
 }
 
 /// The TLS files of a client that reconnects. They are reloaded for each connection, so that new
@@ -60,7 +62,7 @@ impl Files {
 }
 
 /// Builds the configuration for dialing a peer. Call it for each connection, so that new
-/// certificates take effect without a restart.
+/// certificates and revocations take effect without a restart.
 pub fn member(tls: &Tls) -> Result<ClientConfig, Error> {
     let trust = match &tls.trusted_ca_file {
         // Auto-generated certificates are self-signed.
@@ -69,7 +71,7 @@ pub fn member(tls: &Tls) -> Result<ClientConfig, Error> {
         None => Trust::System,
     };
     let pair = tls.client_pair.as_ref().or(tls.pair.as_ref());
-    client_config(provider(tls), &versions(tls), trust, &tls.allowed, pair)
+    client_config(provider(tls), &versions(tls), trust, &tls.allowed, Revoked::load(tls)?, pair)
 }
 
 /// Performs the client handshake on a blocking `socket`. The server's certificate must be valid for
@@ -97,6 +99,7 @@ fn client_config(
     versions: &[&'static SupportedProtocolVersion],
     trust: Trust<'_>,
     allowed: &CertificateFilter,
+    revoked: Revoked,
     pair: Option<&Pair>,
 ) -> Result<ClientConfig, Error> {
     let roots = match trust {
@@ -108,6 +111,7 @@ fn client_config(
         roots,
         algorithms: provider.signature_verification_algorithms,
         allowed: allowed.clone(),
+        revoked,
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder.with_protocol_versions(versions)?;
@@ -127,6 +131,7 @@ struct ServerVerifier {
     roots: Option<Roots>,
     algorithms: WebPkiSupportedAlgorithms,
     allowed: CertificateFilter,
+    revoked: Revoked,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -140,8 +145,9 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let leaf = Certificate::parse(end_entity)?;
         hosts::check_allowed(&leaf, &self.allowed)?;
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let intermediates = Certificate::parse_all(intermediates)?;
+        self.revoked.check(&leaf, &intermediates)?;
+        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         roots.verify(&leaf, &intermediates, Purpose::Server, now, &self.algorithms)?;
         if !hosts::is_for_host(&leaf, &name.to_str()) {
             let expected = name.to_owned();

@@ -1,25 +1,23 @@
 //! Verifies client certificates. A certificate must be signed by a trusted CA, currently valid, not
 //! revoked, and have an allowed name.
 
-use std::collections::HashSet;
-
 use cored_config::tls::{CertificateFilter, Tls};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::certificate::Certificate;
 use super::chain::{Purpose, Roots};
+use super::files::Revoked;
 use super::{Error, files, hosts, provider};
 
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     roots: Roots,
     algorithms: WebPkiSupportedAlgorithms,
-    /// Revoked serial numbers. As in etcd, the issuer is not compared.
-    revoked: HashSet<Vec<u8>>,
+    revoked: Revoked,
     allowed: CertificateFilter,
 }
 
@@ -32,7 +30,7 @@ impl ClientVerifier {
         Ok(Some(ClientVerifier {
             roots: files::authorities(tls.trusted_ca_file.as_deref())?,
             algorithms: provider(tls).signature_verification_algorithms,
-            revoked: tls.crl_file.as_deref().map(files::revoked).transpose()?.unwrap_or_default(),
+            revoked: Revoked::load(tls)?,
             allowed: tls.allowed.clone(),
         }))
     }
@@ -52,9 +50,7 @@ impl ClientCertVerifier for ClientVerifier {
         let leaf = Certificate::parse(end_entity)?;
         let others = Certificate::parse_all(intermediates)?;
         self.roots.verify(&leaf, &others, Purpose::Client, now, &self.algorithms)?;
-        if others.iter().chain([&leaf]).any(|it| self.revoked.contains(it.x509.raw_serial())) {
-            return Err(CertificateError::Revoked.into());
-        }
+        self.revoked.check(&leaf, &others)?;
         hosts::check_allowed(&leaf, &self.allowed)?;
         Ok(ClientCertVerified::assertion())
     }

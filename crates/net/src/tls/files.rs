@@ -7,7 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use cored_config::tls::Pair;
+use cored_config::tls::{Pair, Tls};
+use rustls::CertificateError;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -141,8 +142,34 @@ pub(super) fn authorities(path: Option<&Path>) -> Result<Roots, Error> {
     Ok(roots)
 }
 
-/// Reads the revoked serial numbers from one CRL in DER, or any number in PEM.
-pub(super) fn revoked(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
+/// The serial numbers of revoked certificates. As in etcd, the issuer is not compared.
+#[derive(Debug, Default)]
+pub(super) struct Revoked(HashSet<Vec<u8>>);
+
+impl Revoked {
+    pub(super) fn load(tls: &Tls) -> Result<Revoked, Error> {
+        match &tls.crl_file {
+            Some(path) => revoked_serials(path).map(Revoked),
+            None => Ok(Revoked::default()),
+        }
+    }
+
+    /// Fails if any of the certificates that the other side has presented is revoked.
+    pub(super) fn check(
+        &self,
+        leaf: &Certificate<'_>,
+        intermediates: &[Certificate<'_>],
+    ) -> Result<(), CertificateError> {
+        let mut all = intermediates.iter().chain([leaf]);
+        if all.any(|it| self.0.contains(it.x509.raw_serial())) {
+            return Err(CertificateError::Revoked);
+        }
+        Ok(())
+    }
+}
+
+/// Reads one CRL in DER, or any number in PEM.
+fn revoked_serials(path: &Path) -> Result<HashSet<Vec<u8>>, Error> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
