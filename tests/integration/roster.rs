@@ -141,6 +141,30 @@ fn a_wiped_majority_waits_until_the_survivor_is_recovered() {
 }
 
 #[test]
+fn shrinking_just_after_a_member_has_stopped_keeps_the_quorum() {
+    let mut cluster = Cluster::start_many(3, |_| Vec::new());
+    cluster.wait_for_latest_version();
+    let leader = cluster.leader(&[0, 1, 2]);
+    let mut followers = [(leader + 1) % 3, (leader + 2) % 3];
+    // Of two members that both seem to run, the one with the lower ID would be removed first.
+    followers.sort_by_key(|at| cluster.id(*at));
+    let [running, stopped] = followers;
+    let id = format!("{:x}", cluster.id(running));
+    let port = cluster.ports()[leader];
+    cluster.members[stopped].process.kill();
+    let text = ctl::run(&[port], &["member", "remove", &id]).expect_err("the quorum needs it");
+    assert!(text.contains("etcdserver: unhealthy cluster"), "{text}");
+
+    cluster.restart(stopped);
+    cluster.wait_ready(stopped);
+    cluster.wait_equal();
+    cluster.members[stopped].process.kill();
+    let alone = roster(&cluster, &[leader]);
+    ctl::run(&[port], &["member", "apply", &alone, "--wait"]).expect("it shrinks");
+    ctl::run(&[port], &["put", "a", "b"]).expect("it has a quorum");
+}
+
+#[test]
 fn a_wrong_roster_is_rejected_or_reported_and_removes_nobody() {
     let cluster = Cluster::start_many(3, |_| vec![LONG_ELECTION_TIMEOUT.into()]);
     cluster.wait_for_latest_version();

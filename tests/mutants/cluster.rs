@@ -333,6 +333,13 @@ pub const MUTANTS: &[Mutant] = &[
         with: "for state in core.lanes.iter_mut().take(1) {",
     },
     Mutant {
+        name: "an earlier response counts for the round of a membership change",
+        rule: "R14",
+        file: "crates/engine/src/engine/members/round.rs",
+        replace: "matched(member) >= self.index",
+        with: "matched(member) > 0",
+    },
+    Mutant {
         name: "a leader removes itself",
         rule: "R14",
         file: "crates/engine/src/engine/members/mod.rs",

@@ -109,6 +109,7 @@ statuses! {
     DUPLICATE_KEY = InvalidArgument "etcdserver: duplicate key given in txn request";
     INVALID_SORT_OPTION = InvalidArgument "etcdserver: invalid sort option";
     INVALID_CLIENT_API_VERSION = InvalidArgument "etcdserver: invalid client api version";
+    UNHEALTHY = Unavailable "etcdserver: unhealthy cluster";
     MEMBER_BAD_URLS = InvalidArgument "etcdserver: given member URLs are invalid";
     /// The request exceeds `--max-request-bytes`.
     REQUEST_TOO_LARGE = InvalidArgument "etcdserver: request is too large";

@@ -41,6 +41,8 @@ pub struct Timeouts {
     pub authorize_alone_ms: u64,
     /// A member that has been waiting this long for the leader's entries should not be elected.
     pub lag_ms: u64,
+    /// How long a membership change waits for the quorum that it will need (R14).
+    pub round_ms: u64,
     /// The unit by which voters stagger their campaigns after the leader has exited.
     pub stagger_ms: u64,
     /// How long lane 0's new leader waits for the missing entries of another lane (R5) before it
@@ -88,6 +90,7 @@ impl Timeouts {
             serve_alone_ms: election_ms,
             authorize_alone_ms: 10 * election_ms,
             lag_ms: election_ms,
+            round_ms: 2 * election_ms,
             stagger_ms: heartbeat_ms,
             lane_retry_ms: 3 * heartbeat_ms,
             epoch_start_ms: 5 * election_ms,

@@ -28,7 +28,20 @@ impl Api {
         call: &Call,
         request: pb::MemberRemoveRequest,
     ) -> Result<pb::MemberRemoveResponse, Status> {
-        let (header, members) = self.change_members(call, MemberChange::Remove(request.id)).await?;
+        let (header, members) = match self
+            .change_members(call, MemberChange::Remove(request.id))
+            .await
+        {
+            // etcd has another error if enough members have started, but some are not running.
+            Err(status) if status == MemberError::NotEnoughStarted.into() => {
+                let mut voters = self.call_as_root(call, request::Status).await?.body.members;
+                voters.retain(|member| member.id != request.id && !member.is_learner);
+                let started =
+                    voters.iter().filter(|member| !member.client_ur_ls.is_empty()).count();
+                return Err(if started > voters.len() / 2 { Status::UNHEALTHY } else { status });
+            }
+            changed => changed?,
+        };
         Ok(pb::MemberRemoveResponse { header, members })
     }
 

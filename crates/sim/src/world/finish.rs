@@ -141,6 +141,7 @@ impl World {
                 12 => self.restore_old_copy()?,
                 13 => self.spread_members()?,
                 14 | 15 => self.transfer_during_requests()?,
+                16 if self.random.one_in(2) => self.remove_needed_voter()?,
                 16 => self.call_isolated_member()?,
                 _ => self.hear_old_leader()?,
             }

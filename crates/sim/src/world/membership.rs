@@ -6,6 +6,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Configuration;
 
 use super::World;
+use super::finish::EarlyStop;
 use crate::member::Member;
 
 impl World {
@@ -45,6 +46,24 @@ impl World {
         if may_remove || !matches!(change, MemberChange::Remove(_)) {
             self.send_request(client, Request::Members(change));
         }
+    }
+
+    /// One of three voters has just been cut off, so the other follower must not be removed.
+    pub(super) fn remove_needed_voter(&mut self) -> Result<(), EarlyStop> {
+        let leader = self.leader().expect("there is a leader after all work");
+        let Some((needed, lost)) = self.two_followers(leader) else { return Ok(()) };
+        let has_three_voters = Voters::from(&self.configuration).voters.len() == 3;
+        let has_others = self.configuration.members.len() > 3;
+        if !has_three_voters || has_others || self.settings.has_roster || self.plan.releases {
+            return Ok(());
+        }
+        self.isolate(lost);
+        let id = self.members[needed].id;
+        self.send_to_member(leader, 0, Request::Members(MemberChange::Remove(id)));
+        self.work_until("a removal gets no response", |world| world.clients[0].is_none())?;
+        let is_kept = self.configuration.members.iter().any(|member| member.id == id);
+        assert!(is_kept, "member {id} is removed, although the quorum needs it");
+        Ok(())
     }
 
     /// Starts any newly added members.

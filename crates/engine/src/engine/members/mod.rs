@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! who         steps of a change
-//! core 0      validates ─▶ logs the new configuration in lane 0 ─▶ it is committed
+//! core 0      validates ─▶ begins a round ─▶ a quorum of the new configuration has answered
+//! core 0      logs the new configuration in lane 0 ─▶ it is committed
 //! any member  switches all its lanes to the new configuration
 //! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and starts the next change
 //! ```
@@ -27,6 +28,7 @@
 //! the change after a restart, and the operator may move or stop the member that it concerns.
 
 pub mod roster;
+mod round;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -43,6 +45,7 @@ use crate::engine::turn::{Application, Effect, Effects, LogEvent, MembershipChan
 use crate::engine::{message::Origin, peer_message::PeerMessage};
 use crate::lane::{CommittedEntry, Voters};
 use crate::request::{Error, MemberChange, MemberError, Reply, ReplyBody};
+use round::Round;
 
 /// The default of etcd's `--max-learners`.
 const LEARNERS_MAX: usize = 1;
@@ -64,12 +67,21 @@ pub struct MemberChanges {
     pending_lanes: u16,
     /// The version of that configuration.
     pending_version: u64,
-    waiting: VecDeque<(Origin, MemberChange)>,
+    waiting: VecDeque<WaitingChange>,
     /// Clients waiting for their change to take effect.
     requesters: Vec<Requester>,
     /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
     roster_due_ms: u64,
+    /// The round for removing the next member that is not in the roster.
+    roster_round: Option<Round>,
+}
+
+struct WaitingChange {
+    origin: Origin,
+    change: MemberChange,
+    /// Begun once the change is the next one, and valid.
+    round: Option<Round>,
 }
 
 struct Requester {
@@ -93,7 +105,9 @@ impl MemberChanges {
         change: MemberChange,
         fx: &mut Effects,
     ) {
-        self.waiting.push_back((origin, change));
+        self.waiting.push_back(WaitingChange { origin, change, round: None });
+        // The request may change the roster.
+        self.roster_round = None;
         probe_if("a membership change waits for another", self.pending_lanes > 0);
         self.proceed(core, fx);
     }
@@ -105,7 +119,7 @@ impl MemberChanges {
     /// Starts the next queued change, unless one is in progress. Called every turn.
     pub fn proceed(&mut self, core: &mut Core, fx: &mut Effects) {
         while self.pending_lanes == 0
-            && let Some((origin, change)) = self.waiting.pop_front()
+            && let Some(WaitingChange { origin, change, round }) = self.waiting.pop_front()
         {
             // Check the permit again: users or roles may have changed while the change was queued.
             if let Err(error) = core.control.auth.admit(origin.id.permit) {
@@ -124,22 +138,47 @@ impl MemberChanges {
                     continue;
                 }
             };
-            let lane = &core.lanes[0];
-            let is_new = |member| core.members.voters.excludes(member);
-            let may_reply = |member| !is_new(member) && !lane.is_silent(member);
-            // A new roster needs no check for a live quorum: it changes no voter by itself, and may
-            // be needed to correct a wrong roster.
+            let has_answered = |member| match round {
+                Some(round) => round.has_answered(core, member),
+                None => member == core.members.id,
+            };
+            // A new roster needs no live quorum: it changes no voter by itself, and may be needed
+            // to correct a wrong roster.
             let is_roster = matches!(change, MemberChange::Apply(_));
-            if is_roster || has_live_quorum(core, &changed, |member| lane.has_responded(member)) {
+            let may_answer = |member| !core.members.voters.excludes(member);
+            if is_roster || has_live_quorum(core, &changed, has_answered) {
                 self.begin(core, origin, &change, changed, fx);
-            } else if has_live_quorum(core, &changed, may_reply) {
-                // The quorum depends on members that have neither responded nor timed out. A new
-                // leader may not have heard from them yet, so retry later.
-                probe("a membership change waits to hear from a member");
-                return self.waiting.push_front((origin, change));
-            } else {
+            } else if round.is_some_and(|round| round.has_expired(core))
+                || !has_live_quorum(core, &changed, may_answer)
+            {
                 core.respond(origin, Err(Error::Member(MemberError::NotEnoughStarted)), fx);
+            } else {
+                probe("a membership change waits to hear from a member");
+                let round = Some(round.unwrap_or_else(|| Round::begin(core)));
+                return self.waiting.push_front(WaitingChange { origin, change, round });
             }
+        }
+        self.remove_leaving_member(core);
+    }
+
+    /// Removes a member that is not in the roster, once a quorum of the other voters has answered.
+    fn remove_leaving_member(&mut self, core: &mut Core) {
+        let Some(round) = self.roster_round.take() else { return };
+        let has_answered = |member| round.has_answered(core, member);
+        let Some(roster::Step::Remove(member)) = roster::next_step(core, has_answered) else {
+            return;
+        };
+        let changed = changed(core, &MemberChange::Remove(member)).expect("it is a member");
+        if !is_quorum(&Voters::from(&changed).voters, has_answered) {
+            if !round.has_expired(core) {
+                self.roster_round = Some(round);
+            }
+        } else if member == core.members.id {
+            probe("a leader is not in the roster");
+            core.order.leader().hand_to(None);
+            core.want_turn();
+        } else {
+            self.log(core, changed);
         }
     }
 
@@ -182,17 +221,12 @@ impl MemberChanges {
         for invitation in roster::vacancies(core) {
             fx.rare.push(Effect::Invite(Box::new(invitation)));
         }
-        match roster::next_step(core) {
+        if self.roster_round.is_some() || self.has_waiting() {
+            return;
+        }
+        match roster::next_step(core, |_| false) {
             None => {}
-            Some(roster::Step::Remove(member)) if member == core.members.id => {
-                probe("a leader is not in the roster");
-                core.order.leader().hand_to(None);
-                core.want_turn();
-            }
-            Some(roster::Step::Remove(member)) => {
-                let changed = changed(core, &MemberChange::Remove(member));
-                self.log(core, changed.expect("it is a member"));
-            }
+            Some(roster::Step::Remove(_)) => self.roster_round = Some(Round::begin(core)),
             Some(roster::Step::Finish) => {
                 // Clear the roster. Logging the unchanged membership makes the next change wait for
                 // no-ops, and thus until the empty roster is in effect.
@@ -235,8 +269,8 @@ impl MemberChanges {
                 return self.log_directory_ids(core);
             }
         };
-        // No check for a live quorum is needed: the new member has no vote yet and the old one is
-        // lost, so the voters that commit this change are also a quorum afterward.
+        // The commit of this change is its round: the new member has no vote yet and the old one is
+        // lost, so the voters that commit it are also a quorum afterward.
         if let Ok(mut changed) = changed(core, &change) {
             changed.directory_ids.insert(id, directory_id);
             self.log(core, changed);
@@ -252,6 +286,7 @@ impl MemberChanges {
         configuration.version += 1;
         self.pending_lanes = core.lane_count;
         self.pending_version = configuration.version;
+        self.roster_round = None;
         core.log_members(configuration);
     }
 
@@ -424,12 +459,9 @@ fn check_addition(members: &[pb::Member], new: &pb::Member) -> Result<(), Member
     Ok(())
 }
 
-/// Whether the running members form a quorum after the change. This must hold both before and after
-/// the joining members get their votes. A member counts as running if it is this member, or if
-/// `runs` is true for it.
+/// Whether the members for which `runs` is true form a quorum after the change. This must hold both
+/// before and after the joining members get their votes.
 fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> bool) -> bool {
-    let is_started = |id: &&u64| **id == core.members.id || runs(**id);
-    let have_quorum = |voters: &[u64]| voters.iter().filter(is_started).count() > voters.len() / 2;
     let voters = |list: &Configuration| -> Vec<u64> {
         list.members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
     };
@@ -438,7 +470,12 @@ fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> b
     // A single-member cluster may always add a second voter. A quorum of two needs both members
     // running, but the second can start only after the change.
     let adds_second_voter = before.len() == 1 && after.len() == 2;
-    have_quorum(&Voters::from(changed).voters) && (adds_second_voter || have_quorum(&after))
+    is_quorum(&Voters::from(changed).voters, &runs)
+        && (adds_second_voter || is_quorum(&after, &runs))
+}
+
+fn is_quorum(voters: &[u64], runs: impl Fn(u64) -> bool) -> bool {
+    voters.iter().filter(|voter| runs(**voter)).count() > voters.len() / 2
 }
 
 /// Reports to the coordinator which joining members have caught up on this core's lanes.

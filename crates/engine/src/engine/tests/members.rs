@@ -3,11 +3,11 @@
 use cored_store::format_version::Release;
 use raft::eraftpb::MessageType;
 
-use super::follower::{LEADER, starting, three};
+use super::follower::three;
 use super::*;
 use crate::engine::message::members::Message;
 use crate::engine::message::{Origin, transfer};
-use crate::lane::{ELECTION_TICKS, RaftMessage};
+use crate::lane::RaftMessage;
 use crate::request::validate::InvalidRequest;
 use crate::request::{MemberChange, MemberError};
 
@@ -60,7 +60,7 @@ fn a_learner_without_entries_is_not_promoted_however_short_the_log_is() {
     let mut list = three();
     list.members[2].is_learner = true;
     let mut node = Node::start_among(list, 1, 1, vec![Vec::new()], None);
-    assert_eq!(rejection(&mut node, MemberChange::Promote(3)), (0, MemberError::LearnerNotReady));
+    assert_eq!(rejection(&mut node, MemberChange::Promote(3)), Some(MemberError::LearnerNotReady));
 }
 
 #[test]
@@ -84,35 +84,22 @@ fn a_learner_that_lags_in_another_lane_is_not_promoted() {
         let fx = &mut Effects::default();
         node.engines[0].core.send(CoreId(0), message, fx);
         node.engines[0].run_local(fx);
-        rejection(&mut node, MemberChange::Promote(3)).1
+        rejection(&mut node, MemberChange::Promote(3))
     };
-    assert_eq!(promote(&[3]), MemberError::LearnerNotReady);
-    assert_eq!(promote(&[]), MemberError::NotEnoughStarted, "member 2 does not respond");
+    assert_eq!(promote(&[3]), Some(MemberError::LearnerNotReady));
+    assert_eq!(promote(&[]), None, "it waits for a round");
 }
 
-/// A leader that is being removed forwards the removal to its successor immediately, possibly
-/// before the successor has heard from all peers.
-#[test]
-fn a_new_leader_waits_for_peers_to_respond_before_rejecting_a_change() {
-    let (ticks, error) = rejection(&mut starting(None), MemberChange::Remove(LEADER));
-    assert_eq!((ticks, error), (ELECTION_TICKS + 1, MemberError::NotEnoughStarted));
-}
-
-/// Requests a change as if this member had just become leader and no peer responds. Returns after
-/// how many ticks it is rejected, and why.
-fn rejection(node: &mut Node, change: MemberChange) -> (usize, MemberError) {
+/// Requests a change as if this member led. Returns why it is rejected immediately, if it is.
+fn rejection(node: &mut Node, change: MemberChange) -> Option<MemberError> {
     let Engine { core, coordinator, .. } = &mut node.engines[0];
     let (id, mut fx) = (RequestId::of_member(7), Effects::default());
     let members = &mut coordinator.as_mut().expect("on the core of lane 0").members;
     members.change(core, Origin { core: CoreId(0), id }, change, &mut fx);
-    for ticks in 0..100 {
-        if let Some((_, Err(Error::Member(error)))) = fx.replies.pop() {
-            return (ticks, error);
-        }
-        core.lanes[0].update_replicated(false);
-        members.proceed(core, &mut fx);
+    match fx.replies.pop()? {
+        (_, Err(Error::Member(error))) => Some(error),
+        other => panic!("{other:?}"),
     }
-    panic!("the change was not rejected");
 }
 
 #[test]
