@@ -114,7 +114,9 @@ impl Failure {
                 etcd::Error::NoBucket(_) | etcd::Error::File(bbolt::Error::NoMetaPage) => {
                     Failure::NotABackup { path, why }
                 }
-                etcd::Error::Entry { .. } | etcd::Error::File(_) => Failure::Corrupt { path, why },
+                etcd::Error::Entry { .. } | etcd::Error::File(_) | etcd::Error::Impossible(_) => {
+                    Failure::Corrupt { path, why }
+                }
             }
         }
     }

@@ -20,10 +20,6 @@ use super::failure::Failure;
 use super::file::{BackupFile, Kind};
 use super::native;
 
-/// A restore to this revision or higher is rejected. No real store reaches it, and the revision of
-/// a store that started there could overflow.
-const REVISION_MAX: Revision = Revision(1 << 62);
-
 /// How far a recovery raises the revision by default, so that it exceeds any that clients have seen.
 /// A million writes a second would take eleven days for that.
 pub const DEFAULT_BUMP: i64 = 1_000_000_000_000;
@@ -150,7 +146,8 @@ fn changed(
     if options.without_auth {
         backup.control.auth = Default::default();
     }
-    let bumped = backup.bumped(options.bump_revision).filter(|b| b.revision < REVISION_MAX);
+    let bumped =
+        backup.bumped(options.bump_revision).filter(|b| b.revision < Revision::RESTORE_LIMIT);
     bumped.ok_or_else(|| Failure::Rejected("the resulting revision is too large".into()))
 }
 

@@ -4,6 +4,9 @@
 //! A [`Backup`] holds everything except the keys, which may not fit in memory and are streamed in
 //! revision or key order. [`native`] reads cored backups. [`etcd`] reads and writes etcd snapshots
 //! on top of [`bbolt`]. [`key_value`] decodes a single key version.
+//!
+//! Backups are untrusted. Both readers reject contents that no cluster could have had, so that neither
+//! a restore nor the restored member meets them.
 
 pub mod bbolt;
 pub mod etcd;
@@ -11,8 +14,11 @@ pub mod key_value;
 pub mod native;
 
 use cored_engine::control_state::ControlState;
+use cored_engine::request::validate;
 use cored_store::format_version::Release;
-use cored_store::redo::{self, Control, DecodeError, Reader, Record, RecordRef};
+use cored_store::lease::LoggedLease;
+use cored_store::redo::{self, Auth, Control, DecodeError, Reader, Record, RecordRef};
+use cored_store::tenants::Limit;
 use cored_store::types::Revision;
 
 /// The contents of a backup, except for the keys.
@@ -41,18 +47,47 @@ impl Backup {
                 // The range map, the epoch, the membership and the cluster version describe the
                 // cluster that was backed up, not its data.
                 Control::Map { .. }
+                | Control::Move { .. }
                 | Control::Epoch(_)
                 | Control::Member(_)
                 | Control::Roster(_)
                 | Control::Standby(_)
                 | Control::Version(_) => {}
                 Control::Alarm { alarm, .. } if redo::is_internal_alarm(alarm) => {}
+                Control::Limits(limits) if !are_valid(&limits) => return Err(records.malformed()),
                 // Before release 0.3, it could contain a compaction above the checkpoint's revision.
                 Control::Compact(at) => backup.control.change(&Control::Compact(at.min(revision))),
                 control => backup.control.change(&control),
             }
         }
         Ok(backup)
+    }
+
+    /// Returns what is impossible about this state, if anything is. A checksum shows only that a file
+    /// is as it was written.
+    fn check(&self) -> Result<(), &'static str> {
+        let ControlState { compacted, leases, auth, .. } = &self.control;
+        if !(Revision::FIRST..Revision::RESTORE_LIMIT).contains(&self.revision) {
+            return Err("its revision is out of range");
+        }
+        if !(Revision::NEVER..=self.revision).contains(compacted) {
+            return Err("it is compacted at a revision that it does not have");
+        }
+        for (id, LoggedLease { ttl_s, left_s }) in leases.iter() {
+            if validate::lease(id, ttl_s).and(validate::lease(id, left_s)).is_err() {
+                return Err("a lease has an invalid ID or TTL");
+            }
+        }
+        let Auth { revision, users, roles, .. } = auth.record();
+        if revision >= Revision::RESTORE_LIMIT.0 as u64 {
+            return Err("its auth revision is out of range");
+        }
+        if users.iter().any(|(name, user)| user.as_ref().is_some_and(|user| user.name != name))
+            || roles.iter().any(|(name, role)| role.as_ref().is_some_and(|role| role.name != name))
+        {
+            return Err("a user or role is stored under another name");
+        }
+        Ok(())
     }
 
     /// Encodes the control state as redo records, for a new member's checkpoint.
@@ -77,4 +112,8 @@ impl Backup {
         }
         Some(self)
     }
+}
+
+fn are_valid(limits: &[Limit]) -> bool {
+    limits.iter().all(|limit| validate::limit(limit).is_ok())
 }

@@ -40,6 +40,9 @@ pub enum Error {
     Corrupt(#[from] Corruption),
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The checksums match, but no member could have written the file.
+    #[error("impossible contents: {0}")]
+    Impossible(&'static str),
     /// The file is truncated or has trailing data.
     #[error("the file has {found} bytes, {expected} were written")]
     Length {
@@ -83,12 +86,16 @@ impl Snapshot {
             return Err(Error::Length { found, expected: bytes });
         }
         let Manifest { control, at, compacted, contents, .. } = manifest;
-        let backup = Backup::of_control(&control, at, compacted)?;
+        // Only the oldest backups may have a later compaction, which `of_control` limits.
+        let limit = if contents.format == Format::Inline { at } else { Revision::MAX };
+        let backup = Backup { revision: at, ..Backup::of_control(&control, limit, compacted)? };
+        backup.check().map_err(Error::Impossible)?;
         let mapped: Arc<dyn CheckpointFile> = Arc::new(MappedFile(file.clone()));
         let settings = ValueSettings::default();
         let checkpoint =
             CheckpointLoader::new(at, contents, (&settings, None), &|_| Ok(mapped.clone()))?
                 .finish()?;
+        checkpoint.check_index().map_err(Error::Impossible)?;
         Ok(Snapshot { backup, checkpoint, file })
     }
 
@@ -101,9 +108,10 @@ impl Snapshot {
         self.file.len() as u64
     }
 
-    /// Verifies all blocks and segments.
+    /// Verifies all blocks, segments and values.
     pub fn check(&self) -> Result<(), Error> {
-        Ok(Part::check_all(&self.checkpoint)?)
+        Part::check_all(&self.checkpoint)?;
+        Ok(self.checkpoint.check_values()?)
     }
 
     /// Returns a version of this backup with its value.
@@ -132,6 +140,7 @@ impl Snapshot {
             row.file = stored.file;
             row.offset = stored.offset;
         }
+        self.checkpoint.check_values()?;
         contents.format = Format::Current;
         for (number, row) in contents.blocks.iter_mut().enumerate() {
             *row = self.checkpoint.row_with_hash(number);

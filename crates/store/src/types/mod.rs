@@ -18,6 +18,9 @@ impl Revision {
     pub const NEVER: Revision = Revision(-1);
     /// The revision of an empty store, as in etcd.
     pub const FIRST: Revision = Revision(1);
+    /// A restored store starts below this revision. No real store reaches it, and the revision of one
+    /// that started higher could overflow.
+    pub const RESTORE_LIMIT: Revision = Revision(1 << 62);
     pub const MAX: Revision = Revision(i64::MAX);
 
     pub fn next(self) -> Revision {

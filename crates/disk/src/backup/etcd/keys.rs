@@ -37,6 +37,10 @@ impl<'a> ByKey<'a> {
         let mut rows = Vec::new();
         for found in super::read_versions(&snapshot.keys) {
             let (entry, version) = found?;
+            // The revision is that of the last entry, which need not be a version.
+            if version.modified > snapshot.backup.revision {
+                return Err(super::invalid("key", &entry, "it is above the last revision"));
+            }
             // Each length fits in 32 bits, but their sum may not.
             let entry_bytes = u32::try_from(entry.key.len() + entry.value.len())
                 .map_err(|_| super::invalid("key", &entry, "entry exceeds 4 GiB"))?;

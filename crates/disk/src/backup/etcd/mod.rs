@@ -58,8 +58,6 @@ use super::key_value;
 /// it.
 const STORAGE_VERSION: &str = "3.6.0";
 const EXTRA_BUCKET: &str = "cored";
-/// etcd's maximum lease TTL, in seconds.
-const TTL_MAX: i64 = 9_000_000_000;
 
 /// An error reading an etcd snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -68,6 +66,9 @@ pub enum Error {
     File(#[from] bbolt::Error),
     #[error("not an etcd backup: no bucket {0:?}")]
     NoBucket(&'static str),
+    /// The entries are well-formed, but no member could have written them.
+    #[error("impossible contents: {0}")]
+    Impossible(&'static str),
     #[error("bucket {bucket:?}, corrupt at byte {at}: {why}")]
     Entry {
         bucket: &'static str,
@@ -122,6 +123,7 @@ impl<'a> Snapshot<'a> {
         let backup = Backup { revision, control };
         let mut snapshot = Snapshot { database, keys, backup, version };
         snapshot.backup.revision = revision.max(snapshot.latest()?);
+        snapshot.backup.check().map_err(Error::Impossible)?;
         Ok(snapshot)
     }
 
@@ -266,13 +268,11 @@ fn version<'a>(entry: &Entry<'a>) -> Result<Option<VersionRef<'a>>, Error> {
     if version.key.is_empty() {
         return Err(invalid("key", entry, "a version without a key"));
     }
-    if tombstone {
-        return Ok(Some(self::tombstone(&version)));
-    }
-    if found.modified != modified {
+    if !tombstone && found.modified != modified {
         return Err(invalid("key", entry, "key and value disagree on the revision"));
     }
-    if version.version < 1 || version.create < Revision::FIRST || version.create > modified {
+    let version = if tombstone { self::tombstone(&version) } else { version };
+    if !version.is_possible() || version.is_tombstone() != tombstone {
         return Err(invalid("key", entry, "invalid version or create revision"));
     }
     Ok(Some(version))
@@ -304,10 +304,7 @@ fn leases(database: &Database<'_>) -> Result<lease::Table, Error> {
     let mut leases = lease::Table::default();
     map_entries(database, b"lease", |entry| {
         let record = LeaseRecord::decode(entry.value).ok();
-        let record = record.filter(|record| {
-            let named = record.id != 0 && entry.key == record.id.to_be_bytes();
-            named && record.ttl <= TTL_MAX
-        });
+        let record = record.filter(|record| entry.key == record.id.to_be_bytes());
         let LeaseRecord { id, ttl, remaining } =
             record.ok_or_else(|| invalid("lease", entry, "invalid lease record"))?;
         // A TTL of 0 marks a lease that is partly revoked. etcd never grants it.
@@ -328,6 +325,9 @@ fn apply_extra_records(database: &Database<'_>, state: &mut ControlState) -> Res
         while let Some(record) = records.record().map_err(corrupt)? {
             let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
             let applies = match &control {
+                Control::Limits(limits) if !super::are_valid(limits) => {
+                    return Err(invalid(EXTRA_BUCKET, entry, "invalid limit"));
+                }
                 Control::Limits(_) => true,
                 Control::LeaseOwner { lease, .. } => state.leases.contains(*lease),
                 Control::Remaining(_) => is_as_written,

@@ -3,14 +3,14 @@
 //! cannot be detected.
 
 use cored_store::redo::{Control, DecodeError, Reader, Record, RecordRef};
-use cored_store::types::{LaneId, Position};
+use cored_store::types::{LaneId, Position, Revision};
 
 use super::{Frontier, PeerMessage};
 use crate::lane::{Cut, RaftMessage};
 use crate::request::validate::{self, InvalidRequest, Sender};
 use crate::route::load::{Load, SAMPLE_BYTES_MAX, SAMPLES_MAX};
 
-/// An upper bound on terms, indexes, versions and revisions, so that arithmetic on them cannot
+/// An upper bound on terms, indexes, versions and counts of records, so that arithmetic on them cannot
 /// overflow.
 const NUMBER_MAX: u64 = 1 << 60;
 
@@ -105,7 +105,12 @@ fn check_numbers<'a>(all: impl IntoIterator<Item = &'a u64>) -> Result<(), Inval
 }
 
 fn check_position(at: Position) -> Result<(), InvalidMessage> {
-    check_numbers([&(at.revision.0 as u64), &at.others])
+    // A restore can start the revisions far above 0.
+    let revision = at.revision.0 as u64;
+    if revision > Revision::RESTORE_LIMIT.0 as u64 + NUMBER_MAX {
+        return Err(InvalidMessage::Number(revision));
+    }
+    check_numbers([&at.others])
 }
 
 /// Checks an entry's index and term. Term 0 is valid only at index 0, the place before the first
@@ -178,7 +183,7 @@ mod tests {
 
     use cored_store::format_version::Release;
     use cored_store::redo::{self, Configuration, Epoch};
-    use cored_store::types::{KeyRange, Revision};
+    use cored_store::types::KeyRange;
     use raft::eraftpb::{Entry, MessageType};
 
     use super::*;
@@ -227,6 +232,7 @@ mod tests {
         };
         for (message, expected) in [
             (frontier(&[7, 2], &[1, u64::MAX], 9), Ok(())),
+            (frontier(&[7, 2], &[1, 0], Revision::RESTORE_LIMIT.0), Ok(())),
             (frontier(&[7], &[1, 0], 9), Err(InvalidMessage::Lanes)),
             (frontier(&[7, 2], &[1], 9), Err(InvalidMessage::Lanes)),
             (frontier(&[7, 2], &[1, 0], -1), Err(InvalidMessage::Number(u64::MAX))),

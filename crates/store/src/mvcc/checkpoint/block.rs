@@ -498,7 +498,7 @@ impl<'a> BlockView<'a> {
             if !is_valid || !has_known_flags || !has_valid_lease {
                 return None;
             }
-            if version.modified <= Revision::ZERO || before >= Some(id) {
+            if !(Revision::FIRST..Revision::MAX).contains(&version.modified) || before >= Some(id) {
                 return None;
             }
             before = Some(id);

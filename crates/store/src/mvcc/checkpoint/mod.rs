@@ -20,6 +20,7 @@ mod history;
 mod loaded;
 mod open;
 mod packed;
+mod possible;
 mod row;
 mod steps;
 mod table;

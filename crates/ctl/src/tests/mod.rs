@@ -1,5 +1,7 @@
 //! Tests for converting, restoring and verifying backups.
 
+mod impossible;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
