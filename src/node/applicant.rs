@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! data is corrupt, or its ID was removed ─▶ the process restarts ─┐
-//! there is no data ───────────────────────────────────────────────┴▶ waits ─▶ retires any old data
+//! there is no data ───────────────────────────────────────────────┴▶ waits ─▶ sets old data aside
 //! ```
 //!
 //! Its data stays as it is while it waits, so without a quorum an operator still has every choice.
@@ -11,7 +11,7 @@ use std::io;
 
 use cored_config::Config;
 use cored_disk::data_dir::{self, DataDirectory, IDENTITY};
-use cored_disk::retired::{self, DataFiles};
+use cored_disk::staging::{self, DataFiles, Stage};
 use cored_disk::{EXIT_CORRUPT, Error, initial_cluster};
 use cored_engine::lane::Contradiction;
 use cored_peer::Intent;
@@ -65,12 +65,12 @@ pub(super) fn create_directory(
 ) -> Result<DataDirectory, Failure> {
     let first = initial_cluster::members(config).map_err(Error::from)?;
     let first = Members { directory_id: data_dir::random(), ..first };
-    let locks = retired::lock(config)?;
+    let locks = staging::lock(config)?;
     let files = DataFiles::list(config)?;
     let has_same_files = || DataFiles::list(config).is_ok_and(|now| now == files);
     let earlier_data = match unusable_data {
         Some(why) => Some(format!("it cannot use its data: {why}")),
-        None if !files.is_empty() || retired::exists(config) => {
+        None if !files.is_empty() || staging::has_old_data(config) => {
             Some("its data directory or --wal-dir has files of an earlier member".to_owned())
         }
         None => None,
@@ -105,8 +105,12 @@ pub(super) fn create_directory(
         return Err(super::restart_process(None));
     }
     let found = found.map_err(super::system("wait for admission"))?;
-    files.retire(config)?;
     drop(locks);
+    let stage = Stage::begin(config)?;
+    DataDirectory::open(stage.config(), || Ok::<_, Failure>(found.clone()))?;
+    if let Some(old) = stage.commit()? {
+        old.delete_if_space_is_short()?;
+    }
     DataDirectory::open(config, || Ok(found))
 }
 

@@ -234,7 +234,7 @@ fn open_directory(mut config: Config) -> Result<(Config, DataDirectory), Failure
     let unusable_data = std::env::var(UNUSABLE_DATA_VARIABLE).ok();
     if unusable_data.is_none() {
         convert(&config)?;
-        cored_disk::replacement::install(&config)?;
+        cored_disk::staging::resume(&config)?;
         standby::startup::copy(&config)?;
     }
     let applies =

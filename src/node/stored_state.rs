@@ -13,8 +13,8 @@ use cored_disk::data_dir::{self, DataDirectory};
 use cored_disk::disk_reserve::{self, DiskReserve};
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::logs::{Logs, WalDirectory};
-use cored_disk::retired::DataFiles;
 use cored_disk::sizing;
+use cored_disk::staging::Stage;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
 use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
@@ -57,7 +57,8 @@ impl StoredState {
         if is_restart && bootstrap::has_taken_a_former_id(config, identity, &state.members) {
             // Open logs prepare files in the background.
             state.logs.close(identity)?;
-            DataFiles::list(config)?.retire(config)?;
+            drop(state.data_dir);
+            Stage::begin(config)?.commit()?;
             return Err(super::restart_process(None));
         }
         Ok(state)

@@ -8,7 +8,7 @@
 //!
 //! Only the member whose name sorts first copies the source, so that all start from the same state.
 //! The successor's cluster ID follows from the old ID and the members. A member thus recognizes it
-//! without being told, also if it was down. [`replacement`] swaps the data at startup.
+//! without being told, also if it was down. Startup [exchanges](cored_disk::staging) the data, and keeps the old.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Purpose;
 use cored_disk::data_dir::DataDirectory;
 use cored_disk::file_system::OsFileSystem;
-use cored_disk::{initial_cluster, replacement};
+use cored_disk::initial_cluster;
+use cored_disk::staging::DeferredStage;
 use cored_engine::request::{self, Reply, Request};
 use cored_follow::{Remote, fence, lineage};
 use cored_peer::CheckpointClient;
@@ -165,9 +166,7 @@ impl Reseeder {
                 return (self.restart)();
             };
             tracing::warn!(error = why, "cannot seed this standby again");
-            let discarded = replacement::discard(&self.config).err();
-            let also = discarded.map(|error| format!("; {error}")).unwrap_or_default();
-            report(format_args!("keeps its old data, because the copy has failed: {why}{also}"));
+            report(format_args!("keeps its old data, because the copy has failed: {why}"));
             is_copying.store(false, SeqCst);
             retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
             failed_at = Some(Instant::now());
@@ -249,7 +248,8 @@ impl Reseeder {
 
     /// Builds the new data, and has the next startup use it.
     fn replace(&self, successor: &Successor, origin: &Origin, core: &Core) -> Result<(), String> {
-        let config = replacement::begin(&successor.config).map_err(|error| error.to_string())?;
+        let stage = DeferredStage::begin(&successor.config).map_err(|error| error.to_string())?;
+        let config = stage.config();
         match *origin {
             Origin::Source { is_requested } => {
                 // Before the copy, this only saves its cost.
@@ -257,8 +257,7 @@ impl Reseeder {
                     self.check_lineage(core)?;
                 }
                 report("is copying the source beside its old data");
-                seed::copy_again(&config, self.source.clone())
-                    .map_err(|error| error.to_string())?;
+                seed::copy_again(config, self.source.clone()).map_err(|error| error.to_string())?;
                 self.check_source()?;
                 if !is_requested {
                     self.check_lineage(core)?;
@@ -266,7 +265,7 @@ impl Reseeder {
             }
             Origin::Peer { lanes } => {
                 report("is copying another member's new data beside its old data");
-                let copied = self.copy_peer(&config, &successor.members, lanes);
+                let copied = self.copy_peer(config, &successor.members, lanes);
                 let copied = copied.map_err(|error| error.to_string())?;
                 // The old cluster may have replicated more meanwhile, which only the source has too.
                 let own = core.inquire().ok_or("this member has no status")?;
@@ -280,7 +279,7 @@ impl Reseeder {
         if self.successor(&now)?.members.cluster_id != successor.members.cluster_id {
             return Err("the members have changed".into());
         }
-        replacement::complete(&self.config).map_err(|error| error.to_string())
+        stage.commit().map_err(|error| error.to_string())
     }
 
     /// Creates the data directory of `config` from a checkpoint of one of the other `members`, and

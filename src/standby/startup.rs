@@ -9,6 +9,7 @@ use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::data_dir::{Identity, read_identity};
 use cored_disk::file_system::OsFileSystem;
+use cored_disk::staging::{DataFiles, Stage};
 use cored_follow::Options;
 use cored_store::limits::Limits;
 
@@ -46,9 +47,16 @@ pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
         // The member was re-added, and gets its data from its peers.
         return Ok(());
     }
+    if DataFiles::list(config)?.has_logs() {
+        // The data directory that they belong to may only be mounted late.
+        return Err(cored_disk::Error::EarlierLogs { path: config.wal_dir.clone() }.into());
+    }
     let settings = discovery::settings(service)?;
     begin_seeding("seeding from the source");
-    seed::copy(config, settings).map_err(|error| Failure::Follow(Box::new(error)))
+    let stage = Stage::begin(config)?;
+    seed::copy(stage.config(), settings).map_err(|error| Failure::Follow(Box::new(error)))?;
+    stage.commit()?;
+    Ok(())
 }
 
 /// Returns whether this is a new standby member that must copy the first member's checkpoint.

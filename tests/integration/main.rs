@@ -45,6 +45,7 @@ mod roster;
 mod round_trips;
 mod same_as_etcd;
 mod small_memory;
+mod staging;
 mod standby_faults;
 mod standby_history;
 mod start_stop;

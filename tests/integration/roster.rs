@@ -83,8 +83,8 @@ fn each_member_in_turn_loses_its_data_and_returns_with_its_usual_flags() {
         cluster.wait_ready(at);
         wait_for_voters(&cluster, at, 3);
         assert_ne!(cluster.id(at), old_id);
-        let retired = cluster.members[at].place.member().join("retired/identity");
-        assert_eq!(retired.exists(), at > 0);
+        let kept = cluster.members[at].place.member().join("old.1/member/identity");
+        assert_eq!(kept.exists(), at > 0);
     }
     writers.end(&cluster, &[0, 1, 2]);
     cluster.wait_equal();
@@ -239,7 +239,7 @@ fn an_applicant_leaves_the_logs_of_a_running_member_alone() {
     let wal = cluster.members[1].place.member().join("wal");
     cluster.restart_with(2, |command| _ = command.arg("--wal-dir").arg(&wal));
     assert_eq!(cluster.members[2].process.end().0.code(), Some(13));
-    assert!(!wal.join("retired").exists());
+    assert!(!wal.join("old.1").exists());
     assert_eq!(cluster.member_ids(0), members);
 }
 

@@ -11,7 +11,7 @@ use crate::follow::{etcd, start_standby};
 use crate::standby_faults::{metric, standby, take_over};
 use std::time::Duration;
 
-const REPLACED: &str = "replaced this standby's data";
+const REPLACED: &str = "kept the old data";
 
 fn status(port: u16) -> Result<String, String> {
     ctl::run(&[port], &["follow", "status"])

@@ -18,14 +18,15 @@ use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::data_dir::LOCK;
 use cored_disk::restore::RestoredIds;
-use cored_disk::{Error, initial_cluster, retired};
+use cored_disk::staging::{self, DataFiles, Stage};
+use cored_disk::{Error, initial_cluster};
 use cored_engine::timeouts::Timeouts;
 use cored_peer::Obstacle;
 use cored_proto::etcdserverpb::Member;
 
 use crate::archive::RestorePoint;
 use crate::failure::Failure;
-use crate::file::{BackupFile, sync_parent};
+use crate::file::BackupFile;
 use crate::flags::Context;
 use crate::restore::{self, Options};
 
@@ -112,11 +113,14 @@ fn listen_for_members(config: &Config) -> Result<Option<String>, Failure> {
 
 fn has_data(config: &Config) -> Result<bool, Failure> {
     let path = config.member_dir();
-    Ok(has_content(&path).map_err(Failure::file(&path))? || retired::exists(config))
+    if staging::is_interrupted(config) {
+        return Ok(!DataFiles::list(config)?.is_empty() || staging::has_old_data(config));
+    }
+    has_content(&path).map_err(Failure::file(&path))
 }
 
 /// Whether there is anything but directories, empty files and the lock, which a member creates while
-/// it waits for admission. Unknown files count too, such as etcd's, because a restore deletes `path`.
+/// it waits for admission. Unknown files count too, such as etcd's.
 fn has_content(path: &Path) -> io::Result<bool> {
     let metadata = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -133,8 +137,17 @@ fn has_content(path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Restores a cluster of this member alone. The data appears only once it is complete, because the
-/// next run would take a part of it for that of a member.
+/// The wait can be long, and a volume may have been mounted meanwhile.
+pub fn begin(config: &Config) -> Result<Stage, Failure> {
+    if has_data(config)? {
+        let path = config.member_dir();
+        let text = format!("{} has data now, so nothing is restored", path.display());
+        return Err(Failure::Rejected(text));
+    }
+    Ok(Stage::begin(config)?)
+}
+
+/// Restores a cluster of this member alone. `config` is that of a [`Stage`].
 pub fn restore(
     file: &BackupFile,
     point: Option<&RestorePoint>,
@@ -145,23 +158,5 @@ pub fn restore(
     let roster = members.into_iter().map(|member| Member { id: 0, ..member }).collect();
     let mut alone = config.clone();
     alone.initial_cluster.retain(|(name, _)| *name == config.name);
-    alone.data_dir = config.data_dir.join("restoring");
-    alone.wal_dir = alone.member_dir().join("wal");
-    let locks = retired::lock(config)?;
-    if alone.data_dir.exists() {
-        fs::remove_dir_all(&alone.data_dir).map_err(Failure::file(&alone.data_dir))?;
-    }
-    let restored = restore::restore(file, point, &alone, &Options { roster, ..options.clone() })?;
-    let target = config.member_dir();
-    // The wait and the download can be long, and a volume may have been mounted meanwhile.
-    if has_data(config)? {
-        let text = format!("{} has data now, so nothing is restored", target.display());
-        return Err(Failure::Rejected(text));
-    }
-    drop(locks);
-    fs::remove_dir_all(&target).map_err(Failure::file(&target))?;
-    fs::rename(alone.member_dir(), &target).map_err(Failure::file(&target))?;
-    sync_parent(&target)?;
-    fs::remove_dir_all(&alone.data_dir).map_err(Failure::file(&alone.data_dir))?;
-    Ok(restored)
+    restore::restore(file, point, &alone, &Options { roster, ..options.clone() })
 }

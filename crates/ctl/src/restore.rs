@@ -9,6 +9,7 @@ use std::path::Path;
 use clap::Args;
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
+use cored_disk::staging::{self, Stage};
 use cored_proto::etcdserverpb::Member;
 use cored_store::mvcc::build::BulkBuild;
 use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
@@ -51,8 +52,26 @@ pub struct Options {
     pub roster: Vec<Member>,
 }
 
-/// Creates `config.data_dir` from the backup, which is the snapshot of `point` if there is one.
-/// Removes the new directory on failure.
+/// Claims the directories of `config`, which must have no data. From now on, no member starts on them
+/// unless the stage is committed or dropped, so this precedes any download.
+pub fn begin(config: &Config, options: &Options) -> Result<Stage, Failure> {
+    let exists = |path: &Path| path.symlink_metadata().is_ok();
+    let is_empty = |path: &Path| std::fs::read_dir(path).is_ok_and(|mut it| it.next().is_none());
+    let is_repeated = staging::is_interrupted(config);
+    let path = &config.data_dir;
+    if exists(path) && !is_empty(path) && !is_repeated {
+        let text = format!("data-dir {path:?} not empty or could not be read");
+        return Err(Failure::Occupied(text));
+    }
+    let path = &config.wal_dir;
+    if options.wal_dir.is_some() && exists(path) && !(is_repeated && is_empty(path)) {
+        return Err(Failure::Occupied(format!("wal-dir {path:?} exists")));
+    }
+    Ok(Stage::begin(config)?)
+}
+
+/// Creates a member's data from the backup, which is the snapshot of `point` if there is one. `config`
+/// is that of a [`Stage`].
 pub fn restore(
     file: &BackupFile,
     point: Option<&RestorePoint>,
@@ -63,7 +82,6 @@ pub fn restore(
         // etcd's message.
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
     }
-    ensure_unoccupied(config, options)?;
     if !file.has_checksum() && !options.skip_hash_check {
         let text = "snapshot missing hash but --skip-hash-check=false";
         return Err(Failure::Rejected(text.into()));
@@ -100,21 +118,6 @@ pub fn restore(
                 }
             })
         }
-    }
-}
-
-fn ensure_unoccupied(config: &Config, options: &Options) -> Result<(), Failure> {
-    let path = &config.data_dir;
-    let is_empty = || std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-    if path.symlink_metadata().is_ok() && !is_empty() {
-        let text = format!("data-dir {path:?} not empty or could not be read");
-        return Err(Failure::Occupied(text));
-    }
-    match options.wal_dir.as_ref().map(Path::new) {
-        Some(path) if path.symlink_metadata().is_ok() => {
-            Err(Failure::Occupied(format!("wal-dir {path:?} exists")))
-        }
-        _ => Ok(()),
     }
 }
 

@@ -199,6 +199,11 @@ impl Restore {
         {
             return Ok(format!("Nothing is restored, because {reason}"));
         }
+        let stage = if self.bootstrap {
+            bootstrap::begin(&config)?
+        } else {
+            restore::begin(&config, &self.options)?
+        };
         let target = match (self.at, self.revision) {
             (Some(time_ms), _) => RestoreTarget::Time(time_ms),
             (_, Some(revision)) => RestoreTarget::Revision(revision),
@@ -223,10 +228,11 @@ impl Restore {
             options.mark_compacted = true;
         }
         let restored = if self.bootstrap {
-            bootstrap::restore(&file, moment.as_ref(), &config, &self.options)?
+            bootstrap::restore(&file, moment.as_ref(), stage.config(), &self.options)?
         } else {
-            restore::restore(&file, moment.as_ref(), &config, &self.options)?
+            restore::restore(&file, moment.as_ref(), stage.config(), &self.options)?
         };
+        stage.commit()?;
         // etcdutl does the same silently.
         if self.options.bump_revision == 0 && name == Name::Coredctl {
             eprintln!(

@@ -38,6 +38,9 @@ pub enum Error {
     Directory { path: PathBuf, source: io::Error },
     #[error("{path} is not a cored data directory: {why}")]
     NotOurs { path: PathBuf, why: String },
+    /// The directory was being filled, or its data exchanged. `why` also says how to complete that.
+    #[error("{path} is incomplete: {why}")]
+    Interrupted { path: PathBuf, why: String },
     /// The directory contains etcd data that cannot be converted safely.
     #[error(
         "{path} contains etcd data that cored cannot convert: {why}. Nothing was changed. To \
@@ -129,7 +132,10 @@ impl Error {
             Error::Memory { .. } | Error::IndexMemory { .. } => 11,
             Error::Locked { .. } => 13,
             Error::Directory { .. } => 14,
-            Error::NotOurs { .. } | Error::EarlierLogs { .. } | Error::Etcd { .. } => 15,
+            Error::NotOurs { .. }
+            | Error::Interrupted { .. }
+            | Error::EarlierLogs { .. }
+            | Error::Etcd { .. } => 15,
             Error::NewerFormat { .. }
             | Error::NewerRecord { .. }
             | Error::Preview { .. }

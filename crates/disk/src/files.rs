@@ -34,6 +34,26 @@ pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     sync_directory(parent)
 }
 
+/// Durably moves `path` into `directory`.
+pub(crate) fn move_into(directory: &Path, path: &Path) -> io::Result<()> {
+    step()?;
+    fs::rename(path, directory.join(path.file_name().expect("a name was joined")))?;
+    sync_directory(directory)?;
+    sync_directory(path.parent().expect("a name was joined"))
+}
+
+/// Lists a directory's entries, sorted. A missing directory counts as empty.
+pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    if directory.is_dir() {
+        for entry in fs::read_dir(directory)? {
+            names.extend(entry?.file_name().into_string());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
 /// Creates an unnamed file in `directory`, creating the directory if needed. A crash leaves nothing
 /// behind.
 pub fn unnamed(directory: &Path) -> io::Result<File> {

@@ -17,8 +17,7 @@
 //! verify, dump     check and print the directory of a stopped member
 //! error            errors and their exit codes     file_system  real or simulated files
 //! pacing           divides a disk that limits its operations
-//! replacement      a standby's new data, beside the old
-//! retired          the data of a member that returns with a new ID
+//! staging          fills it or exchanges its data, and keeps the old data
 //! owner            gives the files of a tool to the directory's owner
 //! ```
 
@@ -35,10 +34,9 @@ pub mod initial_cluster;
 pub mod logs;
 mod owner;
 pub mod pacing;
-pub mod replacement;
 pub mod restore;
-pub mod retired;
 pub mod sizing;
+pub mod staging;
 pub mod survivor;
 pub mod verify;
 

@@ -10,6 +10,7 @@ use std::{fs, io};
 use cored_config::MEMBER_DIR;
 use rustix::fs::{CWD, Dir, Mode, OFlags, openat};
 
+use crate::data_dir::IDENTITY;
 use crate::logs::is_log_file;
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +43,11 @@ impl OwnerGuard {
     pub(crate) fn new(data_dir: &Path, wal_dir: &Path) -> OwnerGuard {
         let member_dir = data_dir.join(MEMBER_DIR);
         // The data directory may be a mount point that belongs to root.
-        let found = fs::metadata(&member_dir).or_else(|_| fs::metadata(data_dir)).ok();
+        let found = match fs::metadata(&member_dir) {
+            // A tool that was killed has left a `member` of root's without an identity.
+            Ok(found) if found.uid() != 0 || member_dir.join(IDENTITY).exists() => Some(found),
+            _ => fs::metadata(data_dir).ok(),
+        };
         let is_root = rustix::process::geteuid().is_root();
         let owner = match found {
             Some(found) if is_root && found.uid() != 0 => {

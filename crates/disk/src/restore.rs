@@ -1,8 +1,8 @@
 //! Creates a new member's data directory from a backup: a checkpoint and an identity file. The logs
 //! are created on first startup.
 //!
-//! The caller writes the checkpoint's blocks and segments. The identity file is written last, so no member can
-//! start on an incomplete directory.
+//! The caller writes the checkpoint's blocks and segments, and provides a [stage](crate::staging) as the
+//! directory.
 
 use std::path::Path;
 use std::{fs, io};
@@ -24,10 +24,8 @@ use super::checkpoints::{
 };
 use super::data_dir::{DataDirectory, IDENTITY};
 use super::file_system::{FileSystem as _, OsFileSystem};
-use super::files::make_directory;
 use crate::Error;
 use crate::backup::Backup;
-use crate::owner::OwnerGuard;
 
 const CHECKPOINT_NUMBER: u64 = 1;
 
@@ -104,8 +102,6 @@ pub(super) fn restore_as<E: From<Error>>(
     initial: InitialState,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, E>,
 ) -> Result<RestoredIds, E> {
-    let _owner = OwnerGuard::new(&config.data_dir, &config.wal_dir);
-    let existed = config.data_dir.is_dir();
     let mut data_dir = DataDirectory::create(config, members)?;
     let directory = data_dir.path().join(DIRECTORY);
     if directory.exists() || data_dir.path().join(IDENTITY).exists() {
@@ -115,18 +111,11 @@ pub(super) fn restore_as<E: From<Error>>(
         }
         .into());
     }
-    let done = write(&mut data_dir, &directory, initial, fill).and_then(|restored| {
-        // Create the WAL directory as etcdutl does, because scripts move it or test for it.
-        make_directory(&config.wal_dir).map_err(Error::directory(&config.wal_dir))?;
-        Ok(restored)
-    });
+    let done = write(&mut data_dir, &directory, initial, fill);
     if done.is_err() {
         // Ignore a failed cleanup, so that the original error is reported.
         let _ = fs::remove_dir_all(&directory);
         data_dir.abandon();
-        if !existed {
-            let _ = fs::remove_dir(&config.data_dir);
-        }
     }
     done
 }

@@ -25,7 +25,7 @@ use super::backup::Backup;
 use super::failure::Failure;
 use super::file::{BackupFile, Kind};
 use super::print::Format;
-use super::restore::{Options, restore as restore_with};
+use super::restore::{Options, begin, restore as restore_with};
 use super::status::status;
 use super::verify::verify;
 use super::{bbolt, etcd};
@@ -40,7 +40,10 @@ fn of_etcd() -> PathBuf {
 }
 
 fn restore(file: &BackupFile, config: &Config, options: &Options) -> Result<RestoredIds, Failure> {
-    restore_with(file, None, config, options)
+    let stage = begin(config, options)?;
+    let restored = restore_with(file, None, stage.config(), options)?;
+    stage.commit()?;
+    Ok(restored)
 }
 
 fn temporary() -> TempDir {

@@ -1,17 +1,15 @@
 //! Converts an etcd data directory in place, at startup. `etcd_directory` decides whether that
 //! is safe. The *placeholder* is a file that takes the place of etcd's database, so that etcd
-//! cannot start on the converted directory. There are three steps:
+//! cannot start on the converted directory. The new data is [staged](crate::staging) like any other:
 //!
 //! ```text
-//! prepare   restore snap/db into member/converting/; link it as snap/etcd-original/db
-//! commit    replace snap/db by the placeholder, atomically
-//! finish    move etcd's other files of snap/ and of the WAL directory into etcd-original/ there;
-//!           move checkpoint and identity into member/; remove member/converting/
+//! stage     restore snap/db; link it as snap/etcd-original/db; commit
+//! install   replace snap/db by the placeholder, atomically
+//!           move etcd's other files of snap/ and of the WAL directory into etcd-original/ there
+//!           install the new data
 //! ```
 //!
-//! Before the commit etcd can still start, so after a crash the conversion starts over. After the
-//! commit etcd cannot start, and after a crash only the last step is redone. No existing directory
-//! is renamed, because any of them may be a mount point or a symbolic link.
+//! Until the placeholder is written, etcd can still start, so after a crash the conversion starts over.
 
 mod etcd_directory;
 #[cfg(test)]
@@ -22,17 +20,20 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use cored_config::{Config, MEMBER_DIR, Url, WAL_DIR};
+use cored_config::{Config, MEMBER_DIR, Url};
+use cored_wal::disk::direct::FileLock;
 
 use super::data_dir::{self, DB, IDENTITY, SNAP};
+use super::files::{self, move_into, names};
 use super::restore::{InitialState, restore_as};
-use super::{checkpoints, files, sizing};
+use super::staging::{self, COMMITTED, DeferredStage};
+use super::{checkpoints, sizing};
 use crate::Error;
 use crate::backup::etcd::Snapshot;
 use etcd_directory::EtcdDirectory;
 
-/// The staging directory inside `member`, where the new files are built.
-const STAGING: &str = "converting";
+/// Where 0.5 stages a conversion. It has the layout of a commit without old data.
+const STAGED_0_5: &str = "converting";
 
 /// The subdirectory of `snap` and of the WAL directory that keeps etcd's files.
 const ORIGINAL: &str = "etcd-original";
@@ -45,19 +46,20 @@ const ORIGINAL: &str = "etcd-original";
 /// - [`Error::Directory`]. The next call resumes the conversion.
 pub fn convert(config: &Config) -> Result<(), Error> {
     let member = data_dir::member_dir(&config.data_dir)?;
-    let staging = member.join(STAGING);
+    let earlier = member.join(STAGED_0_5);
     if data_dir::has_etcd_db(&member) {
         let etcd = EtcdDirectory::lock(config)?;
-        prepare(config, &etcd).inspect_err(|_| {
-            // Ignore a failed cleanup, so that the error from `prepare` is reported.
-            let _ = fs::remove_dir_all(&staging);
-        })?;
-        let _lock = data_dir::lock(&member)?;
+        unless_missing(fs::remove_dir_all(&earlier)).map_err(Error::directory(&earlier))?;
+        stage(config, &etcd)?;
+        let lock = data_dir::lock(&member)?;
         data_dir::write_placeholder(&member).map_err(Error::directory(&member))?;
-        finish(config)
-    } else if staging.exists() && member.join(DB).exists() {
-        let _lock = data_dir::lock(&member)?;
-        finish(config)
+        install(config, lock)
+    } else if earlier.exists() && member.join(DB).exists() {
+        let lock = data_dir::lock(&member)?;
+        fs::rename(&earlier, member.join(COMMITTED)).map_err(Error::directory(&earlier))?;
+        install(config, lock)
+    } else if member.join(COMMITTED).exists() && member.join(SNAP).join(ORIGINAL).exists() {
+        install(config, data_dir::lock(&member)?)
     } else if wal::segments(&config.wal_dir).map_err(Error::directory(&config.wal_dir))?.is_empty()
     {
         Ok(())
@@ -70,7 +72,7 @@ pub fn convert(config: &Config) -> Result<(), Error> {
     }
 }
 
-fn prepare(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
+fn stage(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
     let corrupt = |error| rejected(config, format!("{DB}: {error}"));
     let snapshot = Snapshot::open(etcd.db()).map_err(corrupt)?;
     let members = etcd.members(&snapshot, config)?;
@@ -79,19 +81,18 @@ fn prepare(config: &Config, etcd: &EtcdDirectory) -> Result<(), Error> {
     tracing::info!(revision = backup.revision.0, "converting the etcd data directory");
     let by_key = snapshot.by_key().map_err(corrupt)?;
 
-    let staging = member.join(STAGING);
-    unless_missing(fs::remove_dir_all(&staging)).map_err(Error::directory(&staging))?;
-    let staged =
-        Config { data_dir: staging.clone(), wal_dir: staging.join(WAL_DIR), ..config.clone() };
-    restore_as(&staged, members, InitialState::of(backup, None), |blocks| {
-        let contents = by_key.build(blocks).map_err(Error::directory(&staging))?;
+    let stage = DeferredStage::begin(config)?;
+    let staged = stage.config();
+    restore_as(staged, members, InitialState::of(backup, None), |blocks| {
+        let contents = by_key.build(blocks).map_err(Error::directory(&staged.data_dir))?;
         // etcd can still serve these keys, so do not replace it by a member that rejects all puts.
         let index_bytes = sizing::index_bytes(&contents);
         sizing::require(index_bytes, sizing::memory_to_write(index_bytes))?;
         Ok::<_, Error>(contents)
     })?;
     let original = member.join(SNAP).join(ORIGINAL);
-    keep_db(&member.join(DB), &original).map_err(Error::directory(&original))
+    keep_db(&member.join(DB), &original).map_err(Error::directory(&original))?;
+    stage.commit()
 }
 
 /// Hard-links the database into the directory `original`, or copies it if hard links are
@@ -108,18 +109,15 @@ fn keep_db(db: &Path, original: &Path) -> io::Result<()> {
     files::sync_directory(original)
 }
 
-/// Runs the steps after the commit. Idempotent.
-fn finish(config: &Config) -> Result<(), Error> {
+/// Sets etcd's files aside, and installs the committed data. Idempotent.
+fn install(config: &Config, lock: FileLock) -> Result<(), Error> {
     let member = config.member_dir();
     let wal_dir = &config.wal_dir;
     let snap = member.join(SNAP);
-    let staging = member.join(STAGING);
-    let steps = || {
-        set_aside(&snap, |name| name != "db" && name != ORIGINAL)?;
-        set_aside(wal_dir, wal::is_etcd_file)?;
-        for name in [checkpoints::DIRECTORY, IDENTITY] {
-            unless_missing(move_into(&member, &staging.join(MEMBER_DIR).join(name)))?;
-        }
+    // Otherwise an earlier startup has got further, or the commit is a later one than the conversion.
+    let has_etcd_wal = !wal::segments(wal_dir).map_err(Error::directory(wal_dir))?.is_empty();
+    set_aside(&snap, |name| name != "db" && name != ORIGINAL).map_err(Error::directory(&snap))?;
+    if has_etcd_wal {
         tracing::warn!(
             go_back = rollback_commands(config),
             "converted the etcd data directory. Its files are kept in {} and {}; remove these when \
@@ -129,39 +127,20 @@ fn finish(config: &Config) -> Result<(), Error> {
             snap.join(ORIGINAL).display(),
             wal_dir.join(ORIGINAL).display(),
         );
-        files::step()?;
-        fs::remove_dir_all(&staging)?;
-        files::sync_directory(&member)
-    };
-    steps().map_err(Error::directory(&member))
+    }
+    set_aside(wal_dir, wal::is_etcd_file).map_err(Error::directory(wal_dir))?;
+    drop(lock);
+    staging::resume(config)
 }
 
 /// Moves etcd's entries in `directory` into its [`ORIGINAL`] subdirectory.
 fn set_aside(directory: &Path, is_etcds: impl Fn(&str) -> bool) -> io::Result<()> {
     let original = directory.join(ORIGINAL);
-    files::make_directory(&original)?;
-    let mut etcds = names(directory)?.into_iter().filter(|name| is_etcds(name));
-    etcds.try_for_each(|name| move_into(&original, &directory.join(name)))
-}
-
-/// Durably moves `path` into `directory`.
-fn move_into(directory: &Path, path: &Path) -> io::Result<()> {
-    files::step()?;
-    fs::rename(path, directory.join(path.file_name().expect("a name was joined")))?;
-    files::sync_directory(directory)?;
-    files::sync_directory(path.parent().expect("a name was joined"))
-}
-
-/// Lists a directory's entries, sorted. A missing directory counts as empty.
-fn names(directory: &Path) -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
-    if directory.is_dir() {
-        for entry in fs::read_dir(directory)? {
-            names.extend(entry?.file_name().into_string());
-        }
+    for name in names(directory)?.into_iter().filter(|name| is_etcds(name)) {
+        files::make_directory(&original)?;
+        move_into(&original, &directory.join(name))?;
     }
-    names.sort_unstable();
-    Ok(names)
+    Ok(())
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {

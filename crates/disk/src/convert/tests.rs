@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use cored_store::types::Revision;
-use cored_wal::disk::direct::FileLock;
 use nix::fcntl::{FcntlArg, fcntl};
 
 use super::*;
@@ -74,7 +73,7 @@ impl Fixture {
         let verified = verify(&self.config.data_dir, Some(&self.config.wal_dir)).expect("valid");
         assert_eq!((verified.checkpoint, verified.keys), (Some(Revision(4)), 2));
         assert_eq!(fs::read_to_string(self.db()).expect("a file"), DB_PLACEHOLDER);
-        assert!(!self.segment().exists() && !self.config.member_dir().join(STAGING).exists());
+        assert!(!self.segment().exists() && !self.config.member_dir().join(COMMITTED).exists());
     }
 
     fn assert_rejected(&self, code: u8, reason: &str) {
@@ -136,6 +135,18 @@ fn rollback_works_after_a_second_conversion() {
         fixture.roll_back();
         assert!(fixture.has(&original));
     }
+}
+
+#[test]
+fn a_conversion_that_the_previous_release_has_committed_is_completed() {
+    let fixture = Fixture::new("stopped", "3.7");
+    let member = fixture.config.member_dir();
+    stage(&fixture.config, &EtcdDirectory::lock(&fixture.config).expect("etcd's")).expect("staged");
+    fs::remove_dir(member.join(COMMITTED).join("old.1")).expect("0.5 has none");
+    fs::rename(member.join(COMMITTED), member.join(STAGED_0_5)).expect("renamed");
+    data_dir::write_placeholder(&member).expect("written");
+    convert(&fixture.config).expect("completed");
+    fixture.assert_converted();
 }
 
 #[test]

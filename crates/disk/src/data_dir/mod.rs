@@ -39,6 +39,9 @@ const LANES_DEFAULT: u16 = 32;
 /// The lock file in `member`. It holds the ID of the last process that has locked it.
 pub const LOCK: &str = "lock";
 
+/// The directory in `member` in which new data is [staged](crate::staging).
+pub(super) const STAGED: &str = "staged";
+
 /// etcd's database directory and database file.
 pub(super) const SNAP: &str = "snap";
 pub(super) const DB: &str = "snap/db";
@@ -69,6 +72,7 @@ impl DataDirectory {
         bootstrap: impl FnOnce() -> Result<(Members, Option<u16>), E>,
     ) -> Result<DataDirectory, E> {
         check_release(config)?;
+        check_complete(&config.member_dir())?;
         let (path, locks) = make(config)?;
         if let Some(identity) = read_identity(&OsFileSystem, &path)? {
             if let Some(requested) = config.lanes
@@ -280,6 +284,20 @@ pub(crate) fn check_release(config: &Config) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::OlderRelease { path, found })
+}
+
+/// Fails if `member` was meant to get data that it does not have, because it would start empty.
+fn check_complete(member: &Path) -> Result<(), Error> {
+    let staged = member.join(STAGED);
+    if !staged.exists() || member.join(IDENTITY).exists() {
+        return Ok(());
+    }
+    let why = format!(
+        "a restore or a copy into it was interrupted, or is still running. Run the restore again. \
+         To start without its data, remove {}",
+        staged.display()
+    );
+    Err(Error::Interrupted { path: member.to_owned(), why })
 }
 
 /// Returns whether `member` contains a [`DB`] file other than [`DB_PLACEHOLDER`].

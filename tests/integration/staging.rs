@@ -1,0 +1,106 @@
+//! A data directory whose filling is interrupted, and the data that a reseed keeps.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::wait::wait_until;
+use crate::common::{self, Process, READY, Server, ServerSetup, ctl};
+use crate::follow::{start_standby, status_at};
+
+fn restore(backup: &Path, place: &ServerSetup) -> Command {
+    let peer = format!("http://127.0.0.1:{}", place.peer);
+    let mut command = ctl::without_timeouts();
+    command.args(["snapshot", "restore", "--name=under-test"]).arg(backup);
+    command.arg(format!("--initial-cluster=under-test={peer}"));
+    command.arg(format!("--initial-advertise-peer-urls={peer}"));
+    command.arg("--data-dir").arg(place.data());
+    command
+}
+
+fn save(port: u16, backup: &Path) -> Result<String, String> {
+    ctl::output(ctl::command(&[port], &["snapshot", "save"]).arg(backup))
+}
+
+fn wait_for_revision(port: u16, revision: i64) {
+    wait_until("it has the revision", || status_at(port).is_some_and(|it| it.revision == revision));
+}
+
+#[test]
+fn a_member_does_not_start_after_an_interrupted_restore_until_that_is_repeated() {
+    let source = Server::start();
+    source.put("key", "saved");
+    let place = ServerSetup::new();
+    let [backup, pipe] = ["backup", "pipe"].map(|name| place.directory.path().join(name));
+    save(source.port(), &backup).expect("saved");
+    // The restore blocks when it opens this file, as it would in a long download.
+    assert!(Command::new("mkfifo").arg(&pipe).status().expect("it runs").success());
+    let mut interrupted = Process::spawn(&mut restore(&pipe, &place));
+    wait_until("it has begun", || place.member().join("lock").exists());
+    interrupted.kill();
+
+    // Start twice, as a supervisor would.
+    for _ in 0..2 {
+        let (status, output) = Process::spawn(&mut place.command()).end();
+        assert!(status.code() == Some(15) && output.contains("was interrupted"), "{output}");
+    }
+    ctl::output(&mut restore(&backup, &place)).expect("restored");
+    ctl::output(&mut restore(&backup, &place)).expect_err("it has data now");
+    assert_eq!(Server::start_in(place, |_| ()).get("key").as_deref(), Some("saved"));
+}
+
+#[test]
+fn a_standby_that_is_killed_during_its_first_copy_starts_again() {
+    let source = Server::start();
+    let value = "x".repeat(1 << 20);
+    let last = (0..8).map(|key| source.put_large(&key.to_string(), &value)).max();
+    let follow = format!("--follow=http://127.0.0.1:{}", source.port());
+    let place = ServerSetup::new();
+    for path in ["staged", "staged/member/checkpoint"] {
+        let mut process = Process::spawn(place.command().arg(&follow));
+        let has = |path| place.member().join(path).exists();
+        wait_until("it copies", || has(path) || has("identity"));
+        process.kill();
+    }
+    let standby = Server::start_in(place, |command| _ = command.arg(&follow));
+    wait_for_revision(standby.port(), last.expect("it has keys"));
+}
+
+/// Follows "Getting the old data back" in `docs/standby.md`.
+#[test]
+fn every_reseed_keeps_the_old_data_and_it_can_be_restored() {
+    let mut source = Server::start();
+    let standby = start_standby(&source, 2, &[]);
+    let ports = standby.ports();
+    let histories = ["first", "second"];
+    for history in histories {
+        let revision = source.put("key", history);
+        ports.iter().for_each(|port| wait_for_revision(*port, revision));
+        source.process.kill();
+        fs::remove_dir_all(source.place.data()).expect("removed");
+        source.restart();
+        let logs: Vec<_> =
+            standby.members.iter().map(|it| it.process.output.text().len()).collect();
+        wait_until("it is accepted", || ctl::run(&ports, &["follow", "reseed", "--yes"]).is_ok());
+        for (member, from) in standby.members.iter().zip(logs) {
+            assert!(member.process.output.wait_for(READY, from));
+        }
+    }
+
+    for (at, history) in histories.into_iter().enumerate() {
+        let copy = ServerSetup::new();
+        let kept = standby.members[at].place.member().join(format!("old.{}", at + 1));
+        let copied = Command::new("cp").arg("-a").args([kept, copy.data()]).status();
+        assert!(copied.expect("it runs").success());
+        let alone = Server::start_in(copy, |command| _ = command.arg("--force-new-cluster"));
+        let directory = common::directory();
+        let backup = directory.path().join("backup");
+        save(alone.port(), &backup).expect("saved");
+
+        let place = ServerSetup::new();
+        ctl::output(&mut restore(&backup, &place)).expect("restored");
+        let mut restored = Server::start_in(place, |_| ());
+        assert_eq!(restored.get("key").as_deref(), Some(history));
+        restored.assert_serves();
+    }
+}
