@@ -1,4 +1,5 @@
-//! `--membership auto`: a member without usable data waits for a new ID instead of exiting (R18).
+//! `--membership auto`: a member without usable data waits for an ID, from a leader or from
+//! `coredctl cluster init` (R18).
 //!
 //! ```text
 //! data is corrupt, or its ID was removed ─▶ the process restarts ─┐
@@ -7,22 +8,25 @@
 //!
 //! Its data stays as it is while it waits, so without a quorum an operator still has every choice.
 
-use std::io;
+use std::time::Duration;
 
 use cored_config::Config;
 use cored_disk::data_dir::{self, DataDirectory, IDENTITY};
 use cored_disk::staging::{self, DataFiles, Stage};
-use cored_disk::{EXIT_CORRUPT, Error, initial_cluster};
+use cored_disk::{EXIT_CORRUPT, Error, initial_cluster, upload};
 use cored_engine::lane::Contradiction;
-use cored_peer::Intent;
+use cored_peer::{Applicant, ApplicantPort, Founding, InitData, InitReply, InitRequest, Refusal};
 use cored_store::cluster::Members;
 
 use super::conditions::set_startup_step;
 use super::failure::Failure;
 use super::{listen, signals};
 
-const ONLY_JOINS: &str = "it has --initial-cluster-state existing. If all members are empty, stop \
-    them all and restore a backup; with the Helm chart's restore.url, delete all pods";
+const IS_EMPTY: &str =
+    "it is empty. If all members are, `coredctl cluster init` creates the cluster";
+
+/// How often a waiting member looks at its files, and at whether it is admitted.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns what is wrong with the data, if a new ID and a new copy would end `failure`.
 pub(super) fn reason_to_apply(config: &Config, failure: &Failure) -> Option<String> {
@@ -57,17 +61,44 @@ pub(super) fn needs_id(config: &Config) -> Result<bool, Error> {
     Ok(config.initial_cluster.len() > 1 || DataFiles::list(config)?.is_empty())
 }
 
-/// Waits until this member is admitted or may bootstrap, and creates its data directory. Restarts the
-/// process if the files change meanwhile, as they do when a volume is mounted late.
+/// Whether this member has joined a cluster that `cluster init` has restored, and has yet to copy the
+/// data. Otherwise two such members could elect a leader with an empty store.
+pub(super) fn lacks_restored_data(
+    config: &Config,
+    data_dir: &DataDirectory,
+) -> Result<bool, Error> {
+    let is_founder = data_dir.identity().configuration.version == 0;
+    if !config.has_auto_membership || !is_founder || data_dir.has_data() {
+        return Ok(false);
+    }
+    Ok(data_dir.identity().cluster != initial_cluster::members(config)?.cluster_id)
+}
+
+/// A place in a cluster.
+enum Offer {
+    /// From a leader, with its cluster's lane count.
+    Admission(Members, u16),
+    Init(InitRequest, Founding),
+}
+
+impl Offer {
+    fn reply(&mut self, outcome: &InitReply) {
+        if let Offer::Init(request, _) = self {
+            reply(request, outcome);
+        }
+    }
+}
+
+/// Waits for a place in a cluster, and creates the data directory. Restarts the process if the files
+/// change meanwhile, as they do when a volume is mounted late.
 pub(super) fn create_directory(
     config: &Config,
     unusable_data: Option<String>,
 ) -> Result<DataDirectory, Failure> {
     let first = initial_cluster::members(config).map_err(Error::from)?;
     let first = Members { directory_id: data_dir::random(), ..first };
-    let locks = staging::lock(config)?;
+    let mut locks = staging::lock(config)?;
     let files = DataFiles::list(config)?;
-    let has_same_files = || DataFiles::list(config).is_ok_and(|now| now == files);
     let earlier_data = match unusable_data {
         Some(why) => Some(format!("it cannot use its data: {why}")),
         None if !files.is_empty() || staging::has_old_data(config) => {
@@ -75,43 +106,116 @@ pub(super) fn create_directory(
         }
         None => None,
     };
-    let intent = match earlier_data {
-        Some(_) => Intent::Rejoin,
-        None if config.joins => Intent::Join,
-        None => Intent::Bootstrap,
-    };
-    let mut last_reason = String::new();
-    let report = |obstacles: &[String]| {
-        let reason = match &earlier_data {
-            Some(why) => why.clone(),
-            None if config.joins => ONLY_JOINS.to_owned(),
-            None => obstacles.join(", and "),
-        };
-        if reason != last_reason {
-            tracing::info!(reason, "waiting to be admitted");
-            set_startup_step(&format!(
-                "waiting for a leader that has it in its roster, because {reason}"
-            ));
-            last_reason = reason;
-        }
-        if has_same_files() { Ok(()) } else { Err(io::Error::other("the data files have changed")) }
-    };
+    let applicant = Applicant::new(first.clone(), earlier_data.is_none());
     let tls = listen::peer_tls(config)?;
     let listeners = listen::listen_for_members(config, &tls, config.initial_cluster.len())?;
-    let timeouts = crate::timeouts(config);
-    let found = cored_peer::await_admission(first, intent, listeners, &tls, timeouts, report);
-    if !has_same_files() {
-        tracing::warn!("the data files have changed; restarting to read them");
-        return Err(super::restart_process(None));
+    let port = ApplicantPort::open(applicant, listeners, tls, crate::timeouts(config))
+        .map_err(super::system("start the peer connection threads"))?;
+    let reason = earlier_data.as_deref().unwrap_or(IS_EMPTY);
+    tracing::info!(reason, "waiting to be admitted");
+    set_startup_step(&format!("waiting for a leader that has it in its roster, because {reason}"));
+    loop {
+        let mut offer = wait(config, &port, &files)?;
+        drop(locks);
+        let stage = Stage::begin(config)?;
+        let filled = fill(&stage, &mut offer, &first, &port)?;
+        // A commit fails if the directory is exchanged after this.
+        restart_if_changed(config, &files)?;
+        if let Err(refusal) = filled {
+            drop(stage);
+            offer.reply(&InitReply::Refused(refusal));
+            locks = staging::lock(config)?;
+            continue;
+        }
+        if let Some(old) = stage.commit()? {
+            old.delete_if_space_is_short()?;
+        }
+        let why = "its identity has just disappeared".to_owned();
+        let gone = || Err(Error::NotOurs { path: config.member_dir(), why });
+        let data_dir = DataDirectory::open(config, gone)?;
+        let cluster = data_dir.identity().cluster;
+        if let Offer::Init(_, Founding::Create) = offer {
+            tracing::info!(cluster_id = format!("{cluster:016x}"), "created a new cluster");
+            offer.reply(&InitReply::Created { cluster });
+        } else {
+            offer.reply(&InitReply::Joined);
+        }
+        return Ok(data_dir);
     }
-    let found = found.map_err(super::system("wait for admission"))?;
-    drop(locks);
-    let stage = Stage::begin(config)?;
-    DataDirectory::open(stage.config(), || Ok::<_, Failure>(found.clone()))?;
-    if let Some(old) = stage.commit()? {
-        old.delete_if_space_is_short()?;
+}
+
+/// There is no timeout. Replies to the requests of `cluster init` that change nothing.
+fn wait(config: &Config, port: &ApplicantPort, files: &DataFiles) -> Result<Offer, Failure> {
+    loop {
+        let request = port.next_request(POLL_INTERVAL);
+        restart_if_changed(config, files)?;
+        if let Some((members, lanes)) = port.admission() {
+            return Ok(Offer::Admission(members, lanes));
+        }
+        let Some(mut request) = request else { continue };
+        match port.decide() {
+            Err(refusal) => reply(&mut request, &InitReply::Refused(refusal)),
+            Ok(Founding::Create) if request.data == InitData::Offered => {
+                reply(&mut request, &needs_data(config));
+            }
+            Ok(founding) => return Ok(Offer::Init(request, founding)),
+        }
     }
-    DataDirectory::open(config, || Ok(found))
+}
+
+/// Stages the new data directory. Only an upload can be refused.
+fn fill(
+    stage: &Stage,
+    offer: &mut Offer,
+    first: &Members,
+    port: &ApplicantPort,
+) -> Result<Result<(), Refusal>, Error> {
+    let place = match offer {
+        Offer::Admission(members, lanes) | Offer::Init(_, Founding::Join(members, lanes)) => {
+            (members.clone(), Some(*lanes))
+        }
+        Offer::Init(request, Founding::Create) if request.data == InitData::Ready => {
+            return Ok(receive(stage, request, port));
+        }
+        Offer::Init(_, Founding::Create) => (first.clone(), None),
+    };
+    DataDirectory::open(stage.config(), || Ok::<_, Error>(place))?;
+    Ok(Ok(()))
+}
+
+fn receive(stage: &Stage, request: &mut InitRequest, port: &ApplicantPort) -> Result<(), Refusal> {
+    let name = &stage.config().name;
+    reply(request, &needs_data(stage.config()));
+    upload::receive(stage.config(), &mut request.connection).map_err(|error| {
+        tracing::warn!(%error, "cannot receive the data of `cluster init`");
+        Refusal::Rejected(format!("{name} cannot receive the data: {error}"))
+    })?;
+    // The upload may have taken long enough for a cluster to return.
+    if port.decide()? != Founding::Create || port.admission().is_some() {
+        return Err(Refusal::Pending(format!("{name} has found a cluster meanwhile")));
+    }
+    Ok(())
+}
+
+fn needs_data(config: &Config) -> InitReply {
+    let name = config.name.clone();
+    InitReply::NeedsData { name, token: config.cluster_token.clone(), lanes: config.lanes }
+}
+
+/// A lost reply does no harm, because the command can be repeated.
+fn reply(request: &mut InitRequest, reply: &InitReply) {
+    if let Err(error) = request.reply(reply) {
+        tracing::warn!(%error, "cannot reply to `cluster init`");
+    }
+}
+
+/// Only returns an error if the restart fails.
+fn restart_if_changed(config: &Config, files: &DataFiles) -> Result<(), Failure> {
+    if DataFiles::list(config).is_ok_and(|now| now == *files) {
+        return Ok(());
+    }
+    tracing::warn!("the data files have changed; restarting to read them");
+    Err(super::restart_process(None))
 }
 
 #[cfg(test)]

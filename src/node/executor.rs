@@ -155,6 +155,7 @@ async fn live(
         metrics,
         report_time,
         accepts_early: !is_alone,
+        invites: shared.config.has_auto_membership,
         serves: Some(Box::new(serves)),
         // The receiver is only dropped when the process exits.
         on_exit: Some(Box::new(move |event| drop(exit_events.send(event)))),

@@ -19,7 +19,8 @@
 //! logging           log formats and outputs           event_log  logs the engine's events
 //! metrics_sampler   the drive loop's sampled metrics  auth       shared authentication state
 //! systemd           readiness notifications           port       finds a port's process
-//! applicant         gets a new ID from the leader, with `--membership auto`
+//! applicant         gets an ID from the leader or from `cluster init`, with `--membership auto`
+//! mounts            stops a member whose directory is no longer the one that it has opened
 //! ```
 //!
 //! The data directory and its contents are handled by [`cored_disk`].
@@ -48,6 +49,7 @@ mod log_writes;
 pub mod logging;
 mod mesh;
 mod metrics_sampler;
+mod mounts;
 mod port;
 mod profile;
 mod shared;
@@ -151,6 +153,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let issuer = Arc::new(auth::issuer(&config)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
     let (config, data_dir) = open_directory(config)?;
+    mounts::watch(&config, &data_dir).map_err(system("watch the data directory"))?;
     let tls = listen::tls(&config)?;
     let peer_tls = Arc::new(listen::peer_tls(&config)?);
     let first_members = data_dir.identity().configuration.members.len();
@@ -215,6 +218,8 @@ fn run_member(config: Config) -> Result<(), Failure> {
 /// Opens the client listeners, on which only probes get a response until the member has started.
 fn serve_probes(config: &Config) -> Result<StartupServer, Failure> {
     cored_conditions::of_member().set_member(&config.name);
+    let peer_urls = config.advertise_peer_urls.iter().map(Url::to_string).collect();
+    cored_conditions::of_member().set_peer_urls(peer_urls);
     conditions::set_startup_step("opening its data directory, or waiting for its cluster");
     StartupServer::start(
         listen::listeners(config)?,

@@ -23,7 +23,7 @@ use cored_wal::disk::direct::DirectDisk;
 use super::conditions::set_startup_step;
 use super::failure::Failure;
 use super::io_methods::IoMethods;
-use super::{bootstrap, join};
+use super::{applicant, bootstrap, join};
 use crate::background::force_new_cluster;
 use crate::standby;
 
@@ -91,11 +91,12 @@ impl StoredState {
         }
         let mut checkpoints = opened.map_err(|error| corrupt(error.into()))?;
         let follows = standby::startup::needs_checkpoint(config, data_dir.has_data());
-        if data_dir.joins_cluster() || follows {
+        let is_new_cluster = follows || applicant::lacks_restored_data(config, &data_dir)?;
+        if data_dir.joins_cluster() || is_new_cluster {
             let members = data_dir.members(config, &InitialState::default())?;
             let lanes = data_dir.identity().lanes;
-            // A new standby cluster has no leader yet, so any member will do.
-            let purpose = Purpose::Join { must_lead: !follows };
+            // A new cluster has no leader yet, so any member will do.
+            let purpose = Purpose::Join { must_lead: !is_new_cluster };
             if follows {
                 standby::startup::begin_seeding("seeding from the first member");
             } else {

@@ -1,17 +1,20 @@
-//! With `--membership auto`, members replace themselves, and `coredctl member apply` resizes the cluster.
+//! With `--membership auto`, `coredctl cluster init` creates the cluster, members replace themselves, and
+//! `coredctl member apply` resizes the cluster.
 
 use std::fs;
-use std::net::TcpStream;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::thread;
 
+use cored_config::tls::{Pair, Tls};
+use cored_peer::{InitCall, InitData, InitReply};
 use serde_json::{Value, json};
 
-use crate::common::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
+use crate::common::certificates::Authority;
+use crate::common::cluster::{AUTO_MEMBERSHIP as AUTO, Cluster, LONG_ELECTION_TIMEOUT};
 use crate::common::wait::wait_until;
 use crate::common::writers::Writers;
-use crate::common::{Http, ServerSetup, ctl};
-
-const AUTO: &str = "--membership=auto";
+use crate::common::{Http, Process, READY, ServerSetup, ctl};
 
 fn start(members: usize) -> Cluster {
     let cluster = Cluster::start_many(members, |_| vec![AUTO.into()]);
@@ -63,6 +66,77 @@ fn conditions(cluster: &Cluster, at: usize) -> String {
 
 fn wait_for_condition(cluster: &Cluster, at: usize, part: &str) {
     wait_until(part, || conditions(cluster, at).contains(part));
+}
+
+fn wait_for_rejection(cluster: &Cluster, at: usize, part: &str) {
+    wait_until(part, || {
+        let arguments = ["cluster", "init", "--command-timeout=2s"];
+        ctl::run(&[cluster.ports()[at]], &arguments).expect_err("rejected").contains(part)
+    });
+}
+
+fn put(cluster: &Cluster, at: usize, value: &str) {
+    insist(cluster, at, &["put", "key", value]);
+}
+
+fn assert_value(cluster: &Cluster, value: &str) {
+    (0..cluster.members.len()).for_each(|at| cluster.wait_ready(at));
+    for port in cluster.ports() {
+        let is_found = |found: String| found.trim() == value;
+        wait_until("a member has the value", || {
+            ctl::run(&[port], &["get", "key", "--print-value-only"]).is_ok_and(is_found)
+        });
+    }
+}
+
+fn save(cluster: &Cluster) -> String {
+    let backup = cluster.members[0].place.directory.path().join("backup");
+    let backup = backup.to_str().expect("a UTF-8 path");
+    insist(cluster, 0, &["snapshot", "save", backup]);
+    backup.to_owned()
+}
+
+fn restart_all_empty(cluster: &mut Cluster) {
+    (0..cluster.members.len()).for_each(|at| wipe(cluster, at));
+    (0..cluster.members.len()).for_each(|at| cluster.restart(at));
+}
+
+fn has_identity(cluster: &Cluster, at: usize) -> bool {
+    cluster.members[at].place.member().join("identity").exists()
+}
+
+/// Stops a member, and makes its data directory a link to an empty one. Returns its volume.
+fn unmount(cluster: &mut Cluster, at: usize) -> PathBuf {
+    cluster.members[at].process.kill();
+    let place = &cluster.members[at].place;
+    let volume = place.directory.path().join("volume");
+    let below = place.directory.path().join("below");
+    fs::rename(place.data(), &volume).expect("moved");
+    fs::create_dir(&below).expect("created");
+    mount(cluster, at, &below);
+    volume
+}
+
+/// Like a mount, it exchanges the directory atomically, and leaves open files as they are.
+fn mount(cluster: &Cluster, at: usize, volume: &Path) {
+    let place = &cluster.members[at].place;
+    let link = place.directory.path().join("link");
+    std::os::unix::fs::symlink(volume, &link).expect("created");
+    fs::rename(link, place.data()).expect("moved");
+}
+
+/// Sends one member the request that `cluster init` sends to each, until it is not refused.
+fn request_init(cluster: &Cluster, at: usize, data: InitData) -> InitCall {
+    let urls = [format!("http://127.0.0.1:{}", cluster.members[at].place.peer)];
+    let mut accepted = None;
+    wait_until("the request is accepted", || {
+        let Ok(mut call) = InitCall::start(&urls, &Tls::default(), data) else { return false };
+        if let Ok(InitReply::Created { .. } | InitReply::NeedsData { .. }) = call.reply() {
+            accepted = Some(call);
+        }
+        accepted.is_some()
+    });
+    accepted.expect("just found")
 }
 
 #[test]
@@ -124,9 +198,9 @@ fn a_wiped_majority_waits_until_the_survivor_is_recovered() {
     cluster.members[0].process.kill();
     (1..3).for_each(|at| wipe(&mut cluster, at));
     (1..3).for_each(|at| cluster.restart(at));
-    wait_for_condition(&cluster, 1, "m0 does not respond");
+    wait_for_rejection(&cluster, 1, "m0 does not respond");
     cluster.restart(0);
-    wait_for_condition(&cluster, 2, "m0 belongs to an existing cluster");
+    assert!(cluster.init(&[]).expect("harmless").contains("exists already"));
     assert!((1..3).all(|at| !cluster.members[at].place.member().join("identity").exists()));
 
     cluster.members[0].process.kill();
@@ -244,62 +318,189 @@ fn an_applicant_leaves_the_logs_of_a_running_member_alone() {
 }
 
 #[test]
-fn members_that_are_wiped_one_after_another_wait_for_their_restore() {
+fn empty_members_wait_for_init_which_restores_once_however_often_it_runs() {
     let mut cluster = start(3);
-    Http::connect(cluster.ports()[0]).put("key", "kept").expect("a response").expect("written");
-    let backup = cluster.members[0].place.directory.path().join("backup");
-    let backup = backup.to_str().expect("a UTF-8 path");
-    insist(&cluster, 0, &["snapshot", "save", backup]);
-    let restore = |cluster: &Cluster| {
-        let place = &cluster.members[0].place;
-        let mut command = ctl::without_timeouts();
-        command.args(["snapshot", "restore", backup, "--bootstrap", "--name=m0"]);
-        command.arg("--data-dir").arg(place.data());
-        command.arg(format!("--initial-cluster={}", roster(cluster, &[0, 1, 2])));
-        command.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{}", place.peer));
-        ctl::output(&mut command).expect("it succeeds")
-    };
+    put(&cluster, 0, "saved");
+    let backup = save(&cluster);
+    restart_all_empty(&mut cluster);
+    (0..3).for_each(|at| wait_for_condition(&cluster, at, "coredctl cluster init"));
 
-    for member in &mut cluster.members {
-        member.flags.push("--initial-cluster-state=existing".into());
-    }
-    cluster.members[2].process.kill();
-    (0..2).for_each(|at| wipe(&mut cluster, at));
-    (1..3).for_each(|at| cluster.restart(at));
-    assert!(restore(&cluster).contains("m2 belongs to an existing cluster"));
-    cluster.restart(0);
-    wait_for_condition(&cluster, 0, "restore a backup");
-    // As when a container restarts without its init container.
-    for at in [2, 0] {
-        wipe(&mut cluster, at);
-        cluster.restart(at);
-    }
-    for at in 0..3 {
-        wait_for_condition(&cluster, at, "restore a backup");
-    }
+    // An upload that breaks off leaves the member empty.
+    request_init(&cluster, 0, InitData::Ready).connection.write_all(b"\x04file").expect("sent");
+    assert!(cluster.members[0].process.output.wait_for("cannot receive the data", 0));
+    assert!((0..3).all(|at| !has_identity(&cluster, at)));
 
-    cluster.members[0].process.kill();
-    assert!(restore(&cluster).contains("Restored"));
+    let ports = cluster.ports();
+    let arguments = ["cluster", "init", "--command-timeout=2m", "--backup", &backup];
+    let outputs = thread::scope(|scope| {
+        let runs = [0, 2].map(|at| {
+            let port = ports[at];
+            scope.spawn(move || ctl::run(&[port], &arguments))
+        });
+        runs.map(|run| run.join().expect("no panic").expect("it succeeds"))
+    });
+    assert_eq!(outputs.iter().filter(|it| it.contains("Created")).count(), 1, "{outputs:?}");
+    assert_value(&cluster, "saved");
+
+    put(&cluster, 1, "later");
+    wipe(&mut cluster, 0);
     cluster.restart(0);
-    cluster.wait_ready(2);
-    wait_for_voters(&cluster, 0, 3);
-    assert_eq!(
-        Http::connect(cluster.ports()[2]).get("key").expect("a response"),
-        Some("kept".into())
-    );
+    assert!(cluster.init(&["--backup", &backup]).expect("harmless").contains("exists already"));
+    assert_value(&cluster, "later");
 }
 
 #[test]
-fn nothing_is_restored_while_a_member_outside_the_flags_dials() {
+fn an_interrupted_init_is_completed_by_the_next() {
+    let mut cluster = start(3);
+    restart_all_empty(&mut cluster);
+    request_init(&cluster, 0, InitData::Nothing);
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    assert_eq!([0, 1, 2].map(|at| has_identity(&cluster, at)), [true, false, false]);
+    (0..3).for_each(|at| cluster.restart(at));
+    let output = cluster.init(&["--backup", "unread"]).expect("it succeeds");
+    assert!(output.contains("the data of an earlier command"), "{output}");
+    put(&cluster, 2, "new");
+    assert_value(&cluster, "new");
+}
+
+#[test]
+fn init_is_rejected_while_a_member_has_old_files_or_other_flags() {
+    let mut cluster = start(3);
+    cluster.members[2].process.kill();
+    fs::write(cluster.members[2].place.member().join("identity"), "garbage").expect("written");
+    (0..2).for_each(|at| wipe(&mut cluster, at));
+    (0..3).for_each(|at| cluster.restart(at));
+    wait_for_rejection(&cluster, 0, "m2 has files of an earlier member");
+    wipe(&mut cluster, 2);
+    cluster.restart_with(2, |command| _ = command.arg("--initial-cluster-token=other"));
+    wait_for_rejection(&cluster, 0, "m2 has another");
+    assert!((0..3).all(|at| !has_identity(&cluster, at)));
+}
+
+#[test]
+fn init_is_rejected_while_a_member_outside_the_flags_dials() {
+    let mut cluster = start(1);
+    cluster.start_added(ServerSetup::new(), vec![AUTO.into()]);
+    apply(&cluster, 0, &[0, 1]);
+    wipe(&mut cluster, 0);
+    let alone = format!("--initial-cluster={}", roster(&cluster, &[0]));
+    cluster.restart_with(0, |command| _ = command.arg(alone));
+    let urls = [format!("http://127.0.0.1:{}", cluster.members[0].place.peer)];
+    wait_until("it is refused", || {
+        let call = InitCall::start(&urls, &Tls::default(), InitData::Offered);
+        format!("{:?}", call.and_then(|mut it| it.reply())).contains("is being dialed")
+    });
+}
+
+#[test]
+fn init_needs_a_peer_certificate() {
     let place = ServerSetup::new();
-    let url = format!("http://127.0.0.1:{}", place.peer);
-    let mut command = ctl::without_timeouts();
-    command.args(["snapshot", "restore", "unread", "--bootstrap", "--name=m0"]);
-    command.arg("--data-dir").arg(place.data());
+    let authority = Authority::new(place.directory.path(), "authority");
+    let member = authority.issue("member");
+    let url = format!("https://127.0.0.1:{}", place.peer);
+    let mut command = place.command();
+    command.args([AUTO, "--name=m0", "--peer-cert-allowed-cn=member"]);
+    command.args(["--listen-peer-urls", &url, "--initial-advertise-peer-urls", &url]);
     command.arg(format!("--initial-cluster=m0={url}"));
-    command.arg(format!("--initial-advertise-peer-urls={url}"));
-    let restore = thread::spawn(move || ctl::output(&mut command));
-    wait_until("it listens", || TcpStream::connect(("127.0.0.1", place.peer)).is_ok());
-    let output = restore.join().expect("no panic").expect("it succeeds");
-    assert!(output.contains("127.0.0.1 has dialed this member"), "{output}");
+    command.arg("--peer-cert-file").arg(&member.cert_file);
+    command.arg("--peer-key-file").arg(&member.key_file);
+    command.arg("--peer-trusted-ca-file").arg(&authority.file);
+    let process = Process::spawn(&mut command);
+    assert!(process.output.wait_for("waiting to be admitted", 0));
+    let init = |pair: Option<&Pair>, timeout: &str| {
+        let mut command = ctl::command(&[place.client], &["cluster", "init", "--peer-url", &url]);
+        command.args(["--command-timeout", timeout]).arg("--cacert").arg(&authority.file);
+        if let Some(pair) = pair {
+            command.arg("--cert").arg(&pair.cert_file).arg("--key").arg(&pair.key_file);
+        }
+        ctl::output(&mut command)
+    };
+    init(None, "1s").expect_err("a stranger");
+    init(Some(&authority.issue("client")), "1s").expect_err("a client");
+    assert!(!place.member().join("identity").exists());
+    assert!(init(Some(&member), "2m").expect("a member").contains("Created"));
+    assert!(process.output.wait_for(READY, 0));
+}
+
+/// The first member has lost its volume, and those of the others appear after the restore.
+#[test]
+fn a_restored_cluster_stops_when_the_volumes_of_the_old_one_appear() {
+    let mut cluster = start(3);
+    let backup = save(&cluster);
+    put(&cluster, 0, "latest");
+    let volumes = [1, 2].map(|at| unmount(&mut cluster, at));
+    wipe(&mut cluster, 0);
+    (0..3).for_each(|at| cluster.restart(at));
+    assert!(cluster.init(&["--backup", &backup]).expect("it succeeds").contains("Created"));
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    (1..3).for_each(|at| mount(&cluster, at, &volumes[at - 1]));
+    for at in 1..3 {
+        wait_until("the old cluster is back", || {
+            ctl::run(&[cluster.ports()[at]], &["get", "key"]).is_ok_and(|it| it.contains("latest"))
+        });
+    }
+    ctl::run(&[cluster.ports()[0]], &["put", "key", "lost"]).expect_err("it has no quorum");
+}
+
+#[test]
+fn new_members_that_start_before_their_roster_wait_for_it() {
+    let mut old = start(1);
+    put(&old, 0, "kept");
+    let mut new = start(3);
+    for (at, member) in new.members.iter_mut().enumerate() {
+        member.flags.push(format!("--name=new-m{at}"));
+    }
+    let list = roster(&new, &[0, 1, 2]).replace('m', "new-m");
+    new.members.iter_mut().for_each(|it| it.flags.push(format!("--initial-cluster={list}")));
+    restart_all_empty(&mut new);
+    (0..3).for_each(|at| wait_for_condition(&new, at, "coredctl cluster init"));
+    insist(&old, 0, &["member", "apply", &list]);
+    assert!(old.members[0].process.end().0.success());
+    assert_value(&new, "kept");
+}
+
+#[test]
+fn a_volume_that_appears_after_its_member_was_replaced_costs_no_quorum() {
+    let mut cluster = start(3);
+    for at in 0..2 {
+        let volume = unmount(&mut cluster, at);
+        cluster.restart(at);
+        cluster.wait_ready(at);
+        wait_for_voters(&cluster, 2, 3);
+        let hidden = cluster.id(at);
+        mount(&cluster, at, &volume);
+        wait_until("it is replaced once more", || {
+            !cluster.member_ids(2).contains(&hidden.to_string().into())
+        });
+        wait_for_voters(&cluster, 2, 3);
+    }
+    put(&cluster, 2, "kept");
+    cluster.members.iter_mut().for_each(|member| member.process.kill());
+    (0..3).for_each(|at| cluster.restart(at));
+    assert_value(&cluster, "kept");
+}
+
+#[test]
+fn an_old_volume_rejoins_although_all_members_that_it_knows_are_gone() {
+    let mut cluster = start(3);
+    put(&cluster, 0, "kept");
+    cluster.members[2].process.kill();
+    cluster.start_added(ServerSetup::new(), vec![AUTO.into()]);
+    apply(&cluster, 0, &[3]);
+    cluster.restart(2);
+    apply(&cluster, 3, &[2, 3]);
+    let found = ctl::run(&[cluster.ports()[2]], &["get", "key"]).expect("it serves");
+    assert!(found.contains("kept"), "{found}");
+}
+
+#[test]
+fn a_leader_without_the_flag_invites_nobody() {
+    let mut cluster = Cluster::start_with_default_timeouts();
+    cluster.wait_for_latest_version();
+    cluster.start_added(ServerSetup::new(), vec![AUTO.into()]);
+    insist(&cluster, 0, &["member", "apply", &roster(&cluster, &[0, 1, 2, 3])]);
+    wait_for_condition(&cluster, 3, "coredctl cluster init");
+    // It is announced after several rounds of invitations.
+    wait_for_condition(&cluster, 0, "roster_pending");
+    assert_eq!(cluster.member_ids(0).len(), 3);
 }

@@ -7,16 +7,16 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "an applicant takes a silent peer for an empty one",
         rule: "R18",
-        file: "crates/handshake/src/applicant.rs",
-        replace: "return Some(Obstacle::Silent)",
-        with: "return None",
+        file: "crates/handshake/src/init.rs",
+        replace: "if !pending.is_empty() {",
+        with: "if false {",
     },
     Mutant {
-        name: "a member that has voted lets an applicant bootstrap",
+        name: "an applicant takes a member for an empty peer",
         rule: "R18",
-        file: "crates/handshake/src/lib.rs",
-        replace: "self.term == Some(0) && self.list.version == 0",
-        with: "true",
+        file: "crates/handshake/src/init.rs",
+        replace: "Standing::Member { cluster } => return Err(exists(cluster)),",
+        with: "Standing::Member { .. } => {}",
     },
     Mutant {
         name: "a wiped member returns with its old ID",

@@ -92,6 +92,7 @@ type Entries = BTreeMap<(Kind, String), Condition>;
 #[derive(Debug, Default)]
 pub struct Conditions {
     member: OnceLock<String>,
+    peer_urls: OnceLock<Vec<String>>,
     entries: Mutex<Entries>,
 }
 
@@ -99,6 +100,11 @@ impl Conditions {
     /// Only the first call has an effect.
     pub fn set_member(&self, name: &str) {
         self.member.get_or_init(|| name.to_owned());
+    }
+
+    /// `coredctl cluster init` finds the peer port by them. Only the first call has an effect.
+    pub fn set_peer_urls(&self, urls: Vec<String>) {
+        self.peer_urls.get_or_init(|| urls);
     }
 
     /// The member's name, for use in causes.
@@ -172,7 +178,8 @@ impl Conditions {
     /// The announced conditions, as `docs/operations/conditions.md` describes them.
     pub fn to_json(&self) -> Value {
         let conditions: Vec<Value> = self.announced().iter().map(Condition::to_json).collect();
-        json!({ "member": self.member(), "conditions": conditions })
+        let peer_urls = self.peer_urls.get();
+        json!({ "member": self.member(), "peer_urls": peer_urls, "conditions": conditions })
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {

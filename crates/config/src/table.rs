@@ -523,8 +523,8 @@ pub const FLAGS: &[Flag] = &[
         "membership",
         "manual",
         Form::OneOf(&["manual", "auto"]),
-        "With 'auto', a member without usable data waits until the leader admits it, and bootstraps only\n\
-         if all of --initial-cluster are empty. 'manual' is etcd's behavior.",
+        "With 'auto', a member without usable data waits until the leader admits it, or until\n\
+         `coredctl cluster init` creates the cluster. 'manual' is etcd's behavior.",
     ),
     own(
         "leader-priority",

@@ -1,8 +1,8 @@
 //! `coredctl`, the command-line tool: a superset of etcdctl and etcdutl. Invoked as `etcdctl` or
 //! `etcdutl`, it reproduces their output exactly.
 //!
-//! **Invariant.** It reaches running members only through their API, and the hello of the peer
-//! protocol. **It must not know** about the server's API layer or drive loop.
+//! **Invariant.** It reaches running members only through their API, and starting ones through
+//! their peer port. **It must not know** about the server's API layer or drive loop.
 //!
 //! ```text
 //! args, flags        the command line
@@ -12,6 +12,7 @@
 //! lease, lock        commands that hold a lease
 //! member, endpoint, cluster, users, limit, mirror, check
 //! load, report       diagnostics; metrics parses /metrics, and links shows who reaches whom
+//! init               creates a cluster of waiting members
 //! recover            after the loss of a majority
 //! probe              what commands know about a member that seems down
 //! space              storage use by key prefix
@@ -19,7 +20,7 @@
 //! archive            continuous backup
 //! bucket, progress   object storage, for archives and backups
 //! snapshot           backup commands; only save needs a running member
-//!                    save, status, restore, bootstrap, verify
+//!                    save, status, restore, verify
 //!                    file  shared handling of backup files
 //! failure            errors and exit codes
 //! terminal, process  password prompts; signals and child processes
@@ -62,7 +63,7 @@ mod txn;
 mod users;
 mod watch;
 
-mod bootstrap;
+mod init;
 mod restore;
 mod roster;
 mod save;
@@ -122,6 +123,8 @@ enum Command {
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
     Endpoint(endpoint::Endpoint),
+    #[command(subcommand)]
+    Cluster(init::Cluster),
     #[command(subcommand)]
     Member(member::Members),
     MoveLeader(cluster::MoveLeader),
@@ -269,6 +272,7 @@ async fn execute(command: Command, context: Context, name: Name) -> Outcome {
         Command::Elect(elect) => elect.run(context).await,
         Command::Snapshot(snapshot) => snapshot.run(context, name).await,
         Command::Endpoint(endpoint) => endpoint.run(context).await,
+        Command::Cluster(cluster) => cluster.run(context, name).await,
         Command::Member(members) => members.run(context).await,
         Command::MoveLeader(mover) => mover.run(context).await,
         Command::Alarm(alarm) => alarm.run(context).await,

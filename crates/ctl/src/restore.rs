@@ -10,7 +10,6 @@ use clap::Args;
 use cored_config::Config;
 use cored_disk::restore::{Blocks, InitialState, RestoredIds, restore as make};
 use cored_disk::staging::{self, Stage};
-use cored_proto::etcdserverpb::Member;
 use cored_store::mvcc::build::BulkBuild;
 use cored_store::mvcc::checkpoint::{Contents, ValueSettings};
 use cored_store::types::Revision;
@@ -30,7 +29,7 @@ pub const REUSE_RISK: &str = "a client that has seen later revisions can miss ch
     noticing, when it resumes a watch or trusts its cache";
 
 /// The flags that [`restore`] itself needs.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// WAL directory, if not in the data directory. It must not exist.
     #[arg(long)]
@@ -47,9 +46,6 @@ pub struct Options {
     /// Do not restore users and roles.
     #[arg(long)]
     pub without_auth: bool,
-    /// The members that the cluster should grow to, if any.
-    #[arg(skip)]
-    pub roster: Vec<Member>,
 }
 
 /// Claims the directories of `config`, which must have no data. From now on, no member starts on them
@@ -92,10 +88,7 @@ pub fn restore(
     };
     // The cluster ID derives from this, and must differ between restore points of one archive.
     let fingerprint = file.digest(!options.skip_hash_check)?.wrapping_add(later.revision.0 as u64);
-    let initial = |backup: &Backup| InitialState {
-        roster: options.roster.clone(),
-        ..InitialState::of(backup, Some(fingerprint))
-    };
+    let initial = |backup: &Backup| InitialState::of(backup, Some(fingerprint));
     match file.kind {
         Kind::Etcd => {
             let snapshot = file.etcd()?;

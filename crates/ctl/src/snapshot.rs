@@ -1,6 +1,6 @@
 //! Argument parsing for `snapshot`. The work is done in `save`, `status`, `restore` and `verify`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cored_client::snapshot::Format;
@@ -16,7 +16,7 @@ use crate::flags::Context;
 use crate::kv::exactly;
 use crate::print::Outcome;
 use crate::restore::{DEFAULT_BUMP, REUSE_RISK};
-use crate::{Name, bootstrap, restore, save, status, verify};
+use crate::{Name, restore, save, status, verify};
 
 /// Manages backups.
 #[derive(Subcommand, Debug)]
@@ -96,11 +96,10 @@ impl Snapshot {
                 out.bytes(shown.ok_or_else(|| out.unsupported())?.as_bytes())
             }
             Snapshot::Restore(restore) => {
-                let of_file = restore.file.as_ref().and_then(|file| file.parent());
-                let place =
-                    restore.archive.as_deref().or(of_file).map(PathBuf::from).unwrap_or_default();
-                let text = restore.run(&context, name).await;
-                let text = text.map_err(|failure| Cache::name_object(failure, &place))?;
+                let config = restore.config()?;
+                let restored =
+                    restore.source.restore(restore.file.as_deref(), &config, name).await?;
+                let text = format!("Restored into {}: {restored}", config.data_dir.display());
                 // etcdutl prints nothing.
                 match name {
                     Name::Coredctl => out.line(text),
@@ -121,24 +120,8 @@ pub struct Restore {
     /// The backup file, or its s3:// URL.
     #[arg(required_unless_present = "archive")]
     file: Option<PathBuf>,
-    /// Restore from the directory or s3:// URL of `coredctl archive` instead of a backup file.
-    #[arg(long, value_name = "DIR", conflicts_with = "file")]
-    archive: Option<PathBuf>,
-    /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
-    #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "archive")]
-    at: Option<i64>,
-    /// Restore the archive to this revision.
-    #[arg(long, requires = "archive", conflicts_with = "at")]
-    revision: Option<i64>,
-    /// Keep the revision and the history of an archive, instead of raising the revision. Clients
-    /// that have seen later revisions may then miss changes.
-    #[arg(long, requires = "archive", conflicts_with = "bump_revision")]
-    keep_revision: bool,
-    /// Restore only if the cluster does not exist, and otherwise succeed. Run it before each start
-    /// of each member, with its peer certificate as --cert. The members need `--membership auto`
-    /// and `--initial-cluster-state existing`.
-    #[arg(long, conflicts_with = "wal_dir")]
-    bootstrap: bool,
+    #[command(flatten)]
+    source: Source,
     /// The directory to create [default: NAME.etcd].
     #[arg(long)]
     data_dir: Option<String>,
@@ -157,22 +140,39 @@ pub struct Restore {
     /// Number of lanes. It cannot be changed later.
     #[arg(long)]
     lanes: Option<String>,
-    #[command(flatten)]
-    options: restore::Options,
-    #[command(flatten)]
-    bucket: BucketFlags,
     /// Accepted for compatibility with etcdutl; has no effect.
     #[arg(long, hide = true)]
     initial_memory_map_size: Option<u64>,
 }
 
+/// What to restore, except for the backup file, which is the argument `file` of the command.
+#[derive(Args, Debug)]
+pub struct Source {
+    /// Restore from the directory or s3:// URL of `coredctl archive` instead of a backup file.
+    #[arg(long, value_name = "DIR", conflicts_with = "file")]
+    pub archive: Option<PathBuf>,
+    /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
+    #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "archive")]
+    at: Option<i64>,
+    /// Restore the archive to this revision.
+    #[arg(long, requires = "archive", conflicts_with = "at")]
+    revision: Option<i64>,
+    /// Keep the revision and the history of an archive, instead of raising the revision. Clients
+    /// that have seen later revisions may then miss changes.
+    #[arg(long, requires = "archive", conflicts_with = "bump_revision")]
+    keep_revision: bool,
+    #[command(flatten)]
+    pub options: restore::Options,
+    #[command(flatten)]
+    bucket: BucketFlags,
+}
+
 impl Restore {
     fn config(&self) -> Result<Config, Failure> {
-        // Use the server's flag parser, to get the same defaults and errors.
         let flags = [
             ("name", &self.name),
             ("data-dir", &self.data_dir),
-            ("wal-dir", &self.options.wal_dir),
+            ("wal-dir", &self.source.options.wal_dir),
             ("initial-cluster", &self.initial_cluster),
             ("initial-cluster-token", &self.initial_cluster_token),
             ("initial-advertise-peer-urls", &self.initial_advertise_peer_urls),
@@ -181,36 +181,48 @@ impl Restore {
         let flag = |(name, value): (&str, &Option<String>)| {
             value.as_ref().map(|value| format!("--{name}={value}"))
         };
-        let given: Vec<String> = flags.into_iter().filter_map(flag).collect();
-        let (config, _) =
-            cored_config::read(given, [], cored_os::cpus().len()).map_err(|stop| match stop {
-                EarlyExit::Print(text) | EarlyExit::Usage(text) => {
-                    Failure::bad_args(text.trim_end())
-                }
-                EarlyExit::Invalid(error) => Failure::bad_args(error.to_string()),
-            })?;
-        Ok(config)
+        config_of(flags.into_iter().filter_map(flag).collect())
+    }
+}
+
+/// Uses the server's flag parser, to get the same defaults and errors.
+pub fn config_of(flags: Vec<String>) -> Result<Config, Failure> {
+    match cored_config::read(flags, [], cored_os::cpus().len()) {
+        Ok((config, _)) => Ok(config),
+        Err(EarlyExit::Print(text) | EarlyExit::Usage(text)) => {
+            Err(Failure::bad_args(text.trim_end()))
+        }
+        Err(EarlyExit::Invalid(error)) => Err(Failure::bad_args(error.to_string())),
+    }
+}
+
+impl Source {
+    /// Creates the data directory of `config` from `file` or the archive, and describes the result.
+    pub async fn restore(
+        &self,
+        file: Option<&Path>,
+        config: &Config,
+        name: Name,
+    ) -> Result<String, Failure> {
+        let place = self.archive.as_deref().or(file.and_then(Path::parent));
+        let restored = self.run(file, config, name).await;
+        restored.map_err(|failure| Cache::name_object(failure, place.unwrap_or(Path::new(""))))
     }
 
-    async fn run(mut self, context: &Context, name: Name) -> Result<String, Failure> {
-        let config = self.config()?;
-        if self.bootstrap
-            && let Some(reason) = bootstrap::reason_to_skip(&config, context)?
-        {
-            return Ok(format!("Nothing is restored, because {reason}"));
-        }
-        let stage = if self.bootstrap {
-            bootstrap::begin(&config)?
-        } else {
-            restore::begin(&config, &self.options)?
-        };
+    async fn run(
+        &self,
+        file: Option<&Path>,
+        config: &Config,
+        name: Name,
+    ) -> Result<String, Failure> {
+        let stage = restore::begin(config, &self.options)?;
         let target = match (self.at, self.revision) {
             (Some(time_ms), _) => RestoreTarget::Time(time_ms),
             (_, Some(revision)) => RestoreTarget::Revision(revision),
             (None, None) => RestoreTarget::End,
         };
         let mut moment = None;
-        let (path, _cache) = match (&self.archive, &self.file) {
+        let (path, _cache) = match (&self.archive, file) {
             (Some(archive), _) => {
                 let (point, cache) = archive::find(archive, &self.bucket, target).await?;
                 (moment.insert(point).snapshot.clone(), cache)
@@ -219,7 +231,7 @@ impl Restore {
             (None, None) => unreachable!("clap requires a file or --archive"),
         };
         let file = BackupFile::open(&path)?;
-        let options = &mut self.options;
+        let mut options = self.options.clone();
         if let Some(moment) = moment.as_ref()
             && !self.keep_revision
             && options.bump_revision == 0
@@ -227,14 +239,10 @@ impl Restore {
             options.bump_revision = default_bump(moment)?;
             options.mark_compacted = true;
         }
-        let restored = if self.bootstrap {
-            bootstrap::restore(&file, moment.as_ref(), stage.config(), &self.options)?
-        } else {
-            restore::restore(&file, moment.as_ref(), stage.config(), &self.options)?
-        };
+        let restored = restore::restore(&file, moment.as_ref(), stage.config(), &options)?;
         stage.commit()?;
         // etcdutl does the same silently.
-        if self.options.bump_revision == 0 && name == Name::Coredctl {
+        if options.bump_revision == 0 && name == Name::Coredctl {
             eprintln!(
                 "Warning: later revisions will be used again: {REUSE_RISK}. Restart such clients, or \
                  restore with --bump-revision {DEFAULT_BUMP} --mark-compacted."
@@ -249,15 +257,14 @@ impl Restore {
                  command has {limit}."
             );
         }
-        let data_dir = config.data_dir.display();
         let cluster = restored.cluster;
         let member = restored.member;
-        let at = match (moment, self.options.bump_revision) {
+        let at = match (moment, options.bump_revision) {
             (None, _) => String::new(),
             (Some(moment), 0) => format!("revision {}, ", moment.revision),
             (Some(moment), bump) => format!("revision {}, raised by {bump}, ", moment.revision),
         };
-        Ok(format!("Restored into {data_dir}: {at}cluster {cluster:x}, member {member:x}"))
+        Ok(format!("{at}cluster {cluster:x}, member {member:x}"))
     }
 }
 

@@ -18,6 +18,7 @@
 //! error            errors and their exit codes     file_system  real or simulated files
 //! pacing           divides a disk that limits its operations
 //! staging          fills it or exchanges its data, and keeps the old data
+//! upload           carries a restored directory to its member
 //! owner            gives the files of a tool to the directory's owner
 //! ```
 
@@ -38,6 +39,7 @@ pub mod restore;
 pub mod sizing;
 pub mod staging;
 pub mod survivor;
+pub mod upload;
 pub mod verify;
 
 pub use data_dir::DB_PLACEHOLDER;

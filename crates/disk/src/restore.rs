@@ -10,7 +10,6 @@ use std::{fs, io};
 use cored_config::Config;
 use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::Cut;
-use cored_proto::etcdserverpb::Member;
 use cored_store::cluster::Members;
 use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::build::{FileOffset, Sink};
@@ -46,8 +45,6 @@ pub struct InitialState {
     /// cluster's, and members restored from different states reject each other. If `None`, the ID
     /// depends only on the flags.
     pub fingerprint: Option<u64>,
-    /// The members that the cluster should grow to, if any (R18).
-    pub roster: Vec<Member>,
 }
 
 impl InitialState {
@@ -57,13 +54,12 @@ impl InitialState {
             compacted: backup.control.compacted,
             control: backup.records(),
             fingerprint,
-            roster: Vec::new(),
         }
     }
 
     /// A hash of the whole state, or `None` without a fingerprint.
     fn hash(&self) -> Option<u64> {
-        let InitialState { at, compacted, control, fingerprint, .. } = self;
+        let InitialState { at, compacted, control, fingerprint } = self;
         let numbers =
             [(*fingerprint)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
         let hash = Sha256::new().chain_update(numbers.concat()).chain_update(control).finalize();
@@ -137,7 +133,7 @@ fn write<E: From<Error>>(
     let index_bytes = crate::sizing::index_bytes(&contents);
     blocks.0.finish().map_err(io_error).map_err(&failed)?;
     let identity = data_dir.identity().clone();
-    let InitialState { at, compacted, mut control, roster, .. } = initial;
+    let InitialState { at, compacted, mut control, .. } = initial;
     let lanes = usize::from(identity.lanes);
     // Record the restored state as epoch 1 (R6). A cluster that started empty can have first
     // entries with the same index and term, and only its epoch records tell it apart.
@@ -147,9 +143,6 @@ fn write<E: From<Error>>(
     // The checkpoint has the formats of this release.
     let version = ClusterVersion { release: Release::OWN, ..ClusterVersion::default() };
     redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
-    if !roster.is_empty() {
-        redo::encode_control(&mut control, position, &Control::Roster(roster), Release::OWN);
-    }
     let manifest = Manifest {
         number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,

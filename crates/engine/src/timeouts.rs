@@ -70,10 +70,6 @@ pub struct Timeouts {
     /// For this long, a new member copies a checkpoint only from the leader. After that, it accepts
     /// any member's.
     pub leaders_checkpoint_ms: u64,
-    /// How long an applicant waits before it bootstraps a new cluster (R18). A cluster may already
-    /// exist with members that the applicant's flags do not name, and this gives them time to dial
-    /// it.
-    pub bootstrap_ms: u64,
 }
 
 impl Timeouts {
@@ -103,7 +99,6 @@ impl Timeouts {
             unacknowledged_ms: 5 * election_ms,
             copy_ms: (4 * election_ms).max(20_000),
             leaders_checkpoint_ms: 5 * election_ms,
-            bootstrap_ms: 2 * election_ms,
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use cored_handshake::{Hello, JOIN};
+use cored_handshake::{Hello, Kind};
 use cored_proto::call::{Down, Reason};
 use cored_proto::etcdserverpb as pb;
 
@@ -104,7 +104,7 @@ pub async fn survey(
 
 /// The hello of a new member, to which cored responds. The line ends make an HTTP server give up.
 pub fn greeting() -> Vec<u8> {
-    [&Hello::without_id(JOIN).encode()[..], b"\r\n\r\n"].concat()
+    [&Hello::without_id(Kind::Join).encode()[..], b"\r\n\r\n"].concat()
 }
 
 fn is_loopback(url: &str) -> bool {

@@ -7,9 +7,7 @@
 //!      8     2  latest     sender's release; it understands all earlier releases
 //!     10     2  oldest     sender's cluster version; older releases cannot read its messages
 //!     12     2  lanes      number of lanes
-//!     14     2  core       the dialing core, which is the only sender on this connection;
-//!                          or `JOIN` or `CHECKPOINT`, if no core uses it;
-//!                          in a reply, 0, `FOUNDER` or `JOINER`
+//!     14     2  kind       see `Kind`
 //!     16     8  cluster    cluster ID
 //!     24     8  from       sender's member ID
 //!     32     8  to         member ID that the sender expects to reach
@@ -32,23 +30,69 @@ use cored_store::redo::Configuration;
 
 pub const HELLO_BYTES: usize = 72;
 
-/// A value of [`Hello::core`] below this identifies a core's data connection. The core's control
-/// connection has that value plus this.
+/// A [`Kind::Core`] below this identifies a core's data connection. The core's control connection
+/// has that value plus this.
 pub const CORES_MAX: u16 = 1024;
 
-/// The value of [`Hello::core`] for a process that asks for the membership in order to join.
-pub const JOIN: u16 = u16::MAX - 1;
+/// What a connection is for or, in a reply, what the sender would do for a new cluster (R18).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A connection of this core, which is its only sender. A reply that says nothing has core 0.
+    /// Those of 0.5 can have 1 or 2, on which its applicants would bootstrap.
+    Core(u16),
+    /// Copies a checkpoint.
+    Checkpoint,
+    /// Asks for the membership. From a member, it is an invitation.
+    Join,
+    /// `coredctl cluster init`.
+    Init,
+    /// An applicant that has no trace of an earlier member.
+    Empty,
+    /// An applicant that has one.
+    Used,
+    /// An empty applicant that a member of some cluster is dialing.
+    Dialed,
+    /// A member that does not know its term yet.
+    Starting,
+    /// A member that has the cluster's first membership, and term 0.
+    InTermZero,
+    /// Likewise with term 1, in which a restored cluster begins.
+    InTermOne,
+}
 
-/// The value of [`Hello::core`] for a connection that copies a checkpoint.
-pub const CHECKPOINT: u16 = u16::MAX;
+/// The kinds other than [`Kind::Core`], whose codes count down from `u16::MAX`.
+const KINDS: [Kind; 9] = [
+    Kind::Checkpoint,
+    Kind::Join,
+    Kind::Init,
+    Kind::Empty,
+    Kind::Used,
+    Kind::Dialed,
+    Kind::Starting,
+    Kind::InTermZero,
+    Kind::InTermOne,
+];
 
-/// The value of [`Hello::core`] in a reply to [`JOIN`], if the sender would bootstrap
-/// [`Hello::cluster`], or has done so and has seen no election yet.
-pub(super) const FOUNDER: u16 = 1;
+impl Kind {
+    fn code(self) -> u16 {
+        if let Kind::Core(core) = self {
+            return core;
+        }
+        u16::MAX - KINDS.iter().position(|kind| *kind == self).expect("it is listed") as u16
+    }
 
-/// The value of [`Hello::core`] in a reply to [`JOIN`], if the sender is empty and knows of no
-/// cluster, but never bootstraps one.
-pub(super) const JOINER: u16 = 2;
+    fn from_code(code: u16) -> Option<Kind> {
+        if code < 2 * CORES_MAX {
+            return Some(Kind::Core(code));
+        }
+        KINDS.get(usize::from(u16::MAX - code)).copied()
+    }
+
+    /// Whether it is a core's data connection, after whose hellos the newer membership is sent.
+    pub(super) fn is_data(self) -> bool {
+        matches!(self, Kind::Core(core) if core < CORES_MAX)
+    }
+}
 
 const LIST_MAX: u64 = (1 << 24) - 1;
 
@@ -60,7 +104,7 @@ pub struct Hello {
     pub latest: u16,
     pub oldest: u16,
     pub lanes: u16,
-    pub core: u16,
+    pub kind: Kind,
     pub cluster: u64,
     pub from: u64,
     pub to: u64,
@@ -144,12 +188,12 @@ const REJECTIONS: [Rejection; 9] = [
 
 impl Hello {
     /// The hello of a process that is not a member yet.
-    pub fn without_id(core: u16) -> Hello {
+    pub fn without_id(kind: Kind) -> Hello {
         Hello {
             latest: Release::own().number(),
             oldest: Release::OLDEST.number(),
             lanes: 0,
-            core,
+            kind,
             cluster: 0,
             from: 0,
             to: 0,
@@ -160,12 +204,20 @@ impl Hello {
         }
     }
 
-    /// This member's hello. The caller sets `to` and `core`.
+    /// This member's hello. The caller sets `to` and `kind`.
     pub fn of(members: &Members, lanes: u16, session: u64) -> Hello {
         let Members { cluster_id: cluster, own_id: from, directory_id: own, .. } = *members;
         let data_identity = DataIdentity { own, incarnation: members.configuration.incarnation };
         let list = members.configuration.version.min(LIST_MAX);
-        Hello { lanes, cluster, from, session, list, data_identity, ..Hello::without_id(0) }
+        Hello {
+            lanes,
+            cluster,
+            from,
+            session,
+            list,
+            data_identity,
+            ..Hello::without_id(Kind::Core(0))
+        }
     }
 
     /// A copy updated with the current membership and cluster version.
@@ -177,8 +229,8 @@ impl Hello {
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
         let mut out = [0; HELLO_BYTES];
         out[0..8].copy_from_slice(MAGIC);
-        for (at, number) in [(8, self.latest), (10, self.oldest), (12, self.lanes), (14, self.core)]
-        {
+        let kind = self.kind.code();
+        for (at, number) in [(8, self.latest), (10, self.oldest), (12, self.lanes), (14, kind)] {
             out[at..at + 2].copy_from_slice(&number.to_le_bytes());
         }
         for (at, number) in [(16, self.cluster), (24, self.from), (32, self.to), (40, self.session)]
@@ -207,7 +259,7 @@ impl Hello {
             latest: short(8),
             oldest: short(10),
             lanes: short(12),
-            core: short(14),
+            kind: Kind::from_code(short(14))?,
             cluster: long(16),
             from: long(24),
             to: long(32),
@@ -289,7 +341,7 @@ mod tests {
         latest: 3,
         oldest: 2,
         lanes: 4,
-        core: 1,
+        kind: Kind::Core(1),
         cluster: u64::MAX,
         from: 7,
         to: 8,
@@ -308,6 +360,15 @@ mod tests {
             corrupt[at] ^= 0x10;
             assert!(Hello::decode(&corrupt).is_none(), "byte {at}");
         }
+    }
+
+    #[test]
+    fn kinds_round_trip_and_keep_the_codes_of_earlier_releases() {
+        for kind in KINDS {
+            assert_eq!(Kind::from_code(kind.code()), Some(kind));
+        }
+        assert_eq!([Kind::Checkpoint, Kind::Join].map(Kind::code), [u16::MAX, u16::MAX - 1]);
+        assert_eq!(Kind::from_code(2 * CORES_MAX), None);
     }
 
     #[test]
@@ -342,7 +403,11 @@ mod tests {
             assert_eq!(heard.to_string(), rejection.to_string(), "both sides report the same");
         }
         let preview = Hello { latest: 2, oldest: 2, ..other };
-        assert_eq!(Hello::without_id(0).check_version(&preview), Err(Rejection::Version), "0.2");
+        assert_eq!(
+            Hello::without_id(Kind::Core(0)).check_version(&preview),
+            Err(Rejection::Version),
+            "0.2"
+        );
         assert_eq!(
             checked(Hello { latest: 9, oldest: 1, ..other }),
             Ok(()),

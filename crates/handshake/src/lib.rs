@@ -20,6 +20,7 @@
 mod applicant;
 mod cluster_info;
 mod hello;
+mod init;
 
 use std::io;
 use std::sync::Arc;
@@ -30,9 +31,10 @@ use cored_store::format_version::Release;
 use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
 
-pub use applicant::{Applicant, Intent, Obstacle, check_application};
+pub use applicant::{Applicant, check_application};
 pub use cluster_info::{CLUSTER_INFO_BYTES_MAX, ClusterInfo};
-pub use hello::{CHECKPOINT, CORES_MAX, HELLO_BYTES, Hello, JOIN, Rejection};
+pub use hello::{CORES_MAX, HELLO_BYTES, Hello, Kind, Rejection};
+pub use init::{Founding, Refusal, Standing};
 
 /// One member's side of all its handshakes.
 #[derive(Clone, Debug)]
@@ -111,24 +113,31 @@ impl Greeter {
         self.term = Some(term);
     }
 
-    /// The reply to a [`JOIN`] hello.
+    /// The reply to a [`Kind::Join`] hello.
     pub fn reply_to_join(&self, theirs: &Hello) -> Hello {
-        let is_founder = self.term == Some(0) && self.list.version == 0;
-        let own = self.hello(0, if is_founder { hello::FOUNDER } else { 0 });
+        let kind = match (self.list.version, self.term) {
+            // It needs no election, and never logs a membership.
+            _ if self.list.members.len() == 1 => Kind::Core(0),
+            (0, None) => Kind::Starting,
+            (0, Some(0)) => Kind::InTermZero,
+            (0, Some(1)) => Kind::InTermOne,
+            _ => Kind::Core(0),
+        };
+        let own = self.hello(0, kind);
         own.with_verdict(own.check_version(theirs))
     }
 
-    /// The hello with which `core` dials member `to`.
-    pub fn hello(&self, to: u64, core: u16) -> Hello {
-        Hello { to, core, ..self.own.with(&self.list, self.version) }
+    /// The hello with which this member dials member `to`.
+    pub fn hello(&self, to: u64, kind: Kind) -> Hello {
+        Hello { to, kind, ..self.own.with(&self.list, self.version) }
     }
 
     /// Decides on an incoming connection. The reply to send is [`Greeting::own`].
     pub fn accept(&self, theirs: Hello) -> Greeting {
-        let own = self.hello(theirs.from, 0);
+        let own = self.hello(theirs.from, Kind::Core(0));
         let checked = own.check(&theirs, &self.list);
         let own = own.with_verdict(checked);
-        let may_exchange = theirs.core < CORES_MAX && own.allows_exchange();
+        let may_exchange = theirs.kind.is_data() && own.allows_exchange();
         self.greeting(own, theirs, checked, may_exchange)
     }
 
@@ -140,7 +149,7 @@ impl Greeter {
             theirs.verdict()?;
         }
         let checked = theirs.check_data_identity(&self.list);
-        Ok(self.greeting(own, theirs, checked, own.core < CORES_MAX))
+        Ok(self.greeting(own, theirs, checked, own.kind.is_data()))
     }
 
     fn greeting(
@@ -240,12 +249,15 @@ mod tests {
         one.set_list(&list);
         two.set_list(&list);
         one.note_durable(4);
-        assert_eq!(one.accept(two.hello(1, 0)).exchange, Exchange::Send(one.cluster_info()));
+        assert_eq!(
+            one.accept(two.hello(1, Kind::Core(0))).exchange,
+            Exchange::Send(one.cluster_info())
+        );
     }
 
     #[test]
     fn a_removed_member_is_told_only_of_a_durable_removal() {
-        let (mut one, hello) = (greeter(1), greeter(2).hello(1, 0));
+        let (mut one, hello) = (greeter(1), greeter(2).hello(1, Kind::Core(0)));
         let members = one.list().members[..1].to_vec();
         one.set_list(&Configuration { version: 4, members, ..Configuration::default() });
         assert_eq!(one.accept(hello).exchange, Exchange::Send(Vec::new()));

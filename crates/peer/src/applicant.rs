@@ -1,91 +1,136 @@
-//! Runs an [`Applicant`] on the peer port, until it is admitted or may bootstrap.
+//! Runs an [`Applicant`] on the peer port. It responds to invitations, and passes on the requests of
+//! `coredctl cluster init`.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::io;
+use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{Applicant, Greeter, Hello, Intent, JOIN, Obstacle};
-use cored_proto::etcdserverpb::Member;
+use cored_handshake::{Applicant, ClusterInfo, Founding, Greeter, Hello, Kind, Refusal, Standing};
 use cored_store::cluster::Members;
 
-use super::connect::connect;
+use super::error::Error;
+use super::init::{InitReply, InitRequest};
+use super::join::fetch_standing;
 use super::listen::{Acceptor, Listener, Service};
 use super::member_list::MemberList;
+use super::socket::Connection;
 
-/// The pause between two rounds of questions to the other members.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// For this long after its start, an applicant replaces no member, because its volume may be about to
+/// be mounted. A later mount is safe too, but by then the data on the volume is obsolete, and the
+/// member must be replaced once more.
+const MOUNT_TIME: Duration = Duration::from_secs(5);
 
-/// Returns the membership to start with and, unless it is `first`, its cluster's lane count. There is
-/// no timeout. Fails if a thread cannot be spawned.
-///
-/// `first` is the cluster that the flags describe. After each round, `report` gets what keeps this
-/// process from bootstrapping it, which is nothing unless that is its `intent`. An error of `report`
-/// ends the wait.
-pub fn await_admission(
-    first: Members,
-    intent: Intent,
-    listeners: Vec<Listener>,
-    tls: &Tls,
-    timeouts: Timeouts,
-    mut report: impl FnMut(&[String]) -> io::Result<()>,
-) -> io::Result<(Members, Option<u16>)> {
-    let may_bootstrap = intent == Intent::Bootstrap;
-    let shared = Arc::new(Mutex::new(Applicant::new(first.clone(), intent)));
-    let applicant = || shared.lock().unwrap_or_else(PoisonError::into_inner);
-    let list = MemberList::new(Greeter::new(&first, 0, 0), timeouts);
-    let acceptor = Acceptor::start(&list, listeners, Service::Applicant(Arc::clone(&shared)))?;
-    let began = Instant::now();
-    let found = loop {
-        let mut obstacles = Vec::new();
-        for member in first.others() {
-            let current = applicant().clone();
-            if current.admission().is_some() || !current.may_bootstrap() {
-                break;
-            }
-            let resolved = |found: &[_]| list.add_addresses(member.id, found);
-            if let Some((_, text)) = ask(&first, member, intent, tls, timeouts, &resolved) {
-                obstacles.push(text);
-            }
-        }
-        let current = applicant().clone();
-        if let Some((members, lanes)) = current.admission() {
-            break (members.clone(), Some(*lanes));
-        }
-        if may_bootstrap && !current.may_bootstrap() {
-            obstacles.push("a member of an existing cluster has dialed it".to_owned());
-        }
-        if !may_bootstrap || !obstacles.is_empty() {
-            report(&obstacles)?;
-        } else if began.elapsed() >= Duration::from_millis(timeouts.bootstrap_ms) {
-            break (first, None);
-        }
-        thread::sleep(POLL_INTERVAL);
-    };
-    acceptor.close();
-    Ok(found)
+/// Listens until it is dropped.
+pub struct ApplicantPort {
+    shared: Arc<Shared>,
+    acceptor: Arc<Acceptor>,
+    requests: Receiver<InitRequest>,
+    tls: Tls,
 }
 
-/// Asks the other members of `first` once. Returns what keeps this one from restoring that cluster
-/// from a backup, each with a sentence that names the member.
-pub fn find_obstacles(first: &Members, tls: &Tls) -> Vec<(Obstacle, String)> {
-    let timeouts = Timeouts::default();
-    first.others().filter_map(|it| ask(first, it, Intent::Join, tls, timeouts, &|_| ())).collect()
+struct Shared {
+    state: Mutex<State>,
+    /// Has no buffer, so a request is taken only while no other is served.
+    requests: SyncSender<InitRequest>,
+    started: Instant,
+    timeouts: Timeouts,
 }
 
-fn ask(
-    first: &Members,
-    member: &Member,
-    required: Intent,
-    tls: &Tls,
-    timeouts: Timeouts,
-    resolved: &dyn Fn(&[SocketAddr]),
-) -> Option<(Obstacle, String)> {
-    let reply = connect(&member.peer_ur_ls, &Hello::without_id(JOIN), tls, timeouts, resolved);
-    let hello = reply.as_ref().ok().map(|(_, hello)| hello);
-    let obstacle = Obstacle::of(first, member.id, required, hello)?;
-    let why = reply.err().map(|error| format!(" ({error})")).unwrap_or_default();
-    Some((obstacle, format!("{} {obstacle}{why}", member.name)))
+struct State {
+    applicant: Applicant,
+    /// When a member of some cluster has last dialed. The flags may not name that member.
+    dialed: Option<Instant>,
+}
+
+impl ApplicantPort {
+    /// Fails if a thread cannot be spawned.
+    pub fn open(
+        applicant: Applicant,
+        listeners: Vec<Listener>,
+        tls: Tls,
+        timeouts: Timeouts,
+    ) -> io::Result<ApplicantPort> {
+        let list = MemberList::new(Greeter::new(applicant.first(), 0, 0), timeouts);
+        let (sender, requests) = mpsc::sync_channel(0);
+        let state = Mutex::new(State { applicant, dialed: None });
+        let shared =
+            Arc::new(Shared { state, requests: sender, started: Instant::now(), timeouts });
+        let server = Arc::clone(&shared);
+        let serve = Box::new(move |connection, theirs: &Hello| server.respond(connection, theirs));
+        let acceptor = Acceptor::start(&list, listeners, Service::Applicant(serve))?;
+        Ok(ApplicantPort { shared, acceptor, requests, tls })
+    }
+
+    /// The committed membership that has admitted the applicant, and that cluster's lane count.
+    pub fn admission(&self) -> Option<(Members, u16)> {
+        self.shared.state().applicant.admission().cloned()
+    }
+
+    /// Waits at most `timeout` for a request of `cluster init`.
+    pub fn next_request(&self, timeout: Duration) -> Option<InitRequest> {
+        self.requests.recv_timeout(timeout).ok()
+    }
+
+    /// Asks all members of the flags, and decides on `cluster init`.
+    pub fn decide(&self) -> Result<Founding, Refusal> {
+        let applicant = self.shared.state().applicant.clone();
+        applicant.decide(|member| {
+            if member.id == applicant.first().own_id {
+                return Standing::of(&self.shared.reply(&Hello::without_id(Kind::Join)), None);
+            }
+            fetch_standing(&member.peer_ur_ls, &self.tls, self.shared.timeouts)
+        })
+    }
+}
+
+impl Drop for ApplicantPort {
+    fn drop(&mut self) {
+        self.acceptor.close();
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn reply(&self, theirs: &Hello) -> Hello {
+        let mut state = self.state();
+        if theirs.data_identity.incarnation != 0 {
+            state.dialed = Some(Instant::now());
+        }
+        let mut own = state.applicant.accept(theirs);
+        // A running member dials more often than that.
+        let recently = Duration::from_millis(self.timeouts.election_ms);
+        if own.kind == Kind::Empty && state.dialed.is_some_and(|at| at.elapsed() < recently) {
+            own.kind = Kind::Dialed;
+        }
+        own
+    }
+
+    fn respond(&self, mut connection: Connection, theirs: &Hello) -> Result<(), Error> {
+        let own = self.reply(theirs);
+        connection.send_hello(&own)?;
+        own.check_version(theirs)?;
+        if theirs.kind == Kind::Init {
+            let members = self.state().applicant.first().configuration.members.clone();
+            let request = InitRequest::receive(connection, members)?;
+            if let Err(TrySendError::Full(mut request) | TrySendError::Disconnected(mut request)) =
+                self.requests.try_send(request)
+            {
+                request.reply(&InitReply::Busy)?;
+            }
+        } else if theirs.kind == Kind::Join && theirs.from != 0 {
+            let info = ClusterInfo::decode(&connection.read_framed()?)?;
+            if self.started.elapsed() < MOUNT_TIME && self.state().applicant.would_replace(&info) {
+                return Ok(());
+            }
+            let application = self.state().applicant.receive_invitation(info);
+            connection.write_framed(&application)?;
+        }
+        Ok(())
+    }
 }

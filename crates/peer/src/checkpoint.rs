@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{CHECKPOINT, Greeter};
+use cored_handshake::{Greeter, Kind};
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
@@ -38,7 +38,7 @@ impl CheckpointClient {
 
     /// Connects to `member` at `urls`. Fails if it is unreachable or not a member of this cluster.
     pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<Connection> {
-        let own = self.greeter.hello(member, CHECKPOINT);
+        let own = self.greeter.hello(member, Kind::Checkpoint);
         let (connection, theirs) =
             connect(urls, &own, &self.tls, self.timeouts, &|_| ()).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{CORES_MAX, Hello, JOIN, Rejection};
+use cored_handshake::{CORES_MAX, Hello, Kind, Rejection};
 use cored_proto::etcdserverpb as pb;
 
 use super::error::{Cause, Error};
@@ -170,7 +170,7 @@ impl Connector {
         let list = Arc::clone(&self.list);
         let events = Arc::clone(&self.events);
         let dial = move || {
-            let own = list.greeter().hello(to, core);
+            let own = list.greeter().hello(to, Kind::Core(core));
             let resolved = |found: &[_]| list.add_addresses(to, found);
             let (mut connection, theirs) = connect(&urls, &own, &tls, list.timeouts, &resolved)?;
             let greeting = list.greeter().conclude(own, theirs)?;
@@ -191,7 +191,7 @@ impl Connector {
 /// URL's addresses.
 ///
 /// Also succeeds if the peer rejects us with `Rejection::UnknownMember`, so that memberships can be
-/// exchanged, and if an applicant replies to `JOIN`. The caller must still check
+/// exchanged, and if an applicant replies to `Kind::Join` or `Kind::Init`. The caller must still check
 /// `Hello::verdict` and call `Greeter::conclude`.
 pub(super) fn connect(
     urls: &[String],
@@ -252,7 +252,9 @@ fn handshake(
     let theirs = connection.receive_hello()?;
     match theirs.verdict() {
         Ok(()) | Err(Rejection::UnknownMember) => Ok((connection, theirs)),
-        Err(Rejection::Applicant) if own.core == JOIN => Ok((connection, theirs)),
+        Err(Rejection::Applicant) if matches!(own.kind, Kind::Join | Kind::Init) => {
+            Ok((connection, theirs))
+        }
         Err(rejection) => Err(rejection.into()),
     }
 }
@@ -295,16 +297,19 @@ mod tests {
         let core_of = |mut socket: &TcpStream| {
             let mut hello = [0; HELLO_BYTES];
             socket.read_exact(&mut hello).expect("a hello");
-            Hello::decode(&hello).expect("a hello").core
+            Hello::decode(&hello).expect("a hello").kind
         };
-        assert_eq!(accepted.iter().map(core_of).collect::<BTreeSet<_>>().len(), 4);
+        let kinds: Vec<Kind> = accepted.iter().map(core_of).collect();
+        for core in [0, 1, CORES_MAX, CORES_MAX + 1] {
+            assert!(kinds.contains(&Kind::Core(core)), "{kinds:?}");
+        }
     }
 
     #[test]
     fn a_closed_port_is_reported_although_a_later_url_is_unusable() {
         let members =
             Members { cluster_id: 1, own_id: 1, directory_id: 1, configuration: <_>::default() };
-        let own = cored_handshake::Greeter::new(&members, 1, 1).hello(2, 0);
+        let own = cored_handshake::Greeter::new(&members, 1, 1).hello(2, Kind::Core(0));
         let urls = ["http://127.0.0.1:1", "http://no-port"].map(String::from);
         let failed = connect(&urls, &own, &Tls::default(), Timeouts::default(), &|_| {}).err();
         assert!(matches!(failed.map(|error| error.cause()), Some(Cause::Exit)));

@@ -1,15 +1,15 @@
-//! Both sides of an invitation to an [`Applicant`]. After the hellos, the leader sends its
+//! The leader's side of an invitation to an applicant. After the hellos, the leader sends its
 //! `ClusterInfo` and the applicant its name and URLs, each framed as in [`join`](super::join).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::SystemTime;
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::tls::Tls;
 use cored_engine::{Application, Invitation};
-use cored_handshake::{Applicant, Hello, JOIN, Rejection, check_application};
+use cored_handshake::{self as handshake, Exchange, Rejection, check_application};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster;
 
@@ -17,7 +17,6 @@ use super::connect::connect;
 use super::error::Error;
 use super::events::{Event, EventQueues};
 use super::member_list::MemberList;
-use super::socket::Connection;
 
 /// The threads that send invitations, by peer URLs.
 #[derive(Default)]
@@ -61,7 +60,7 @@ fn invite(
     tls: &Tls,
     list: &MemberList,
 ) -> Result<Option<Application>, Error> {
-    let own = list.greeter().hello(0, JOIN);
+    let own = list.greeter().hello(0, handshake::Kind::Join);
     let (mut connection, theirs) =
         connect(&invitation.peer_urls, &own, tls, list.timeouts, &|_| ())?;
     if theirs.verdict() != Err(Rejection::Applicant) {
@@ -72,6 +71,10 @@ fn invite(
         let incarnation = theirs.data_identity.incarnation;
         if incarnation != own.data_identity.incarnation && (incarnation != 0 || theirs.list == 0) {
             return Err(Rejection::OtherIncarnation.into());
+        }
+        let is_listed = list.greeter().list().members.iter().any(|it| it.id == theirs.from);
+        if !is_listed {
+            send_membership(theirs.from, &invitation.peer_urls, tls, list)?;
         }
         return Ok(None);
     }
@@ -95,6 +98,18 @@ fn invite(
     }))
 }
 
+/// Tells a former member that it was removed, by the handshake of an ordinary connection. It cannot
+/// find that out by itself once all the members that it knows are gone.
+fn send_membership(to: u64, urls: &[String], tls: &Tls, list: &MemberList) -> Result<(), Error> {
+    let own = list.greeter().hello(to, handshake::Kind::Core(0));
+    let (mut connection, theirs) = connect(urls, &own, tls, list.timeouts, &|_| ())?;
+    let greeting = list.greeter().conclude(own, theirs)?;
+    if let Exchange::Send(bytes) = &greeting.exchange {
+        connection.write_framed(bytes)?;
+    }
+    Ok(())
+}
+
 fn has_member(list: &MemberList, invitation: &Invitation) -> bool {
     list.greeter().list().members.iter().any(|it| it.peer_ur_ls == invitation.peer_urls)
 }
@@ -103,23 +118,4 @@ fn report(invitation: &Invitation, why: &str) {
     let urls = invitation.peer_urls.join(",");
     let cause = format!("{} cannot admit the process at {urls}: {why}", of_member().member());
     of_member().note(Finding::about(Kind::PeerRejected, urls, cause));
-}
-
-/// Serves any connection to an applicant.
-pub(super) fn respond(
-    mut connection: Connection,
-    applicant: &Mutex<Applicant>,
-    theirs: &Hello,
-) -> Result<(), Error> {
-    let applicant = || applicant.lock().unwrap_or_else(PoisonError::into_inner);
-    let own = applicant().accept(theirs);
-    connection.send_hello(&own)?;
-    own.check_version(theirs)?;
-    let is_invitation = theirs.core == JOIN && theirs.from != 0;
-    if is_invitation {
-        let info = connection.read_framed()?;
-        let application = applicant().receive_invitation(&info)?;
-        connection.write_framed(&application)?;
-    }
-    Ok(())
 }

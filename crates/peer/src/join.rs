@@ -12,7 +12,7 @@ use std::io;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{ClusterInfo, Greeter, Hello, JOIN};
+use cored_handshake::{ClusterInfo, Greeter, Hello, Kind, Standing};
 
 use super::connect::connect;
 use super::error::Error;
@@ -24,11 +24,24 @@ pub fn fetch_cluster_info(
     tls: &Tls,
     timeouts: Timeouts,
 ) -> io::Result<ClusterInfo> {
-    let own = Hello::without_id(JOIN);
+    let own = Hello::without_id(Kind::Join);
     let (mut connection, theirs) =
         connect(urls, &own, tls, timeouts, &|_| ()).map_err(io::Error::other)?;
     theirs.verdict().map_err(io::Error::other)?;
     ClusterInfo::decode(&connection.read_framed()?)
+}
+
+/// Asks the process at `urls` whether it is a member, or could become one of a new cluster.
+pub fn fetch_standing(urls: &[String], tls: &Tls, timeouts: Timeouts) -> Standing {
+    let ask = || -> Result<Standing, Error> {
+        let own = Hello::without_id(Kind::Join);
+        let (mut connection, theirs) = connect(urls, &own, tls, timeouts, &|_| ())?;
+        if theirs.verdict().is_err() {
+            return Ok(Standing::of(&theirs, None));
+        }
+        Ok(Standing::of(&theirs, Some(ClusterInfo::decode(&connection.read_framed()?)?)))
+    };
+    ask().unwrap_or_else(|error| Standing::Unknown(format!("does not respond ({error})")))
 }
 
 /// Serves a join request from the process whose hello is `theirs`.

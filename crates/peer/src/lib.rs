@@ -18,6 +18,7 @@
 //! join                 fetches the membership when joining a cluster
 //! applicant            waits for a place in a cluster, with `--membership auto`
 //! invitations          how the leader offers one
+//! init                 how `coredctl cluster init` does
 //! checkpoint           connections for copying a checkpoint
 //! member_list          the membership, shared with these threads
 //! events               events from these threads to the cores
@@ -42,6 +43,7 @@ mod error;
 mod events;
 mod frame;
 mod incoming;
+mod init;
 mod invitations;
 mod join;
 mod link;
@@ -57,7 +59,7 @@ use std::sync::Arc;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::Greeter;
+use cored_handshake::{Greeter, Kind};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -67,10 +69,11 @@ use events::{Event, EventQueues};
 use listen::{Acceptor, Service};
 use member_list::MemberList;
 
-pub use applicant::{await_admission, find_obstacles};
+pub use applicant::ApplicantPort;
 pub use checkpoint::{CheckpointClient, CheckpointServer};
-pub use cored_handshake::{ClusterInfo, Intent, Obstacle};
-pub use join::fetch_cluster_info;
+pub use cored_handshake::{Applicant, ClusterInfo, Founding, Refusal, Standing};
+pub use init::{InitCall, InitData, InitReply, InitRequest};
+pub use join::{fetch_cluster_info, fetch_standing};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 pub use socket::Connection;
@@ -104,7 +107,7 @@ pub fn start(
 ) -> io::Result<Vec<LinksSetup>> {
     let Layout { cores, lanes } = layout;
     let greeter = Greeter::new(members, lanes, session);
-    let own = greeter.hello(0, 0);
+    let own = greeter.hello(0, Kind::Core(0));
     let events = Arc::new(EventQueues::new(cores));
     events.push(0, Event::DirectoryId(members.own_id, members.directory_id));
     events.push(0, Event::Release(members.own_id, Release::OWN));

@@ -22,7 +22,7 @@ use std::thread;
 use std::time::Duration;
 
 use cored_conditions::{Finding, Kind, of_member};
-use cored_handshake::{Applicant, CHECKPOINT, CORES_MAX, JOIN};
+use cored_handshake::{self as handshake, Hello};
 use cored_net::fair_queue::ClientAddress;
 use cored_net::tls::{self, Handshakes, Priority, Session};
 use cored_store::format_version::Release;
@@ -32,9 +32,9 @@ use super::checkpoint::CheckpointServer;
 use super::connection_limit::{ConnectionLimit, ConnectionSlot};
 use super::error::{Cause, Error};
 use super::events::EventQueues;
+use super::join;
 use super::member_list::MemberList;
 use super::socket::Connection;
-use super::{invitations, join};
 
 const GREETING_MAX: usize = 64;
 
@@ -74,8 +74,12 @@ pub struct Listener {
 /// Who gets the connections.
 pub(super) enum Service {
     Member { events: Arc<EventQueues>, checkpoints: CheckpointServer },
-    Applicant(Arc<Mutex<Applicant>>),
+    Applicant(ApplicantServer),
 }
+
+/// Serves any connection to an applicant, given the hello that has arrived on it.
+pub(super) type ApplicantServer =
+    Box<dyn Fn(Connection, &Hello) -> Result<(), Error> + Send + Sync>;
 
 pub(super) struct Acceptor {
     list: Arc<MemberList>,
@@ -206,11 +210,9 @@ impl Acceptor {
         let theirs = connection.receive_hello()?;
         let (events, checkpoints) = match &self.service {
             Service::Member { events, checkpoints } => (events, checkpoints),
-            Service::Applicant(applicant) => {
-                return invitations::respond(connection, applicant, &theirs);
-            }
+            Service::Applicant(serve) => return serve(connection, &theirs),
         };
-        if theirs.core == JOIN {
+        if matches!(theirs.kind, handshake::Kind::Join | handshake::Kind::Init) {
             let greeter = self.list.greeter().clone();
             return join::respond(connection, &greeter, &theirs);
         }
@@ -220,15 +222,13 @@ impl Acceptor {
         let exchanged = self.list.follow_up(&mut connection, &greeting, events);
         greeting.checked.inspect_err(|rejection| self.list.note_rejection(*rejection))?;
         exchanged?;
-        if theirs.core == CHECKPOINT {
+        if theirs.kind == handshake::Kind::Checkpoint {
             let _place = self.copies.add(theirs.from, &connection.tcp)?;
             drop(place);
             let release = Release::from_number(theirs.latest);
             return Ok(checkpoints(connection.for_copy()?, release)?);
         }
-        if theirs.core >= 2 * CORES_MAX {
-            return Err(Error::NotAHello);
-        }
+        let handshake::Kind::Core(core) = theirs.kind else { return Err(Error::NotAHello) };
         connection.prepare_for_core()?;
         // From here on, the connection must not be evicted to make room for others.
         drop(place);
@@ -238,7 +238,7 @@ impl Acceptor {
             // The peer has restarted, so requests sent to it earlier are lost.
             events.disconnected(theirs.from, Cause::Exit);
         }
-        events.accepted(theirs.from, theirs.core, connection);
+        events.accepted(theirs.from, core, connection);
         Ok(())
     }
 

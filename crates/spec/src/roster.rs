@@ -1,9 +1,9 @@
 //! A specification of `--membership auto` (R18), for four hosts whose flags name the first three.
 //!
 //! Raft and the lanes are reduced to quorums: a write or a change reaches a quorum in one step. Any
-//! host may be silent at any time, so an applicant asks the others one by one. Disks are wiped and the
-//! roster changes between any two steps. One founder always keeps its data, because nothing can tell
-//! the loss of all three from a first start.
+//! host may be silent at any time, so an applicant asks the others one by one. `cluster init` reaches
+//! any applicant, disks are wiped and the roster changes between any two steps. One founder always
+//! keeps its data, because after the loss of all three, `cluster init` is meant to create a cluster.
 
 use stateright::{Model, Property};
 
@@ -24,9 +24,9 @@ pub struct RosterSpec {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
-    /// An applicant bootstraps only if every other founder has responded.
+    /// An applicant obeys `cluster init` only if every other founder has responded.
     AllRespond,
-    /// A founder that has taken part in an election is an obstacle.
+    /// A founder that has taken part in an election makes it refuse.
     NoneHasVoted,
     /// An applicant gets a new ID, and not the vote of the member that it replaces.
     NewId,
@@ -40,12 +40,12 @@ pub enum Rule {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Process {
-    /// With the founders that were no obstacle when it asked them.
+    /// With the founders that were empty, or had seen no election, when it asked them.
     Applicant(Hosts),
-    /// It has bootstrapped, and has seen no election.
+    /// It has obeyed `cluster init`, and has seen no election.
     Founder,
     Member,
-    /// It has the data of a removed member, and never bootstraps.
+    /// It has the data of a removed member, and refuses `cluster init`.
     Removed,
 }
 
@@ -78,7 +78,8 @@ pub enum Action {
         host: usize,
         other: usize,
     },
-    Bootstrap(usize),
+    /// It creates the cluster or joins a founder's. The model leaves out which data that has.
+    Init(usize),
     /// The first election of these founders.
     Elect(Hosts),
     Admit(usize),
@@ -130,7 +131,7 @@ impl RosterSpec {
             let Process::Applicant(asked) = state.processes[host] else { continue };
             let missing = FOUNDERS & !asked & !bit(host);
             if missing == 0 || !self.has(Rule::AllRespond) {
-                actions.push(Action::Bootstrap(host));
+                actions.push(Action::Init(host));
             }
             for other in each(missing) {
                 let is_empty =
@@ -255,7 +256,7 @@ impl Model for RosterSpec {
                 let Process::Applicant(asked) = &mut state.processes[host] else { return None };
                 *asked |= bit(other);
             }
-            Action::Bootstrap(host) => state.processes[host] = Process::Founder,
+            Action::Init(host) => state.processes[host] = Process::Founder,
             // The first cluster must give host 0 some data to keep.
             Action::Elect(quorum) if state.incarnations == 0 && quorum & bit(0) == 0 => {
                 return None;

@@ -85,6 +85,8 @@ pub(super) struct Parts<D> {
     pub report_time: Box<dyn Fn(Duration)>,
     /// Whether this core accepts client connections before the engine serves.
     pub accepts_early: bool,
+    /// Whether it invites applicants while it leads, which it does with `--membership auto`.
+    pub invites: bool,
     /// Called once, when the engine starts serving.
     pub serves: Option<Box<dyn FnOnce()>>,
     /// Called once, when the process must exit: the member was removed from the cluster
@@ -329,6 +331,7 @@ impl<D: Disk> DriveLoop<D> {
     }
 
     fn carry_out_rare(&mut self, effect: Effect) -> Result<(), cored_wal::Error> {
+        let invites = self.parts.invites;
         let Parts { log, links, queue, metrics, reserve, background, serves, .. } = &mut self.parts;
         match effect {
             Effect::Serve => {
@@ -349,7 +352,8 @@ impl<D: Disk> DriveLoop<D> {
                 links.configure(&configuration);
                 metrics.note_members(queue.identity().member_id, &configuration.members);
             }
-            Effect::Invite(invitation) => links.invite(*invitation),
+            Effect::Invite(invitation) if invites => links.invite(*invitation),
+            Effect::Invite(_) => {}
             Effect::Removed => self.exit(Event::Removed),
             Effect::Background(work) => {
                 if let Some(background) = background {

@@ -8,11 +8,13 @@ use serde_json::{Value, json};
 
 use super::http::number;
 use super::network::Network;
-use super::wait::wait_until;
-use super::{Http, Process, READY, ServerSetup};
+use super::wait::{TIMEOUT, wait_until};
+use super::{Http, Process, READY, ServerSetup, ctl};
 
 /// Keeps a busy machine from causing elections. A leader that exits is still replaced immediately.
 pub const LONG_ELECTION_TIMEOUT: &str = "--election-timeout=5000";
+
+pub const AUTO_MEMBERSHIP: &str = "--membership=auto";
 
 pub struct Member {
     pub place: ServerSetup,
@@ -126,6 +128,9 @@ impl Cluster {
             Member { place, flags, process, before: String::new() }
         });
         let cluster = Cluster { members: members.collect(), list };
+        if cluster.members[0].flags.iter().any(|flag| flag == AUTO_MEMBERSHIP) {
+            cluster.init(&[]).expect("the cluster is created");
+        }
         (0..cluster.members.len()).for_each(|at| cluster.wait_ready(at));
         cluster
     }
@@ -139,6 +144,12 @@ impl Cluster {
         let cluster = Cluster { members: vec![Member { place, flags, process, before }], list };
         cluster.wait_ready(0);
         cluster
+    }
+
+    /// Runs `coredctl cluster init`, and returns what it has printed.
+    pub fn init(&self, arguments: &[&str]) -> Result<String, String> {
+        let timeout = format!("--command-timeout={TIMEOUT:?}");
+        ctl::output(ctl::command(&self.ports(), &["cluster", "init", &timeout]).args(arguments))
     }
 
     /// Restarts a member that has exited.

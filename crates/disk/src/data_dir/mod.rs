@@ -61,7 +61,8 @@ pub struct DataDirectory {
     /// The `member` directory.
     path: PathBuf,
     identity: Identity,
-    _locks: Vec<FileLock>,
+    /// That of [`LOCK`] is the first.
+    locks: Vec<FileLock>,
 }
 
 impl DataDirectory {
@@ -88,11 +89,11 @@ impl DataDirectory {
                 let path = path.display();
                 tracing::warn!(%path, "discovery is ignored since the member is initialized already");
             }
-            return Ok(DataDirectory { path, identity, _locks: locks });
+            return Ok(DataDirectory { path, identity, locks });
         }
         let (members, joined) = bootstrap()?;
         let data_dir =
-            DataDirectory { path, identity: new_identity(config, members, joined)?, _locks: locks };
+            DataDirectory { path, identity: new_identity(config, members, joined)?, locks };
         data_dir.write()?;
         Ok(data_dir)
     }
@@ -104,7 +105,7 @@ impl DataDirectory {
             return Err(Error::NotOurs { path, why: "it has no identity".into() });
         };
         let locks = vec![lock(&path)?];
-        Ok(DataDirectory { path, identity, _locks: locks })
+        Ok(DataDirectory { path, identity, locks })
     }
 
     /// Creates and locks a data directory. It has no identity file until [`DataDirectory::write`]
@@ -112,7 +113,7 @@ impl DataDirectory {
     pub fn create(config: &Config, members: Members) -> Result<DataDirectory, Error> {
         let identity = new_identity(config, members, None)?;
         let (path, locks) = make(config)?;
-        Ok(DataDirectory { path, identity, _locks: locks })
+        Ok(DataDirectory { path, identity, locks })
     }
 
     /// Removes, best effort, the files from [`DataDirectory::create`] and [`DataDirectory::write`].
@@ -127,6 +128,11 @@ impl DataDirectory {
     /// The `member` directory.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Describes the [`LOCK`] file that this process holds, wherever its path leads by now.
+    pub fn lock_metadata(&self) -> io::Result<fs::Metadata> {
+        self.locks[0].file().metadata()
     }
 
     pub fn identity(&self) -> &Identity {

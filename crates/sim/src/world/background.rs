@@ -13,7 +13,7 @@ use cored_disk::checkpoints::transfer::{CheckpointSender, Purpose, Request, Uplo
 use cored_disk::checkpoints::{BuildError, Checkpoints, Part};
 use cored_disk::file_system::{Access, FileSystem as _};
 use cored_engine::{BackgroundWork, Input, NeedsCheckpoint};
-use cored_handshake::CHECKPOINT;
+use cored_handshake::Kind;
 use cored_wal::testing::Crash;
 
 use super::{CoreIndex, World};
@@ -171,7 +171,7 @@ impl World {
 
     fn request_checkpoint(&mut self, at: usize, purpose: Purpose, peer: u64) -> Option<Download> {
         let request = self.members[at].checkpoints.request(purpose)?;
-        let dialed = self.dial(at, peer, CHECKPOINT);
+        let dialed = self.dial(at, peer, Kind::Checkpoint);
         let what =
             format_args!("requests the checkpoint of member {peer}: {purpose:?}, {dialed:?}");
         self.log(Actor::Member(self.members[at].id), what);

@@ -5,7 +5,7 @@ use std::io;
 
 use cored_engine::request::{Error, MemberChange, Request};
 use cored_engine::{Input, PeerMessage};
-use cored_handshake::{CHECKPOINT, Exchange, Greeting, Hello, Rejection};
+use cored_handshake::{Exchange, Greeting, Hello, Kind, Rejection};
 use cored_store::redo::Configuration;
 use cored_wal::testing::Crash;
 
@@ -43,7 +43,7 @@ impl World {
     /// Tries to connect to the member with the ID `peer`, and sends or rejects what has waited.
     pub(super) fn connect(&mut self, from: usize, peer: u64) {
         let to = peer as usize - 1;
-        let dialed = self.dial(from, peer, 0);
+        let dialed = self.dial(from, peer, Kind::Core(0));
         let transport = &mut self.members[from].transport;
         let link = transport.links.get_mut(&peer).expect("only known peers are dialed");
         let waiting = std::mem::take(&mut link.waiting);
@@ -86,7 +86,7 @@ impl World {
     ///
     /// The handshake takes no time, and needs only the direction `from` → `peer`. That way, a
     /// one-way cut has the same effect whether it started before or after the connection.
-    pub(super) fn dial(&mut self, from: usize, peer: u64, core: u16) -> Result<(), DialError> {
+    pub(super) fn dial(&mut self, from: usize, peer: u64, kind: Kind) -> Result<(), DialError> {
         let to = peer as usize - 1;
         let dialer = &self.members[from];
         let acceptor = self.members.get(to);
@@ -96,12 +96,12 @@ impl World {
         if !self.network.is_reachable(from, to) {
             return Err(DialError::Unreachable);
         }
-        let greeter = match core {
-            CHECKPOINT => &dialer.transport.checkpoint_greeter,
+        let greeter = match kind {
+            Kind::Checkpoint => &dialer.transport.checkpoint_greeter,
             _ => &dialer.transport.greeter,
         };
         let transmit = |hello: Hello| Hello::decode(&hello.encode()).expect("a hello round-trips");
-        let hello = greeter.hello(peer, core);
+        let hello = greeter.hello(peer, kind);
         let accepted = acceptor.release.run(|| acceptor.transport.greeter.accept(transmit(hello)));
         let reply = transmit(accepted.own);
         let concluded = dialer.release.run(|| greeter.conclude(hello, reply));
@@ -113,7 +113,7 @@ impl World {
         );
         self.members[to].report(&accepted);
         let concluded = concluded.map_err(DialError::Rejected)?;
-        if core != CHECKPOINT {
+        if kind != Kind::Checkpoint {
             self.members[from].report(&concluded);
         }
         let exchanged = match (&concluded.exchange, &accepted.exchange) {

@@ -1,7 +1,7 @@
 //! Runs with `--membership auto` (R18). Every host that has no running member has the server's own
 //! [`Applicant`], whose flags name all hosts. Disks are wiped and rosters applied at any time.
 //!
-//! Besides all other checks: no applicant bootstraps, no member is removed unless it was wiped or left
+//! Besides all other checks: `cluster init` is always refused, no member is removed unless it was wiped or left
 //! out of a roster, and the membership reaches the roster once the faults end.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cored_engine::lane::Voters;
 use cored_engine::request::{MemberChange, Request};
 use cored_engine::{Application, Input, Invitation};
-use cored_handshake::{Applicant, Hello, Intent, JOIN, Obstacle, check_application};
+use cored_handshake::{Applicant, ClusterInfo, Greeter, Hello, Kind, Standing, check_application};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
@@ -161,7 +161,7 @@ impl World {
             self.members[at].is_removed = true;
             self.crash(at, Crash::Kill);
         }
-        self.try_to_bootstrap(host, &BTreeSet::new());
+        self.try_to_init(host, &BTreeSet::new());
     }
 
     /// The host's applicant, which starts now if nothing runs there.
@@ -174,27 +174,27 @@ impl World {
             let directory_id = self.random.number() | 1;
             directory_ids.insert(host, directory_id);
             let first = Members { directory_id, ..initial_cluster(*count, host) };
-            Applicant::new(first, Intent::Bootstrap)
+            Applicant::new(first, true)
         }))
     }
 
-    /// Lets the host's applicant ask all others. Some host always has data, so it must find an obstacle.
-    fn try_to_bootstrap(&mut self, host: u64, unreachable: &BTreeSet<u64>) {
+    /// Sends `cluster init` to the host's applicant. Some host always has data, so it must refuse.
+    fn try_to_init(&mut self, host: u64, unreachable: &BTreeSet<u64>) {
         let Some(applicant) = self.applicant(host).cloned() else { return };
-        let hello = Hello::without_id(JOIN);
-        let first = initial_cluster(self.hosts.count, host);
-        let has_obstacle = (1..=self.hosts.count).filter(|other| *other != host).any(|other| {
-            let reply = match self.running_member(other) {
-                _ if unreachable.contains(&other) => None,
-                Some(at) => Some(self.members[at].transport.greeter.reply_to_join(&hello)),
-                None => self.applicant(other).map(|it| it.accept(&hello)),
-            };
-            Obstacle::of(&first, other, Intent::Bootstrap, reply.as_ref()).is_some()
+        let hello = Hello::without_id(Kind::Join);
+        let silent = || Standing::Unknown("does not respond".to_owned());
+        let decision = applicant.decide(|other| match self.running_member(other.id) {
+            _ if unreachable.contains(&other.id) => silent(),
+            Some(at) => {
+                let greeter = &self.members[at].transport.greeter;
+                Standing::of(&greeter.reply_to_join(&hello), Some(cluster_info(greeter)))
+            }
+            None => match self.applicant(other.id) {
+                Some(other) => Standing::of(&other.accept(&hello), None),
+                None => silent(),
+            },
         });
-        assert!(
-            has_obstacle || !applicant.may_bootstrap(),
-            "host {host} bootstraps a second cluster"
-        );
+        assert!(decision.is_err(), "host {host} founds a second cluster");
     }
 
     pub(super) fn queue_invitation(&mut self, from: usize, invitation: Invitation) {
@@ -212,8 +212,8 @@ impl World {
         for ((_, host), invitation) in due {
             let greeter = self.members[from].transport.greeter.clone();
             let Some(applicant) = self.applicant(host) else { continue };
-            let reply = applicant.accept(&greeter.hello(0, JOIN));
-            let bytes = applicant.receive_invitation(&greeter.cluster_info()).expect("valid");
+            let reply = applicant.accept(&greeter.hello(0, Kind::Join));
+            let bytes = applicant.receive_invitation(cluster_info(&greeter));
             if let Some((members, _)) = applicant.admission().cloned() {
                 self.start_admitted(host, &members);
             }
@@ -304,7 +304,7 @@ impl World {
     }
 
     /// Wipes so many voters that the rest are no quorum, possibly while the roster changes. Whether or
-    /// not the applicants reach the survivors, nobody may bootstrap, be admitted, or lead.
+    /// not the applicants reach the survivors, nobody may found a cluster, be admitted, or lead.
     pub(super) fn wipe_majority(&mut self) -> Result<(), EarlyStop> {
         if self.random.coin() {
             let roster = self.any_roster();
@@ -317,13 +317,17 @@ impl World {
         let (spared, wiped): (BTreeSet<u64>, BTreeSet<u64>) =
             (1..=self.hosts.count).partition(|host| self.running_member(*host) == Some(survivor));
         wiped.iter().for_each(|host| self.wipe(*host));
-        wiped.iter().for_each(|host| self.try_to_bootstrap(*host, &spared));
+        wiped.iter().for_each(|host| self.try_to_init(*host, &spared));
         (0..50).try_for_each(|_| self.work_for(100))?;
         if self.leader().is_some() || self.present().count() > 1 {
             return Err(self.stuck("a cluster without a quorum repairs itself").into());
         }
         Ok(())
     }
+}
+
+fn cluster_info(greeter: &Greeter) -> ClusterInfo {
+    ClusterInfo::decode(&greeter.cluster_info()).expect("valid")
 }
 
 /// What the flags of `host` describe.

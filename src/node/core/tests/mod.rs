@@ -183,6 +183,7 @@ fn run_member<F: Future<Output = ()> + 'static>(
                     metrics: Arc::default(),
                     report_time: Box::new(drop),
                     accepts_early: false,
+                    invites: false,
                     serves: Some(serves),
                     on_exit: None,
                 })

@@ -1,0 +1,312 @@
+//! `cluster init`: creates the cluster of members that wait with `--membership auto` (R18).
+//!
+//! This command decides nothing. It sends the same request to each member in turn, until one of them
+//! has seen an election. A member that asks for the data gets a directory that was restored for it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use cored_config::tls::Tls;
+use cored_engine::timeouts::Timeouts;
+use cored_peer::{InitCall, InitData, InitReply, Refusal, Standing};
+use cored_proto::etcdserverpb::{Member, MemberListRequest};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::flags::Context;
+use crate::print::Outcome;
+use crate::snapshot::{Source, config_of};
+use crate::{Name, restore};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Creates a cluster.
+#[derive(Subcommand, Debug)]
+pub enum Cluster {
+    /// Creates the cluster of members that wait with `--membership auto`, unless it exists.
+    ///
+    /// All members must be running and empty. If their peer URLs use TLS, --cert must be a peer
+    /// certificate. A backup or an archive is restored in $TMPDIR, and then uploaded.
+    Init(Box<Init>),
+}
+
+#[derive(Args, Debug)]
+#[command(mut_arg("wal_dir", |flag| flag.hide(true)))]
+pub struct Init {
+    /// Start from this backup file or s3:// URL, instead of empty.
+    #[arg(long = "backup", value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    source: Source,
+    /// The peer URL of any member [default: that of the first of --endpoints].
+    #[arg(long, value_name = "URL")]
+    peer_url: Option<String>,
+}
+
+impl Cluster {
+    pub async fn run(self, context: Context, name: Name) -> Outcome {
+        let Cluster::Init(init) = self;
+        let has_backup = init.file.is_some() || init.source.archive.is_some();
+        if init.source.options.wal_dir.is_some() {
+            return Err(Failure::bad_args("--wal-dir is a flag of the members"));
+        }
+        if !has_backup && init.source.options != restore::Options::default() {
+            return Err(Failure::bad_args("the options of a restore need --backup or --archive"));
+        }
+        let client = context.client()?;
+        let mut tls = Tls::default();
+        if let Some(files) = client.settings().tls.clone() {
+            tls.pair = files.pair;
+            tls.trusted_ca_file = files.trusted_ca_file;
+            // Members with `--peer-auto-tls` do not verify each other either.
+            tls.auto = files.skips_verification;
+        }
+        let mut run = Run {
+            data: if has_backup { InitData::Offered } else { InitData::Nothing },
+            has_timeout: context.has_command_timeout(),
+            since: Instant::now(),
+            init: *init,
+            client,
+            tls,
+            name,
+            members: Vec::new(),
+            restored: None,
+            progress: Progress::None,
+            shown: String::new(),
+        };
+        let exists = run.until_cluster_exists().await?;
+        let text = match (run.progress, run.restored) {
+            (Progress::Created(_), Some(restored)) => {
+                format!("Created the cluster: {}", restored.text)
+            }
+            (Progress::Created(_), None) => "Created an empty cluster.".to_owned(),
+            (Progress::Begun, _) => {
+                "The cluster exists now, with the data of an earlier command.".to_owned()
+            }
+            (Progress::None, _) => {
+                format!("The cluster exists already, and is unchanged: {exists}.")
+            }
+        };
+        context.out.line(text)
+    }
+}
+
+struct Run {
+    init: Init,
+    client: Client,
+    tls: Tls,
+    name: Name,
+    /// Whether `--command-timeout` was given. Otherwise it applies only until a member has begun,
+    /// because the others may then be copying its data.
+    has_timeout: bool,
+    /// The start of the timeout. The time that restoring takes does not count.
+    since: Instant,
+    /// As the members list them, once one has responded.
+    members: Vec<Member>,
+    data: InitData,
+    restored: Option<Restored>,
+    progress: Progress,
+    /// The last reason for waiting that was printed.
+    shown: String,
+}
+
+/// A data directory for the member that creates the cluster.
+struct Restored {
+    directory: TempDir,
+    text: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    None,
+    /// Some command has created the cluster, which has seen no election yet.
+    Begun,
+    /// This command has, with this cluster ID.
+    Created(u64),
+}
+
+/// What one member has said.
+enum Step {
+    Exists(String),
+    Pending(String),
+    Continue,
+}
+
+impl Run {
+    /// Returns a sentence on how it is known to exist.
+    async fn until_cluster_exists(&mut self) -> Result<String, Failure> {
+        if let Some(url) = self.init.peer_url.clone() {
+            self.members.push(Member {
+                name: url.clone(),
+                peer_ur_ls: vec![url],
+                ..<_>::default()
+            });
+        }
+        loop {
+            let mut steps = Vec::new();
+            if self.members.is_empty() {
+                steps = self.ask_endpoints().await;
+            } else {
+                for member in self.members.clone() {
+                    steps.push(self.ask(&member).await?);
+                }
+            }
+            let mut reasons = Vec::new();
+            for step in steps {
+                match step {
+                    Step::Exists(text) => return Ok(text),
+                    Step::Pending(text) if !reasons.contains(&text) => reasons.push(text),
+                    Step::Pending(_) | Step::Continue => {}
+                }
+            }
+            self.wait(reasons.join("; ")).await?;
+        }
+    }
+
+    /// Takes the first endpoint for the only known member, once all have responded and none has a
+    /// cluster.
+    async fn ask_endpoints(&mut self) -> Vec<Step> {
+        let endpoints = &self.client.settings().endpoints;
+        let found = cored_follow::all(endpoints.iter().map(|it| self.find_member(it))).await;
+        let (members, steps): (Vec<_>, Vec<_>) = found.into_iter().partition(Result::is_ok);
+        if steps.is_empty() {
+            self.members = members.into_iter().flatten().take(1).collect();
+            self.since = Instant::now();
+        }
+        steps.into_iter().filter_map(Result::err).collect()
+    }
+
+    async fn find_member(&self, endpoint: &str) -> Result<Member, Step> {
+        let client = self.client.only(endpoint);
+        let page = client.page(cored_conditions::PATH).await;
+        let page =
+            page.map_err(|it| Step::Pending(format!("{endpoint} does not respond ({it})")))?;
+        let (_, body) = page.split_once("\r\n\r\n").unwrap_or_default();
+        let body: Value = serde_json::from_str(body).unwrap_or_default();
+        let peer_ur_ls: Vec<String> =
+            serde_json::from_value(body["peer_urls"].clone()).unwrap_or_default();
+        let why = match self.standing(&peer_ur_ls) {
+            _ if peer_ur_ls.is_empty() => format!("{endpoint} does not tell its peer URL"),
+            Standing::Unknown(why) => format!("the peer port of {endpoint} {why}"),
+            Standing::Member { cluster } => {
+                return Err(Step::Exists(format!("{endpoint} is in cluster {cluster:x}")));
+            }
+            _ => return Ok(Member { name: endpoint.to_owned(), peer_ur_ls, ..<_>::default() }),
+        };
+        // A cluster that serves needs no access to its peer ports, and may run an earlier release.
+        let request = MemberListRequest { linearizable: true };
+        match tokio::time::timeout(client.settings().dial_timeout, client.probe(&request)).await {
+            Ok(Ok(_)) => Err(Step::Exists(format!("{endpoint} serves clients"))),
+            _ => Err(Step::Pending(why)),
+        }
+    }
+
+    fn standing(&self, urls: &[String]) -> Standing {
+        cored_peer::fetch_standing(urls, &self.tls, Timeouts::default())
+    }
+
+    async fn ask(&mut self, member: &Member) -> Result<Step, Failure> {
+        let name = &member.name;
+        match self.standing(&member.peer_ur_ls) {
+            Standing::Member { cluster } => {
+                if matches!(self.progress, Progress::Created(created) if created != cluster) {
+                    return Err(Failure::Rejected(format!(
+                        "{name} has turned out to be in cluster {cluster:x}. To keep that one, \
+                         delete the data of the members that this command has filled"
+                    )));
+                }
+                return Ok(Step::Exists(format!("{name} is in cluster {cluster:x}")));
+            }
+            Standing::Early { info, .. } => {
+                self.progress = self.progress.max(Progress::Begun);
+                self.members = info.configuration.members;
+                return Ok(Step::Continue);
+            }
+            Standing::Unknown(why) => return Ok(Step::Pending(format!("{name} {why}"))),
+            Standing::Empty { .. } | Standing::Used => {}
+        }
+        let has_created = matches!(self.progress, Progress::Created(_));
+        match self.request(member) {
+            Err(error) => return Ok(Step::Pending(format!("{name} has not replied ({error})"))),
+            // The next round shows whether that is the new cluster.
+            Ok(InitReply::Refused(Refusal::Exists(text))) if has_created => {
+                return Ok(Step::Pending(text));
+            }
+            Ok(InitReply::Refused(Refusal::Exists(text))) => return Ok(Step::Exists(text)),
+            Ok(InitReply::Refused(Refusal::Pending(text))) => return Ok(Step::Pending(text)),
+            Ok(InitReply::Refused(Refusal::Rejected(text))) => return Err(self.failure(&text)),
+            Ok(InitReply::Created { cluster }) => self.progress = Progress::Created(cluster),
+            Ok(InitReply::Joined) => self.progress = self.progress.max(Progress::Begun),
+            Ok(InitReply::Busy) => self.since = Instant::now(),
+            Ok(InitReply::NeedsData { name, token, lanes }) => {
+                self.restored = Some(self.restore(&name, &token, lanes).await?);
+                self.data = InitData::Ready;
+                self.since = Instant::now();
+            }
+        }
+        Ok(Step::Continue)
+    }
+
+    fn request(&mut self, member: &Member) -> std::io::Result<InitReply> {
+        let mut call = InitCall::start(&member.peer_ur_ls, &self.tls, self.data)?;
+        self.members.clone_from(&call.members);
+        let reply = call.reply()?;
+        let (InitReply::NeedsData { .. }, Some(restored)) = (&reply, &self.restored) else {
+            return Ok(reply);
+        };
+        cored_disk::upload::send(restored.directory.path(), &mut call.connection)?;
+        self.since = Instant::now();
+        call.reply()
+    }
+
+    async fn restore(
+        &self,
+        name: &str,
+        token: &str,
+        lanes: Option<u16>,
+    ) -> Result<Restored, Failure> {
+        let directory = tempfile::tempdir().map_err(Failure::file(&std::env::temp_dir()))?;
+        let mut flags = vec![
+            format!("--name={name}"),
+            format!("--data-dir={}", directory.path().display()),
+            format!("--initial-cluster-token={token}"),
+        ];
+        flags.extend(lanes.map(|lanes| format!("--lanes={lanes}")));
+        let mut entries = Vec::new();
+        for member in &self.members {
+            entries.extend(member.peer_ur_ls.iter().map(|url| format!("{}={url}", member.name)));
+            if member.name == name {
+                flags
+                    .push(format!("--initial-advertise-peer-urls={}", member.peer_ur_ls.join(",")));
+            }
+        }
+        flags.push(format!("--initial-cluster={}", entries.join(",")));
+        let Init { file, source, .. } = &self.init;
+        let text = source.restore(file.as_deref(), &config_of(flags)?, self.name).await?;
+        Ok(Restored { directory, text })
+    }
+
+    async fn wait(&mut self, reason: String) -> Outcome {
+        let can_time_out = self.has_timeout || self.progress == Progress::None;
+        if can_time_out && self.since.elapsed() >= self.client.settings().command_timeout {
+            let reason = if reason.is_empty() { "there was no election" } else { &reason };
+            return Err(self.failure(reason));
+        }
+        if !reason.is_empty() && reason != self.shown {
+            eprintln!("Waiting: {reason}.");
+            self.shown = reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    fn failure(&self, reason: &str) -> Failure {
+        Failure::Rejected(match self.progress {
+            Progress::None => format!("cannot create the cluster: {reason}"),
+            _ => format!("the cluster is incomplete until this command is repeated: {reason}"),
+        })
+    }
+}
