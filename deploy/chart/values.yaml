@@ -43,10 +43,14 @@ compaction: 1h
 # Extra flags, for example ["--quota-backend-bytes=8589934592"].
 flags: []
 
+# Whether a job creates the cluster: an empty one during the installation only, or one from `restore.url`. With tools that only
+# render templates, every change is an installation, so set it to false once the cluster exists.
+init: true
+
 # Starts a new cluster from the archive at this s3:// URL. It has no effect while any member has data.
 restore:
   url: ""
-  # For `coredctl snapshot restore`, for example ["--at=2026-12-24T02:15:00Z"]. The default is the archive's end.
+  # For `coredctl cluster init`, for example ["--at=2026-12-24T02:15:00Z"]. The default is the archive's end.
   flags: []
 
 # How the archiver and a restore reach their bucket.
@@ -65,7 +69,7 @@ backup:
   # s3://BUCKET/PREFIX. No other cluster may use it, except one that was restored from it in place of this one.
   url: ""
   keep: 7d
-  # Also for the jobs that resize the cluster.
+  # Also for the jobs that create and resize the cluster.
   resources:
     requests: { cpu: 10m, memory: 64Mi }
   # Without a URL, archives to a volume. That needs space for nine snapshots and all writes of eight days.

@@ -6,6 +6,9 @@
 {{- else }}{{ .Release.Name }}{{ end }}
 {{- end }}
 
+{{/* Ends the name of a job that runs once per revision. */}}
+{{- define "cored.revision" }}{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 5 }}{{ end }}
+
 {{- define "cored.labels" -}}
 app.kubernetes.io/name: cored
 app.kubernetes.io/instance: {{ include "cored.name" . }}

@@ -64,19 +64,3 @@ securityContext:
 - { name: {{ $name }}, value: {{ $value | quote }} }
 {{- end }}
 {{- end }}
-
-{{- define "cored.memberVariables" -}}
-- name: POD
-  valueFrom: { fieldRef: { fieldPath: metadata.name } }
-{{ include "cored.tlsVariables" . }}
-{{- end }}
-
-{{/* The flags that the server and a restore have in common. */}}
-{{- define "cored.memberFlags" -}}
-- --name=$(POD)
-# A subdirectory, because Kubernetes makes the volume's root accessible to the group.
-- --data-dir=/var/lib/cored/data
-- --initial-cluster=$(ROSTER)
-- --initial-cluster-token={{ .Release.Namespace }}/{{ include "cored.name" . }}
-- --initial-advertise-peer-urls={{ include "cored.scheme" . }}://$(POD).{{ include "cored.domain" . }}:2380
-{{- end }}

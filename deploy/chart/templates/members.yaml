@@ -12,9 +12,6 @@ metadata:
   labels: {{- include "cored.labels" . | nindent 4 }}
 data:
   ROSTER: {{ include "cored.roster" . }}
-  {{- with .Values.restore.url }}
-  RESTORE_URL: {{ . | quote }}
-  {{- end }}
   {{- range $slots }}
   FLAG_{{ . }}: {{ if lt . (len $flags) }}{{ index $flags . | quote }}{{ else }}--membership=auto{{ end }}
   {{- end }}
@@ -62,56 +59,25 @@ spec:
                 labelSelector:
                   matchLabels: {{- include "cored.labels" . | nindent 20 }}
           {{- end }}
-      {{- if .Values.restore.url }}
-      {{- with .Values.s3.serviceAccount }}
-      serviceAccountName: {{ . }}
-      {{- end }}
-      initContainers:
-        - name: restore
-          {{- include "cored.container" . | nindent 10 }}
-          command: [coredctl, snapshot, restore, --bootstrap]
-          args:
-            - --archive=$(RESTORE_URL)
-            {{- include "cored.memberFlags" . | nindent 12 }}
-            {{- if .Values.s3.keySecret }}
-            - --key-file=/etc/cored-backup/key
-            {{- end }}
-            {{- range .Values.restore.flags }}
-            - {{ . | quote }}
-            {{- end }}
-          env:
-            {{- include "cored.memberVariables" . | nindent 12 }}
-            {{- include "cored.s3Variables" . | nindent 12 }}
-          envFrom:
-            - configMapRef: { name: {{ $name }}-flags }
-            {{- with .Values.s3.secret }}
-            # Later starts must not depend on what only the restore needs.
-            - secretRef: { name: {{ . }}, optional: true }
-            {{- end }}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
-          volumeMounts:
-            - { name: data, mountPath: /var/lib/cored }
-            {{- include "cored.mounts" . | nindent 12 }}
-            {{- if .Values.s3.keySecret }}
-            - { name: key, mountPath: /etc/cored-backup, readOnly: true }
-            {{- end }}
-      {{- end }}
       containers:
         - name: cored
           {{- include "cored.container" . | nindent 10 }}
           env:
-            {{- include "cored.memberVariables" . | nindent 12 }}
+            - name: POD
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            {{- include "cored.tlsVariables" . | nindent 12 }}
             - { name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://localhost:2379" }
           envFrom:
             - configMapRef: { name: {{ $name }}-flags }
           command: [cored]
           args:
-            {{- include "cored.memberFlags" . | nindent 12 }}
+            - --name=$(POD)
+            # A subdirectory, because Kubernetes makes the volume's root accessible to the group.
+            - --data-dir=/var/lib/cored/data
+            - --initial-cluster=$(ROSTER)
+            - --initial-cluster-token={{ .Release.Namespace }}/{{ $name }}
+            - --initial-advertise-peer-urls={{ $scheme }}://$(POD).{{ $domain }}:2380
             - --membership=auto
-            {{- if .Values.restore.url }}
-            # Only the restore may start a cluster.
-            - --initial-cluster-state=existing
-            {{- end }}
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
             - --advertise-client-urls={{ $scheme }}://$(POD).{{ $domain }}:2379
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
@@ -166,9 +132,6 @@ spec:
             {{- include "cored.mounts" . | nindent 12 }}
       volumes:
         {{- include "cored.volumes" . | nindent 8 }}
-        {{- if and .Values.restore.url .Values.s3.keySecret }}
-        - { name: key, secret: { secretName: {{ .Values.s3.keySecret }}, optional: true } }
-        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -42,7 +42,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "cored.name" . }}-roster-{{ list .Release.Revision .Chart.Version .Values | toJson | sha256sum | trunc 5 }}
+  name: {{ include "cored.name" . }}-roster-{{ include "cored.revision" . }}
   labels: {{- include "cored.labels" . | nindent 4 }}
 spec:
   template: {{- include "cored.applyRoster" (list . "--command-timeout=1h") | nindent 4 }}

@@ -1,0 +1,69 @@
+{{- $name := include "cored.name" . }}
+{{- /* An upgrade may repair an installation that has not created its cluster yet. No other creates an empty one. */}}
+{{- $installs := .Release.IsInstall }}
+{{- range dig "items" list (lookup "batch/v1" "Job" .Release.Namespace "") }}
+{{- $isOwn := eq (dig "metadata" "annotations" "cored/installs" "" .) $name }}
+{{- if and $isOwn (not (dig "status" "succeeded" 0 .)) (not (dig "metadata" "deletionTimestamp" "" .)) }}{{ $installs = true }}{{ end }}
+{{- end }}
+{{- if and (ne (toString .Values.init) "false") (or $installs .Values.restore.url) }}
+# Creates the cluster, unless it exists. It is no hook, because `--wait` runs those only once the members are ready. A job
+# cannot be changed, so each revision has its own.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-init-{{ include "cored.revision" . }}
+  labels:
+    {{- include "cored.labels" . | nindent 4 }}
+    app.kubernetes.io/component: init
+  {{- if $installs }}
+  annotations:
+    cored/installs: {{ $name | quote }}
+  {{- end }}
+spec:
+  # Omits the members' labels, so that their services do not select this pod.
+  template:
+    metadata:
+      labels:
+        cored/init: {{ $name | quote }}
+    spec:
+      {{- include "cored.pod" . | nindent 6 }}
+      restartPolicy: Never
+      {{- if and .Values.restore.url .Values.s3.serviceAccount }}
+      serviceAccountName: {{ .Values.s3.serviceAccount }}
+      {{- end }}
+      containers:
+        - name: init
+          {{- include "cored.container" . | nindent 10 }}
+          command: [coredctl, cluster, init]
+          args:
+            - --peer-url={{ include "cored.scheme" . }}://{{ $name }}-0.{{ include "cored.domain" . }}:2380
+            - --command-timeout=1h
+            {{- with .Values.restore.url }}
+            - {{ printf "--archive=%s" . | quote }}
+            {{- if $.Values.s3.keySecret }}
+            - --key-file=/etc/cored-backup/key
+            {{- end }}
+            {{- range $.Values.restore.flags }}
+            - {{ . | quote }}
+            {{- end }}
+            {{- end }}
+          env:
+            {{- include "cored.tlsVariables" . | nindent 12 }}
+            {{- include "cored.s3Variables" . | nindent 12 }}
+          {{- if and .Values.restore.url .Values.s3.secret }}
+          # Once the cluster exists, the job must not depend on what only the restore needs.
+          envFrom:
+            - secretRef: { name: {{ .Values.s3.secret }}, optional: true }
+          {{- end }}
+          resources: {{- toYaml .Values.backup.resources | nindent 12 }}
+          volumeMounts:
+            {{- include "cored.mounts" . | nindent 12 }}
+            {{- if and .Values.restore.url .Values.s3.keySecret }}
+            - { name: key, mountPath: /etc/cored-backup, readOnly: true }
+            {{- end }}
+      volumes:
+        {{- include "cored.volumes" . | nindent 8 }}
+        {{- if and .Values.restore.url .Values.s3.keySecret }}
+        - { name: key, secret: { secretName: {{ .Values.s3.keySecret }}, optional: true } }
+        {{- end }}
+{{- end }}
