@@ -207,10 +207,11 @@ impl Client {
     pub fn prepare_retry(&self, error: &Error, is_read: bool) -> bool {
         let (is_transient, is_token) = match error {
             error if error.is_transient() => (is_read, false),
-            // The token may have expired, or authentication may just have been enabled. Either way
-            // the call was not executed.
+            // The token may have expired or predate a change of the users, or authentication may just
+            // have been enabled. Either way the call was not executed.
             Error::Status { message, .. } if self.settings.credentials.is_some() => {
-                let auth_errors = ["invalid auth token", "user name is empty"];
+                let auth_errors =
+                    ["invalid auth token", "revision of auth store is old", "user name is empty"];
                 let message = message.strip_prefix("etcdserver: ");
                 (false, message.is_some_and(|message| auth_errors.contains(&message)))
             }
