@@ -59,8 +59,10 @@ pub fn begin(config: &Config, options: &Options) -> Result<Stage, Failure> {
         let text = format!("data-dir {path:?} not empty or could not be read");
         return Err(Failure::Occupied(text));
     }
-    let path = &config.wal_dir;
-    if options.wal_dir.is_some() && exists(path) && !(is_repeated && is_empty(path)) {
+    if let Some(path) = options.wal_dir.as_ref().map(Path::new)
+        && exists(path)
+        && !(is_repeated && is_empty(path))
+    {
         return Err(Failure::Occupied(format!("wal-dir {path:?} exists")));
     }
     Ok(Stage::begin(config)?)
