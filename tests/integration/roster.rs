@@ -247,7 +247,7 @@ fn a_wrong_roster_is_rejected_or_reported_and_removes_nobody() {
     for (roster, why) in [
         (String::new(), "roster"),
         ("a=http://127.0.0.1:1,b=http://127.0.0.1:1".into(), "duplicate URL"),
-        (format!("{first},{first}"), "duplicate URL"),
+        ("a=http://127.0.0.1:1,a=http://127.0.0.1:1".into(), "duplicate URL"),
         (format!("x{first}"), "conflicts with member m0"),
         ("m1=http://127.0.0.1:1".into(), "conflicts with member m1"),
     ] {

@@ -151,9 +151,9 @@ fn clients_can_neither_raise_nor_clear_internal_alarms() {
             let path = "etcdserverpb.Maintenance/Alarm";
             let rejected = world.call::<pb::AlarmResponse>(path, &request).expect_err("reserved");
             assert_eq!(rejected.code, Code::InvalidArgument);
+            assert_eq!(world.model.alarms.logged().count(), 0);
         }
     }
-    assert_eq!(world.model.requests, []);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! who         steps of a change
-//! core 0      validates ─▶ begins a round ─▶ a quorum of the new configuration has answered
+//! core 0      validates ─▶ begins a round ─▶ a quorum of the new configuration has responded
 //! core 0      logs the new configuration in lane 0 ─▶ it is committed
 //! any member  switches all its lanes to the new configuration
 //! leader      logs a no-op in each lane ─▶ W passes them ─▶ responds, and starts the next change
@@ -138,18 +138,18 @@ impl MemberChanges {
                     continue;
                 }
             };
-            let has_answered = |member| match round {
-                Some(round) => round.has_answered(core, member),
+            let has_responded = |member| match round {
+                Some(round) => round.has_responded(core, member),
                 None => member == core.members.id,
             };
             // A new roster needs no live quorum: it changes no voter by itself, and may be needed
             // to correct a wrong roster.
             let is_roster = matches!(change, MemberChange::Apply(_));
-            let may_answer = |member| !core.members.voters.excludes(member);
-            if is_roster || has_live_quorum(core, &changed, has_answered) {
+            let may_respond = |member| !core.members.voters.excludes(member);
+            if is_roster || has_live_quorum(core, &changed, has_responded) {
                 self.begin(core, origin, &change, changed, fx);
             } else if round.is_some_and(|round| round.has_expired(core))
-                || !has_live_quorum(core, &changed, may_answer)
+                || !has_live_quorum(core, &changed, may_respond)
             {
                 core.respond(origin, Err(Error::Member(MemberError::NotEnoughStarted)), fx);
             } else {
@@ -161,15 +161,15 @@ impl MemberChanges {
         self.remove_leaving_member(core);
     }
 
-    /// Removes a member that is not in the roster, once a quorum of the other voters has answered.
+    /// Removes a member that is not in the roster, once a quorum of the other voters has responded.
     fn remove_leaving_member(&mut self, core: &mut Core) {
         let Some(round) = self.roster_round.take() else { return };
-        let has_answered = |member| round.has_answered(core, member);
-        let Some(roster::Step::Remove(member)) = roster::next_step(core, has_answered) else {
+        let has_responded = |member| round.has_responded(core, member);
+        let Some(roster::Step::Remove(member)) = roster::next_step(core, has_responded) else {
             return;
         };
         let changed = changed(core, &MemberChange::Remove(member)).expect("it is a member");
-        if !is_quorum(&Voters::from(&changed).voters, has_answered) {
+        if !is_quorum(&Voters::from(&changed).voters, has_responded) {
             if !round.has_expired(core) {
                 self.roster_round = Some(round);
             }

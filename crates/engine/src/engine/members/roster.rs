@@ -80,8 +80,8 @@ pub fn vacancies(core: &Core) -> Vec<Invitation> {
 
 /// The leader's next step toward the roster. No member is removed until all of the roster's members
 /// have joined and its voters are up to date. A wrong roster therefore costs neither the quorum nor
-/// the fault tolerance. `has_answered` decides only which member is removed first.
-pub fn next_step(core: &Core, has_answered: impl Fn(u64) -> bool) -> Option<Step> {
+/// the fault tolerance. `has_responded` decides only which member is removed first.
+pub fn next_step(core: &Core, has_responded: impl Fn(u64) -> bool) -> Option<Step> {
     if core.control.roster.is_empty() {
         return None;
     }
@@ -110,7 +110,7 @@ pub fn next_step(core: &Core, has_answered: impl Fn(u64) -> bool) -> Option<Step
     }
     // Remove silent members first. While they count as voters, removing a responsive one could
     // leave too few for a quorum. The leader goes last.
-    let order = |id: &u64| (has_answered(*id), *id == own);
+    let order = |id: &u64| (has_responded(*id), *id == own);
     leaving.iter().map(|entry| entry.member_id).min_by_key(order).map(Step::Remove)
 }
 

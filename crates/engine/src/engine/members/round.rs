@@ -5,7 +5,7 @@ use cored_store::redo::Control;
 
 use crate::engine::core::Core;
 
-/// A member answers by acknowledging an entry of lane 0 that was logged after the round began. Raft
+/// A member responds by acknowledging an entry of lane 0 that was logged after the round began. Raft
 /// resends that entry if it is lost, and a member that lags or cannot write does not count.
 #[derive(Clone, Copy)]
 pub struct Round {
@@ -22,7 +22,7 @@ impl Round {
         Round { index, expires_ms: core.now_ms() + core.timeouts.round_ms }
     }
 
-    pub fn has_answered(self, core: &Core, member: u64) -> bool {
+    pub fn has_responded(self, core: &Core, member: u64) -> bool {
         member == core.members.id || core.lanes[0].group.matched(member) >= self.index
     }
 
