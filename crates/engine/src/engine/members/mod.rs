@@ -163,17 +163,18 @@ impl MemberChanges {
 
     /// Removes a member that is not in the roster, once a quorum of the other voters has responded.
     fn remove_leaving_member(&mut self, core: &mut Core) {
-        let Some(round) = self.roster_round.take() else { return };
+        self.roster_round.take_if(|round| round.has_expired(core));
+        let Some(round) = self.roster_round else { return };
         let has_responded = |member| round.has_responded(core, member);
         let Some(roster::Step::Remove(member)) = roster::next_step(core, has_responded) else {
             return;
         };
         let changed = changed(core, &MemberChange::Remove(member)).expect("it is a member");
         if !is_quorum(&Voters::from(&changed).voters, has_responded) {
-            if !round.has_expired(core) {
-                self.roster_round = Some(round);
-            }
-        } else if member == core.members.id {
+            return;
+        }
+        self.roster_round = None;
+        if member == core.members.id {
             probe("a leader is not in the roster");
             core.order.leader().hand_to(None);
             core.want_turn();
