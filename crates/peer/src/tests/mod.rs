@@ -564,8 +564,9 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
             socket.read_exact(&mut bytes).expect("a hello");
             (socket, Hello::decode(&bytes).expect("valid"))
         });
-        let (mut socket, theirs) =
-            dialed.find(|(_, it)| it.core == 0).expect("the data connection");
+        let (mut socket, theirs) = dialed
+            .find(|(_, it)| it.kind == cored_handshake::Kind::Core(0))
+            .expect("the data connection");
         assert_eq!((theirs.from, theirs.to, theirs.session), (1, 2, 11));
         socket.write_all(&Hello::of(&members(2, &urls), LANES, 12).encode()).expect("sent");
         until([&mut one], |[one]| one.is_connected()).await;
