@@ -176,6 +176,7 @@ fn new_api(
     metrics: &Arc<cored_metrics::CoreMetrics>,
 ) -> Rc<Api> {
     let backups = Rc::new(shared.backups.clone());
+    queue.publish(|view| view.directory_id = shared.identity.directory_id);
     Api::new(settings(shared), Rc::clone(queue), Some(backups), Arc::clone(metrics))
 }
 
@@ -303,6 +304,7 @@ fn settings(shared: &Shared) -> Settings {
         pins: Arc::clone(shared.order.pins()),
         min_lease_ttl_s: i64::try_from(least_ms.div_ceil(1000)).unwrap_or(i64::MAX),
         issuer: Arc::clone(&shared.issuer),
+        archive: Arc::clone(&shared.archive),
         logins: Arc::clone(&shared.logins),
         passwords: Arc::clone(&shared.passwords),
         signatures: Arc::clone(&shared.signatures),

@@ -194,6 +194,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
         barrier: Arc::new(Barrier::new(config.cores)),
         metrics: (0..config.cores).map(|_| Arc::default()).collect(),
         identity: data_dir.identity().clone(),
+        archive: Arc::default(),
         logins: Arc::new(Logins::new(limits.all_streams_max)),
         limits,
         members,

@@ -7,6 +7,7 @@ use cored_api::auth::logins::Logins;
 use cored_api::auth::passwords::Passwords;
 use cored_api::auth::signatures::Signatures;
 use cored_api::auth::tokens::Issuer;
+use cored_api::services::backup::ArchiveReports;
 use cored_config::Config;
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::data_dir::Identity;
@@ -43,6 +44,7 @@ pub(super) struct Shared {
     pub io: IoMethods,
     pub issuer: Arc<Issuer>,
     pub logins: Arc<Logins>,
+    pub archive: Arc<ArchiveReports>,
     pub passwords: Arc<Passwords>,
     pub signatures: Arc<Signatures>,
     pub audit: Option<Arc<AuditLog>>,

@@ -143,6 +143,7 @@ pub struct Settings {
     pub audit: Option<Arc<admission::audit::AuditLog>>,
     pub cores: Arc<[Arc<cored_metrics::CoreMetrics>]>,
     pub conditions: Arc<Conditions>,
+    pub archive: Arc<services::backup::ArchiveReports>,
     /// `--warning-unary-request-duration`: requests that take longer are logged.
     pub slow_request: Duration,
     pub log_slow: fn(&SlowRequest),

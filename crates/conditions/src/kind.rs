@@ -246,9 +246,9 @@ kinds! {
         page: "troubleshooting.md"
     }
     BackupOld "backup_old" Warning {
-        set: "the archive lacks recent writes", cleared: "the archiver no longer reports a delay",
-        next: "Read the log of `coredctl archive`, and check its bucket and credentials. Keep it running: it holds those writes.",
-        page: "backup.md#object-storage"
+        set: "the archive lacks recent writes", cleared: "the archive is up to date",
+        next: "Start `coredctl archive` if it has stopped. Otherwise read its log, and keep it running: it may hold those writes. If the archive was given up, restart this member.",
+        page: "backup.md#continuous-archiving"
     }
     MemberUnreachable "member_unreachable" Warning {
         set: "a member is unreachable", cleared: "the member is no longer unreachable",

@@ -58,6 +58,9 @@ impl Endpoint {
                                 status.cored_version.clear();
                                 status.cored_cluster_version.clear();
                                 status.cored_storage_version.clear();
+                                status.cored_incarnation = 0;
+                                status.cored_origin_cluster = 0;
+                                status.cored_origin_incarnation = 0;
                             }
                             found.push((endpoint, status));
                         }
@@ -263,6 +266,7 @@ fn show_status(out: &Printer, found: &[(&String, StatusResponse)]) -> Outcome {
                 out.field("CoredVersion", go::quoted(&status.cored_version))?;
                 out.field("CoredClusterVersion", go::quoted(&status.cored_cluster_version))?;
                 out.field("CoredStorageVersion", go::quoted(&status.cored_storage_version))?;
+                out.field("CoredIncarnation", status.cored_incarnation)?;
             }
             out.field("StorageVersion", go::quoted(&status.storage_version))?;
             out.field("DBSize", status.db_size)?;

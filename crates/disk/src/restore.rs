@@ -10,6 +10,7 @@ use std::{fs, io};
 use cored_config::Config;
 use cored_engine::checkpoint_format::Manifest;
 use cored_engine::lane::Cut;
+use cored_proto::call::ClusterIdentity;
 use cored_store::cluster::Members;
 use cored_store::format_version::{ClusterVersion, Release};
 use cored_store::mvcc::build::{FileOffset, Sink};
@@ -40,6 +41,9 @@ pub struct InitialState {
     pub compacted: Revision,
     /// Redo records of the control state.
     pub control: Vec<u8>,
+    /// See [`Control::Origin`]. The default is none.
+    pub origin: ClusterIdentity,
+    pub is_auth_enabled: bool,
     /// A fingerprint of the keys: the first bytes of the backup's SHA-256. It is hashed into the
     /// new cluster ID along with the other fields. The ID therefore differs from the original
     /// cluster's, and members restored from different states reject each other. If `None`, the ID
@@ -53,13 +57,15 @@ impl InitialState {
             at: backup.revision,
             compacted: backup.control.compacted,
             control: backup.records(),
+            origin: backup.control.origin,
+            is_auth_enabled: backup.control.auth.is_enabled(),
             fingerprint,
         }
     }
 
     /// A hash of the whole state, or `None` without a fingerprint.
     fn hash(&self) -> Option<u64> {
-        let InitialState { at, compacted, control, fingerprint } = self;
+        let InitialState { at, compacted, control, fingerprint, .. } = self;
         let numbers =
             [(*fingerprint)?.to_le_bytes(), at.0.to_le_bytes(), compacted.0.to_le_bytes()];
         let hash = Sha256::new().chain_update(numbers.concat()).chain_update(control).finalize();
@@ -67,12 +73,13 @@ impl InitialState {
     }
 }
 
-/// The restored member's IDs, and the size of its index.
+/// The restored member's IDs, and what an operator must know about its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoredIds {
     pub cluster: u64,
     pub member: u64,
     pub index_bytes: u64,
+    pub is_auth_enabled: bool,
 }
 
 /// Creates the `member` directory in `config.data_dir`, which must not contain member data. `fill`
@@ -133,7 +140,7 @@ fn write<E: From<Error>>(
     let index_bytes = crate::sizing::index_bytes(&contents);
     blocks.0.finish().map_err(io_error).map_err(&failed)?;
     let identity = data_dir.identity().clone();
-    let InitialState { at, compacted, mut control, .. } = initial;
+    let InitialState { at, compacted, mut control, origin, is_auth_enabled, .. } = initial;
     let lanes = usize::from(identity.lanes);
     // Record the restored state as epoch 1 (R6). A cluster that started empty can have first
     // entries with the same index and term, and only its epoch records tell it apart.
@@ -143,6 +150,9 @@ fn write<E: From<Error>>(
     // The checkpoint has the formats of this release.
     let version = ClusterVersion { release: Release::OWN, ..ClusterVersion::default() };
     redo::encode_control(&mut control, position, &Control::Version(version), Release::OLDEST);
+    if origin != ClusterIdentity::default() {
+        redo::encode_control(&mut control, position, &Control::Origin(origin), Release::OWN);
+    }
     let manifest = Manifest {
         number: CHECKPOINT_NUMBER,
         cluster: identity.cluster,
@@ -160,7 +170,12 @@ fn write<E: From<Error>>(
     written.map_err(Error::directory(&path))?;
     data_dir.note_checkpoint();
     data_dir.write()?;
-    Ok(RestoredIds { cluster: identity.cluster, member: identity.member, index_bytes })
+    Ok(RestoredIds {
+        cluster: identity.cluster,
+        member: identity.member,
+        index_bytes,
+        is_auth_enabled,
+    })
 }
 
 /// The files that are being written.

@@ -14,6 +14,7 @@ use cored_api::shares::request_memory::PartialRequest;
 use cored_api::status::{Code, Status};
 use cored_http2::Head;
 use cored_proto::Method;
+use cored_proto::call::{CLUSTER_METADATA, ClusterIdentity};
 use futures_lite::future::or;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body as HttpBody;
@@ -21,7 +22,7 @@ use http_body::Body as HttpBody;
 pub use super::chunk::Chunk;
 use super::frames::FRAME_HEAD_BYTES;
 use super::receiving::RequestBuffer;
-use super::{ConnectionInfo, Front, gzip, receiving};
+use super::{ConnectionInfo, Front, Service, gzip, receiving};
 
 const GRPC: &str = "application/grpc";
 
@@ -30,6 +31,9 @@ const TEXT_BYTES_MAX: usize = 256;
 
 /// The header prefix for metadata in the JSON gateway.
 const GATEWAY_PREFIX: &[u8] = b"grpc-metadata-";
+
+const OTHER_CLUSTER: Status =
+    Status::fixed(Code::Unavailable, "this member is not known to belong to the expected cluster");
 
 /// Static, because cloning a header name is free, whereas building one would allocate.
 static STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -60,13 +64,16 @@ pub(super) struct CallHeaders {
     pub(super) method: Method,
     pub(super) caller: Rc<Caller>,
     pub(super) is_gzip: bool,
+    /// Whether later calls with the same headers get the same response headers. They do not while
+    /// these state an identity that is incomplete.
+    pub(super) may_be_reused: bool,
     /// The response headers, and the trailers of a successful call.
     pub(super) opening: Rc<Head>,
     pub(super) success: Rc<Head>,
 }
 
 /// Parses a call's request headers. On failure, returns the complete error response.
-pub(super) fn parse_headers<C>(
+pub(super) fn parse_headers<C: Service>(
     front: &Front<C>,
     origin: &ConnectionInfo,
     head: &Head,
@@ -80,11 +87,19 @@ pub(super) fn parse_headers<C>(
     let content_type = head.get("content-type").unwrap_or_default();
     // The response must echo the request's subtype, such as `application/grpc+proto`.
     let has_subtype = content_type.get(GRPC.len()) == Some(&b'+');
-    let opening = if has_subtype && content_type.len() <= TEXT_BYTES_MAX {
+    let mut opening: Rc<Head> = if has_subtype && content_type.len() <= TEXT_BYTES_MAX {
         Head::default().with(":status", "200").with("content-type", content_type).into()
     } else {
         Rc::clone(&front.heads.opening)
     };
+    let mut may_be_reused = true;
+    if let Some((expected, own)) = identities(front, head) {
+        opening = opening.extended().with(CLUSTER_METADATA, own.to_metadata()).into();
+        if !expected.admits(own) {
+            return Err(failed(&opening, &OTHER_CLUSTER));
+        }
+        may_be_reused = own.incarnation != 0;
+    }
     let Some(&method) = front.methods.get(&*path) else {
         return Err(failed(&opening, &unknown(&path)));
     };
@@ -99,7 +114,20 @@ pub(super) fn parse_headers<C>(
         return Err(failed(&opening, &status));
     }
     let success = Rc::clone(&front.heads.success);
-    Ok(CallHeaders { method, caller: caller.into(), is_gzip, opening, success })
+    Ok(CallHeaders { method, caller: caller.into(), is_gzip, may_be_reused, opening, success })
+}
+
+/// The cluster that a request expects and the one that this member states, if the request asks.
+pub(super) fn identities<C: Service>(
+    front: &Front<C>,
+    request: &Head,
+) -> Option<(ClusterIdentity, ClusterIdentity)> {
+    /// A malformed value names no cluster.
+    const NO_CLUSTER: ClusterIdentity =
+        ClusterIdentity { cluster_id: u64::MAX, incarnation: u64::MAX };
+    let expected = ClusterIdentity::from_metadata(request.get(CLUSTER_METADATA)?);
+    let expected = expected.unwrap_or(NO_CLUSTER);
+    Some((expected, front.calls.stated_identity(expected)))
 }
 
 /// Returns a header's value, truncated to `TEXT_BYTES_MAX`. Error responses echo the value, so with

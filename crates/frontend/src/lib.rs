@@ -78,6 +78,7 @@ use cored_api::{Api, Call, Caller, Progress};
 use cored_metrics::{Calls, CoreMetrics};
 use cored_net::runtime;
 use cored_proto::Method;
+use cored_proto::call::ClusterIdentity;
 
 pub use access::Access;
 pub use listen::{Acceptor, Connection, Incoming};
@@ -191,9 +192,16 @@ pub trait Service: 'static {
         query: String,
         caller: Caller,
     ) -> impl Future<Output = Option<Page>> + 'static;
+
+    /// See [`Api::stated_identity`].
+    fn stated_identity(&self, expected: ClusterIdentity) -> ClusterIdentity;
 }
 
 impl Service for Api {
+    fn stated_identity(&self, expected: ClusterIdentity) -> ClusterIdentity {
+        Api::stated_identity(self, expected)
+    }
+
     #[inline]
     fn unary(
         self: Rc<Self>,

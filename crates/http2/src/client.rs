@@ -139,6 +139,7 @@ impl Channel {
             stream,
             unsent: VecDeque::new(),
             incoming: Incoming::Head,
+            head: None,
             received: Messages::new(self.shared().bytes_max),
         })
     }
@@ -276,6 +277,7 @@ pub struct Call {
     /// Queued messages, each with its end-of-stream flag.
     unsent: VecDeque<(Bytes, bool)>,
     incoming: Incoming,
+    head: Option<Rc<Head>>,
     received: Messages,
 }
 
@@ -310,6 +312,11 @@ impl Call {
         } else {
             Poll::Pending
         }
+    }
+
+    /// The response's headers, once [`Call::next`] has received them.
+    pub fn head(&self) -> Option<&Head> {
+        self.head.as_deref()
     }
 
     pub fn belongs_to(&self, client: &Channel) -> bool {
@@ -351,7 +358,7 @@ impl Call {
                     let head = ready!(self.client.with(|it| it.poll_response(self.stream, cx)));
                     let head = head.map_err(|gone| self.client.error(gone))?;
                     self.incoming = Incoming::Body;
-                    check_head(&head)?;
+                    check_head(self.head.insert(head))?;
                 }
                 Incoming::Body => {
                     let data = ready!(self.client.with(|it| it.poll_data(self.stream, cx)));

@@ -27,7 +27,7 @@ const V0_6: Release = Release::new(0, 6);
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23), (V0_6, 24)];
 
 /// Peer message tags (the engine's `codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 16)];
@@ -102,6 +102,17 @@ impl Release {
     /// False for the [placeholder](Release::default), and for a version from the history of the log.
     pub fn is_supported(self) -> bool {
         self >= Release::OLDEST
+    }
+
+    /// Whether this release knows the record of a cluster's origin.
+    pub fn has_origin(self) -> bool {
+        self >= V0_6
+    }
+
+    /// Whether a cluster of this version tells clients its incarnation ID. They then require it from
+    /// every member, and those of 0.5 do not state it.
+    pub fn states_incarnation(self) -> bool {
+        self != V0_5
     }
 
     /// The highest tag or version number in `formats` that this release knows, or 0 if there is

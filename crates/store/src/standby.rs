@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use cored_proto::call::ClusterIdentity;
 use cored_proto::coredpb::standby_report;
 use cored_proto::etcdserverpb as pb;
 
@@ -11,7 +12,7 @@ use cored_proto::etcdserverpb as pb;
 const STALLED_MS: u64 = 10_000;
 
 /// The reason in [`Progress::Failing`] when the source has compacted revisions that the standby
-/// still needs. Members recognize this exact text, and then automatically replace their data with a
+/// still needs, and has proven to be the same incarnation. Members recognize this exact text, and then automatically replace their data with a
 /// new copy of the source.
 pub const OUTRUN: &str = "the source has compacted revisions that this standby lacks, so the member \
     whose name sorts first copies it again";
@@ -74,8 +75,7 @@ pub struct SourceRecord {
     /// catches up.
     pub caught_up_ms: u64,
     pub progress: Progress,
-    /// The source's members as last seen, with only their IDs and URLs. The IDs are 0 if release
-    /// 0.4 wrote the record.
+    /// The source's members as last seen, with only their IDs and URLs.
     pub members: Vec<pb::Member>,
 }
 
@@ -145,6 +145,16 @@ impl State {
 }
 
 impl SourceRecord {
+    /// The source, as far as it is known. `origin` is that of this cluster, which has the source's
+    /// incarnation ID unless this cluster was recovered after a takeover.
+    pub fn identity(&self, origin: ClusterIdentity) -> ClusterIdentity {
+        if origin.cluster_id == self.cluster_id {
+            origin
+        } else {
+            ClusterIdentity { cluster_id: self.cluster_id, incarnation: 0 }
+        }
+    }
+
     /// The state at the Unix time `now_ms`. It is [`State::Stalled`] if replication is failing, or
     /// if `caught_up_ms` is `STALLED_MS` old. The second case needs no new record, so even a
     /// standby without a leader reports the stall.
@@ -186,7 +196,7 @@ impl SourceRecord {
 /// `attempt` is a random number that distinguishes its attempts to take over.
 ///
 /// A fence is raised and logged as a `CORRUPT` alarm, because no other alarm stops all writes in
-/// etcd and in release 0.4. cored shows it to clients as `FENCED`.
+/// etcd. cored shows it to clients as `FENCED`.
 ///
 /// The member ID holds, from the highest bit down, the upper 32 bits of `successor`, 16 bits of
 /// `attempt`, and 16 bits of `FENCE_MARK`.

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::ClusterIdentity;
 use crate::CODE_NAMES;
 
 /// Why a call failed.
@@ -22,6 +23,9 @@ pub enum Error {
     Status { code: u32, message: String },
     #[error(transparent)]
     Authentication(Box<Error>),
+    /// The server is not known to be the cluster that this client has met before.
+    #[error("{}", other_cluster_text(*.expected, *.found))]
+    OtherCluster { expected: ClusterIdentity, found: ClusterIdentity },
     #[error("not a gRPC response: {0}")]
     NotGrpc(String),
     #[error("the server sent a message of {len} bytes; at most {max} are accepted")]
@@ -46,6 +50,8 @@ impl Error {
                 ![DEADLINE_EXCEEDED, UNAVAILABLE].contains(code) && !is_busy
             }
             Error::Authentication(error) => error.is_rejection(),
+            // A member that is starting does not know its incarnation yet.
+            Error::OtherCluster { expected, found } => expected.contradicts(*found),
             Error::Endpoint(_)
             | Error::NotGrpc(_)
             | Error::TooLarge { .. }
@@ -66,7 +72,13 @@ impl Error {
 
     /// Whether the call might succeed on another endpoint.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Error::Broken(_) | Error::Silent | Error::Status { code: UNAVAILABLE, .. })
+        matches!(
+            self,
+            Error::Broken(_)
+                | Error::Silent
+                | Error::OtherCluster { .. }
+                | Error::Status { code: UNAVAILABLE, .. }
+        )
     }
 }
 
@@ -74,6 +86,14 @@ const DEADLINE_EXCEEDED: u32 = 4;
 const UNIMPLEMENTED: u32 = 12;
 /// The gRPC status code for a temporarily unavailable server.
 pub const UNAVAILABLE: u32 = 14;
+
+fn other_cluster_text(expected: ClusterIdentity, found: ClusterIdentity) -> String {
+    if expected.contradicts(found) {
+        format!("the server belongs to another cluster, {found}, and not to {expected}")
+    } else {
+        format!("the server does not confirm that it belongs to cluster {expected}")
+    }
+}
 
 /// Formats a status as etcd's client does: `etcdserver:` errors appear as the bare message.
 fn status_text(code: u32, message: &str) -> String {

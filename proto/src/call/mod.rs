@@ -1,6 +1,7 @@
 //! The client's view of a call, without any I/O: each request's method and response, and how it fails.
 
 mod error;
+mod identity;
 
 use crate::Method;
 use crate::coredpb::*;
@@ -13,6 +14,7 @@ use crate::v3lockpb::{LockRequest, LockResponse};
 use prost::Message;
 
 pub use error::{Down, Error, Reason, UNAVAILABLE};
+pub use identity::{CLUSTER_METADATA, ClusterIdentity};
 
 /// A request message.
 pub trait Call: Message {

@@ -259,10 +259,13 @@ pub struct ReseedResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupRequest {
-    /// If not 0, the archive is not up to date: its uploads have been waiting for this long. The
-    /// member then has the condition backup_old for ten seconds.
+    /// For how long the archive has not been up to date, or 0 if it is.
     #[prost(uint64, tag = "1")]
     pub behind_seconds: u64,
+    /// Whether an archiver sends this, and will keep reporting. The member has the condition backup_old while the archive
+    /// is not known to have been up to date in the last twenty seconds.
+    #[prost(bool, tag = "2")]
+    pub from_archiver: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupResponse {

@@ -807,6 +807,16 @@ pub struct StatusResponse {
     /// When this cluster was last a standby that had caught up, in milliseconds since 1970. 0 if it never was.
     #[prost(uint64, tag = "1003")]
     pub cored_followed_ms: u64,
+    /// The incarnation ID, which names this cluster's history. A wipe, a restore and a forced start each get a new one.
+    /// 0 while it is unknown, and while the cluster version is 0.5.
+    #[prost(uint64, tag = "1004")]
+    pub cored_incarnation: u64,
+    /// The cluster ID and the incarnation ID of this cluster's origin: a standby's source, the cluster before a recovery,
+    /// or the first cluster of the archive from which it was restored. 0 if there is none.
+    #[prost(uint64, tag = "1005")]
+    pub cored_origin_cluster: u64,
+    #[prost(uint64, tag = "1006")]
+    pub cored_origin_incarnation: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeInfo {

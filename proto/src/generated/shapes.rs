@@ -58,6 +58,7 @@ Field { name: "members", json_name: "members", number: 2, repeated: true, oneof:
 ] };
 static COREDPB__REPORTBACKUPREQUEST: Shape = Shape { name: "coredpb.ReportBackupRequest", oneofs: &[], fields: &[
 Field { name: "behind_seconds", json_name: "behindSeconds", number: 1, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "from_archiver", json_name: "fromArchiver", number: 2, repeated: false, oneof: None, kind: Kind::Bool },
 ] };
 static COREDPB__REPORTBACKUPRESPONSE: Shape = Shape { name: "coredpb.ReportBackupResponse", oneofs: &[], fields: &[
 Field { name: "header", json_name: "header", number: 1, repeated: false, oneof: None, kind: Kind::Message(&ETCDSERVERPB__RESPONSEHEADER) },
@@ -506,6 +507,9 @@ Field { name: "coredVersion", json_name: "coredVersion", number: 1000, repeated:
 Field { name: "coredClusterVersion", json_name: "coredClusterVersion", number: 1001, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredStorageVersion", json_name: "coredStorageVersion", number: 1002, repeated: false, oneof: None, kind: Kind::String },
 Field { name: "coredFollowedMs", json_name: "coredFollowedMs", number: 1003, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "coredIncarnation", json_name: "coredIncarnation", number: 1004, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "coredOriginCluster", json_name: "coredOriginCluster", number: 1005, repeated: false, oneof: None, kind: Kind::Uint64 },
+Field { name: "coredOriginIncarnation", json_name: "coredOriginIncarnation", number: 1006, repeated: false, oneof: None, kind: Kind::Uint64 },
 ] };
 static ETCDSERVERPB__TXNREQUEST: Shape = Shape { name: "etcdserverpb.TxnRequest", oneofs: &[], fields: &[
 Field { name: "compare", json_name: "compare", number: 1, repeated: true, oneof: None, kind: Kind::Message(&ETCDSERVERPB__COMPARE) },

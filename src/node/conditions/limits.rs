@@ -19,6 +19,9 @@ const CLEARED_PERCENT: u64 = 75;
 /// However large a disk is, it is not nearly full while it has room for this and for the store.
 const AMPLE_BYTES: u64 = 2 << 30;
 
+/// An archiver reports every five seconds, and is normally up to ten seconds behind.
+const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(20);
+
 pub(super) fn run(shared: &Shared) {
     loop {
         let mut found = look(shared);
@@ -41,6 +44,7 @@ fn look(shared: &Shared) -> Vec<Finding> {
         nearly(Kind::FilesNearlyUsedUp, open_fds, max_fds, "its limit on open files"),
         of_disk(&config.data_dir, store_bytes).or_else(|| of_disk(&config.wal_dir, store_bytes)),
         of_removal(&config.member_dir()).or_else(|| of_removal(&config.wal_dir)),
+        of_archive(shared),
     ];
     found.into_iter().flatten().collect()
 }
@@ -53,6 +57,15 @@ fn nearly(kind: Kind, used: u64, limit: u64, what: &str) -> Option<Finding> {
         return None;
     }
     Some(Finding::new(kind, format!("{} uses {percent} % of {what}", of_member().member())))
+}
+
+fn of_archive(shared: &Shared) -> Option<Finding> {
+    let age = shared.archive.age()?;
+    if age < ARCHIVE_AGE_MAX {
+        return None;
+    }
+    let cause = format!("the archiver has been silent or behind for {} s", age.as_secs());
+    Some(Finding::new(Kind::BackupOld, cause))
 }
 
 /// The open logs of a removed directory still accept writes, which a restart would lose.

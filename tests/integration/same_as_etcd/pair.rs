@@ -417,7 +417,8 @@ fn divide(command: &Command) {
     let map = Record::Control { at: Revision::FIRST.into(), control: map };
     redo::encode(&mut control, &map, Release::OLDEST);
     let (at, compacted) = (Revision::FIRST, Revision::NEVER);
-    let beginning = InitialState { at, compacted, control, fingerprint: None };
+    let beginning =
+        InitialState { at, compacted, control, ..InitialState::of(&Default::default(), None) };
     restore(&config, beginning, |_| Ok::<_, Failure>(Default::default())).expect("a new directory");
 }
 

@@ -498,7 +498,7 @@ impl RequestQueue {
     }
 
     /// Completes once users and roles are known, or the member stops.
-    pub(crate) fn auth_known(&self) -> ViewFuture<'_> {
+    pub fn auth_known(&self) -> impl Future<Output = ()> {
         let holds = |queue: &RequestQueue| queue.auth().is_ok() || queue.closed.get().is_some();
         ViewFuture { queue: self, number: self.number(), holds }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cored_engine::Engine;
+use cored_proto::call::ClusterIdentity;
 use cored_store::auth::Store;
 use cored_store::format_version::ClusterVersion;
 use cored_store::standby::SourceRecord;
@@ -17,6 +18,12 @@ pub struct EngineView {
     pub auth: Option<Arc<Store>>,
     pub tenants: Arc<Tenants>,
     pub version: ClusterVersion,
+    /// This member's directory ID, which never changes.
+    pub directory_id: u64,
+    /// See [`Engine::incarnation`].
+    pub incarnation: u64,
+    /// The history from which this cluster's data was copied, if any.
+    pub origin: ClusterIdentity,
     /// The Raft term of lane 0.
     pub term: u64,
     /// 0 if no leader is known.
@@ -49,6 +56,13 @@ impl EngineView {
         self.has_peers && !(self.has_outlived_quorum && has_no_users)
     }
 
+    /// Whether a token that was issued in the history `incarnation` can be valid here. A standby
+    /// continues the history of its source, also after the takeover. A restored cluster continues none.
+    pub(crate) fn continues(&self, incarnation: u64) -> bool {
+        let source = self.source_record.identity(self.origin);
+        incarnation == self.incarnation || incarnation != 0 && incarnation == source.incarnation
+    }
+
     /// Updates the fields that come from the engine itself.
     pub fn copy_from(&mut self, engine: &Engine) {
         match (&mut self.auth, engine.auth()) {
@@ -58,6 +72,8 @@ impl EngineView {
         share(&mut self.tenants, engine.tenants());
         share(&mut self.source_record, &engine.control().standby.source);
         self.version = engine.version();
+        self.incarnation = engine.incarnation(self.directory_id);
+        self.origin = engine.control().origin;
         self.term = engine.term();
         self.leader_id = engine.leader_id();
         self.follows = engine.is_standby();

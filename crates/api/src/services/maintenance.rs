@@ -10,6 +10,7 @@ use cored_engine::control_state::Alarms;
 use cored_engine::request::{
     self, DefragmentResult, HashReply, Reply, Request, StatusReply, TypedRequest,
 };
+use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Store;
 use cored_store::format_version::{ClusterVersion, Downgrade, Release};
@@ -179,7 +180,21 @@ impl Api {
             cored_cluster_version: release.to_string(),
             cored_storage_version: readable_by.to_string(),
             cored_followed_ms: self.queue.view().source_record.caught_up_ms,
+            cored_incarnation: self.stated_identity(ClusterIdentity::default()).incarnation,
+            cored_origin_cluster: self.queue.view().origin.cluster_id,
+            cored_origin_incarnation: self.queue.view().origin.incarnation,
         })
+    }
+
+    /// What this member tells a client that expects the cluster `expected`. One that already knows an
+    /// incarnation ID gets this member's at any cluster version, so that it survives a downgrade.
+    pub fn stated_identity(&self, expected: ClusterIdentity) -> ClusterIdentity {
+        let view = self.queue.view();
+        let is_stated = view.version.release.states_incarnation() || expected.incarnation != 0;
+        ClusterIdentity {
+            cluster_id: self.queue.identity().cluster_id,
+            incarnation: if is_stated { view.incarnation } else { 0 },
+        }
     }
 
     pub(crate) fn is_learner(&self, status: &StatusReply) -> bool {

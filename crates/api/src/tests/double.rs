@@ -86,6 +86,7 @@ pub fn settings() -> Settings {
         pins: Arc::default(),
         min_lease_ttl_s: 2,
         issuer: Arc::new(Issuer::Simple(Sessions::new(Duration::from_secs(300), usize::MAX))),
+        archive: Arc::default(),
         logins: Arc::new(Logins::new(usize::MAX)),
         passwords: Arc::new(Passwords::new(4)),
         signatures: Arc::default(),

@@ -50,6 +50,7 @@ impl Backup {
                 | Control::Move { .. }
                 | Control::Epoch(_)
                 | Control::Member(_)
+                | Control::Origin(_)
                 | Control::Roster(_)
                 | Control::Standby(_)
                 | Control::Version(_) => {}
@@ -65,7 +66,7 @@ impl Backup {
 
     /// Returns what is impossible about this state, if anything is. A checksum shows only that a file
     /// is as it was written.
-    fn check(&self) -> Result<(), &'static str> {
+    pub fn check(&self) -> Result<(), &'static str> {
         let ControlState { compacted, leases, auth, .. } = &self.control;
         if !(Revision::FIRST..Revision::RESTORE_LIMIT).contains(&self.revision) {
             return Err("its revision is out of range");
@@ -94,7 +95,8 @@ impl Backup {
     pub fn records(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for control in self.control.controls() {
-            if !matches!(control, Control::Map { .. }) {
+            // The origin must follow the cluster version, which a backup does not have.
+            if !matches!(control, Control::Map { .. } | Control::Origin(_)) {
                 redo::encode_control(&mut out, self.revision.into(), &control, Release::OLDEST);
             }
         }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 pub use alarms::Alarms;
 
 use bytes::Bytes;
+use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth;
 use cored_store::format_version::ClusterVersion;
@@ -40,6 +41,8 @@ pub struct ControlState {
     /// membership matches.
     pub roster: Vec<pb::Member>,
     pub standby: Standby,
+    /// See [`Control::Origin`]. The default if there is none, and while the cluster version is 0.5.
+    pub origin: ClusterIdentity,
     /// The revision of the last compaction; [`Revision::NEVER`] before the first one.
     pub compacted: Revision,
     /// Determines which formats the members may write and send.
@@ -53,6 +56,7 @@ impl Default for ControlState {
             published: BTreeMap::new(),
             roster: Vec::new(),
             standby: Standby::default(),
+            origin: ClusterIdentity::default(),
             map: RangeMap::default(),
             leases: lease::Table::default(),
             alarms: Alarms::default(),
@@ -130,6 +134,9 @@ impl ControlState {
                 self.map = RangeMap::new(*version, ranges.clone());
             }
             Control::Standby(change) => self.standby.apply(change),
+            Control::Origin(origin) if self.version.release.has_origin() => self.origin = *origin,
+            // It was logged just before a downgrade, and the older checkpoint format cannot hold it.
+            Control::Origin(_) => {}
             Control::Roster(roster) if self.version.release.is_supported() => {
                 self.roster.clone_from(roster);
             }
@@ -137,6 +144,9 @@ impl ControlState {
             Control::Roster(_) => {}
             Control::Version(version) => {
                 self.version = *version;
+                if !version.release.has_origin() {
+                    self.origin = ClusterIdentity::default();
+                }
                 if !version.release.is_supported() {
                     self.roster.clear();
                 }
@@ -184,6 +194,10 @@ impl ControlState {
         }
         if self.version != ClusterVersion::default() {
             controls.push(Control::Version(self.version));
+        }
+        // The origin must follow the cluster version, because `change` ignores it until then.
+        if self.origin != ClusterIdentity::default() {
+            controls.push(Control::Origin(self.origin));
         }
         // The roster must follow the cluster version, because `change` ignores a roster until the
         // cluster version supports one.

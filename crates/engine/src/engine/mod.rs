@@ -360,6 +360,16 @@ impl Engine {
         members.configuration.joining.contains(&members.id)
     }
 
+    /// The cluster's incarnation ID, or 0 while it is unknown. `directory_id` is this member's.
+    #[inline]
+    pub fn incarnation(&self, directory_id: u64) -> u64 {
+        // Until the log is replayed, a founder may not know that it has peers.
+        if self.auth().is_none() {
+            return 0;
+        }
+        self.core.members.configuration.incarnation_at(directory_id)
+    }
+
     pub fn tenants(&self) -> &Arc<Tenants> {
         &self.core.tenants
     }

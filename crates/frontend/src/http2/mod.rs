@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use cored_api::shares::response_memory::Reservation;
 use cored_api::status::{Code, Status};
 use cored_http2::{Connection, End, Head, NewRequest, PeerLimits};
+use cored_proto::call::CLUSTER_METADATA;
 
 use super::chunk::Chunk;
 use super::clock::{Alarm, Clock, TICK};
@@ -514,7 +515,7 @@ impl<C: Service> Driver<'_, C> {
         }
         self.spend(PARSING_BYTES);
         let headers = Rc::new(route::of_http2(self.front, self.origin, request, exchange)?);
-        if request.head.len_bytes() <= KNOWN_HEADERS_BYTES_MAX {
+        if headers.may_be_reused && request.head.len_bytes() <= KNOWN_HEADERS_BYTES_MAX {
             self.known_headers.truncate(KNOWN_HEADERS_MAX - 1);
             self.known_headers.push_front((Rc::clone(&request.head), Rc::clone(&headers)));
         }
@@ -532,7 +533,11 @@ impl<C: Service> Driver<'_, C> {
             );
         }
         let response = if request.get("content-type").is_some_and(grpc::is_grpc) {
-            grpc::rejected("200", &TOO_MANY_STREAMS)
+            let rejection = grpc::rejected("200", &TOO_MANY_STREAMS);
+            match grpc::identities(self.front, request) {
+                Some((_, own)) => rejection.with(CLUSTER_METADATA, own.to_metadata()),
+                None => rejection,
+            }
         } else {
             Head::default().with(":status", "429")
         };

@@ -19,6 +19,7 @@ use cored_metrics::CoreMetrics;
 use cored_net::runtime;
 use cored_net::testing::wait::{Deadline, TIMEOUT};
 use cored_net::tls;
+use cored_proto::call::ClusterIdentity;
 use cored_proto::{Kind, Method};
 use futures_lite::stream;
 use http::{HeaderMap, Request};
@@ -90,6 +91,10 @@ impl Echo {
 }
 
 impl Service for Echo {
+    fn stated_identity(&self, _: ClusterIdentity) -> ClusterIdentity {
+        ClusterIdentity::default()
+    }
+
     async fn unary(
         self: Rc<Self>,
         call: Call,

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb as pb;
 
 use super::list::list;
@@ -64,6 +65,9 @@ pub enum Control {
     /// membership matches.
     Roster(Vec<pb::Member>),
     Standby(StandbyChange),
+    /// The history from which this cluster's data was copied: a standby's source, the cluster before
+    /// a recovery, or the first cluster of an archive.
+    Origin(ClusterIdentity),
     Version(ClusterVersion),
     /// Starts an epoch. It is the only record in its entry.
     Epoch(Epoch),
@@ -93,7 +97,10 @@ crate::variants! { Control {
     21 LeaseOwner { lease, user },
     22 Standby(change),
     23 Roster(members),
+    24 Origin(identity),
 } }
+
+crate::fields! { ClusterIdentity { cluster_id, incarnation } }
 
 pub(super) fn show_control(
     out: &mut fmt::Formatter<'_>,
@@ -161,6 +168,7 @@ pub(super) fn show_control(
             write!(out, "caught up at {caught_up_ms} ms, {progress:?}")
         }
         Control::Standby(StandbyChange::Promote) => write!(out, "standby at {at}: promoted"),
+        Control::Origin(identity) => write!(out, "origin at {at}: {identity}"),
         Control::Auth(auth) => show_auth(out, at, auth),
         Control::Version(ClusterVersion { release, downgrade }) => {
             write!(out, "cluster version at {at}: {release}")?;

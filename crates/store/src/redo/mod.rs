@@ -114,6 +114,17 @@ pub struct Configuration {
 }
 
 impl Configuration {
+    /// The incarnation ID as the member with this directory ID knows it, or 0. A single member records
+    /// none, but its directory ID will become it when the cluster grows.
+    #[inline]
+    pub fn incarnation_at(&self, directory_id: u64) -> u64 {
+        if self.incarnation == 0 && self.members.len() <= 1 {
+            directory_id
+        } else {
+            self.incarnation
+        }
+    }
+
     /// A single-member cluster, with only the member ID filled in.
     pub fn single(id: u64) -> Configuration {
         let members = vec![pb::Member { id, ..Default::default() }];

@@ -3,9 +3,11 @@
 //! blob holds the SHA-256 of all earlier ones. The bytes come from a [`BackupProvider`].
 
 use std::io;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cored_conditions::{Finding, Kind};
+use cored_conditions::Kind;
 use cored_engine::request::{self, CheckpointResult, Request};
 use cored_proto::backup::Format;
 use cored_proto::{coredpb, etcdserverpb as pb};
@@ -38,6 +40,29 @@ pub trait Backup {
     fn read(&mut self) -> BoxFuture<'_, io::Result<Bytes>>;
 }
 
+/// What this member's archivers have reported. It is forgotten at a restart.
+#[derive(Debug, Default)]
+pub struct ArchiveReports {
+    /// The time of the most favorable report, and how far the archive was behind then.
+    best: Mutex<Option<(Instant, Duration)>>,
+}
+
+impl ArchiveReports {
+    fn report(&self, behind: Duration) {
+        if self.age().is_none_or(|age| behind <= age) {
+            let mut best = self.best.lock().unwrap_or_else(PoisonError::into_inner);
+            *best = Some((Instant::now(), behind));
+        }
+    }
+
+    /// The time since the archive was last known to be up to date, or `None` without an archiver. It
+    /// grows both while the archiver is behind and while it is silent.
+    pub fn age(&self) -> Option<Duration> {
+        let (at, behind) = (*self.best.lock().unwrap_or_else(PoisonError::into_inner))?;
+        Some(behind.saturating_add(at.elapsed()))
+    }
+}
+
 impl Api {
     /// Notes that a backup or an archive has all data up to now.
     fn note_backup(&self) {
@@ -51,10 +76,9 @@ impl Api {
     ) -> Result<coredpb::ReportBackupResponse, Status> {
         if request.behind_seconds == 0 {
             self.note_backup();
-        } else {
-            let seconds = request.behind_seconds;
-            let cause = format!("the archiver has been waiting for its bucket for {seconds} s");
-            self.settings.conditions.note(Finding::new(Kind::BackupOld, cause));
+        }
+        if request.from_archiver {
+            self.settings.archive.report(Duration::from_secs(request.behind_seconds));
         }
         Ok(coredpb::ReportBackupResponse { header: Some(self.queue.header(0)) })
     }

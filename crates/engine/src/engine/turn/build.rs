@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cored_proto::call::ClusterIdentity;
 use cored_store::format_version::Release;
 use cored_store::mvcc::Layer;
 use cored_store::mvcc::build::{Build, Cleaning, Sink};
@@ -54,6 +55,15 @@ impl CheckpointBuild {
     pub fn raise_revision(&mut self, bump: i64) {
         self.at.revision = Revision(self.at.revision.0 + bump);
         self.compact(self.at.revision);
+    }
+
+    /// Records the cluster that this one continues. It is ignored while the cluster version is 0.5.
+    pub fn set_origin(&mut self, origin: ClusterIdentity, version: Release) {
+        if version.has_origin() {
+            let mut record = Vec::new();
+            redo::encode_control(&mut record, self.at, &Control::Origin(origin), version);
+            self.control = [&self.control[..], &record].concat().into();
+        }
     }
 
     /// Writes the segments and blocks to `sink`. Also cleans the garbage out of old segments, as
