@@ -21,13 +21,12 @@ const NICENESS: i32 = 5;
 const CORES_PER_THREAD: u16 = 4;
 
 pub(super) fn issuer(config: &Config) -> Result<Issuer, Failure> {
+    let tokens_max = super::limits::tokens_max(cored_os::memory_bytes());
+    let sessions = Sessions::new(config.auth_token_ttl, tokens_max);
     Ok(match &config.auth_token {
         AuthToken::None => Issuer::None,
-        AuthToken::Simple => {
-            let tokens_max = super::limits::tokens_max(cored_os::memory_bytes());
-            Issuer::Simple(Sessions::new(config.auth_token_ttl, tokens_max))
-        }
-        AuthToken::Jwt(options) => Issuer::Jwt(Jwt::open(options)?),
+        AuthToken::Simple => Issuer::Simple(sessions),
+        AuthToken::Jwt(options) => Issuer::Jwt(Jwt::open(options)?.into(), sessions),
     })
 }
 

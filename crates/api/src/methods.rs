@@ -55,7 +55,7 @@ pub enum Access {
     User,
     /// Users with the root role, which the leader must confirm.
     Root,
-    /// Like `Root`, but the source of a standby decides, also after a divergence.
+    /// Like `Root`, but a standby needs no quorum for it while its source responds.
     Repair,
 }
 

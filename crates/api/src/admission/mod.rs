@@ -43,12 +43,6 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 const TOO_MANY_STRANGERS: Status =
     Status::fixed(Code::ResourceExhausted, "too many open calls without valid credentials");
 
-const DIVERGED: Status = Status::fixed(
-    Code::PermissionDenied,
-    "this standby has diverged, and no longer trusts its source's users: use a client certificate, \
-     or seed it again",
-);
-
 fn admit_stranger(call: &Call) -> Result<(), Status> {
     let is_stream = call.method.kind() != Kind::Unary;
     let has_room = call.memory.share().is_none_or(|it| it.admit_stranger(is_stream));
@@ -189,42 +183,29 @@ impl Api {
         caller: &Caller,
         who: &Credential,
     ) -> Result<Permit, Status> {
-        // A standby only has a copy of its source's users, and does not know the source's tokens.
-        let at_source = self.verdict_of_source(caller, Method::UserList).await;
-        let state = self.standby_state();
-        let permitted = match at_source {
-            // Whoever has replaced the source must not get the data that only the standby still has.
-            Some(Ok(_)) if state == State::Diverged => {
-                self.permit(who, Store::check_admin).or(Err(DIVERGED))
-            }
-            Some(Ok(permit)) if self.confirm_standby().await? => return Ok(permit),
-            Some(Ok(_)) | None => self.permit_latest(who, Store::check_admin).await,
-            // The copy of the users may be arbitrarily old.
-            Some(Err(denied)) if state == State::Stalled => Err(denied),
-            Some(Err(denied)) => self.permit_certificate(caller, who).ok_or(denied),
-        };
-        self.confirm_root(caller, permitted?).await
+        // The source has the later users, so it can veto. It grants nothing: whoever has replaced it
+        // must not get the data that only the standby still has. A certificate is not passed on to
+        // it, so its denial counts only while the copy of the users may be arbitrarily old.
+        if let Some(Err(denied)) = self.verdict_of_source(caller, Method::UserList).await
+            && (!has_certificate(caller, who) || self.standby_state() == State::Stalled)
+        {
+            return Err(denied);
+        }
+        self.confirm_root(caller, self.permit_latest(who, Store::check_admin).await?).await
     }
 
-    /// Like [`Api::authorize_root`], to diagnose and reseed a standby. That must work
-    /// after a divergence and without a quorum, as long as the source responds.
-    async fn authorize_repair(&self, caller: &Caller, who: &Credential) -> Result<Permit, Status> {
-        match self.verdict_of_source(caller, Method::UserList).await {
-            Some(Ok(permit)) => Ok(permit),
-            Some(Err(denied)) => self.permit_certificate(caller, who).ok_or(denied),
+    /// Like [`Api::authorize_root`], to diagnose and reseed a standby. That must work while it is
+    /// stalled, and without a quorum as long as the source responds.
+    async fn authorize_repair(&self, call: &Call, who: &Credential) -> Result<Permit, Status> {
+        match self.verdict_of_source(call, Method::UserList).await {
+            // The status changes nothing, and shows little that the source's own users cannot see.
+            Some(Ok(permit)) if call.method == Method::StandbyStatus => Ok(permit),
+            Some(Err(denied)) if !has_certificate(call, who) => Err(denied),
+            Some(_) => self.permit(who, Store::check_admin),
             None => {
-                self.confirm_root(caller, self.permit_latest(who, Store::check_admin).await?).await
+                self.confirm_root(call, self.permit_latest(who, Store::check_admin).await?).await
             }
         }
-    }
-
-    /// Permits root if a certificate identifies it, which a standby cannot pass on to its source. The
-    /// source's denial of a token is final: a client with one that was issued here logs in again.
-    fn permit_certificate(&self, caller: &Caller, who: &Credential) -> Option<Permit> {
-        if caller.token.is_some() || who.user().is_none() {
-            return None;
-        }
-        self.permit(who, Store::check_admin).ok()
     }
 
     /// The largest message in bytes. If only the lack of an identity limits it, also returns the
@@ -343,6 +324,11 @@ impl Api {
         }
         Err(Status::NO_LEADER)
     }
+}
+
+/// Whether the caller is a user because of its certificate, and not because of a token.
+fn has_certificate(caller: &Caller, who: &Credential) -> bool {
+    caller.token.is_none() && who.user().is_some()
 }
 
 /// Tells a client whose request is too large for its lack of an identity to authenticate.

@@ -200,6 +200,12 @@ impl Api {
                         && let Ok(response) = &response
                     {
                         self.note_proxied_login(request, response);
+                        if let Ok(login) = pb::AuthenticateRequest::decode(request.clone())
+                            && let Ok(issued) = pb::AuthenticateResponse::decode(response.clone())
+                            && let Err(status) = self.adopt_token(caller, login, issued.token).await
+                        {
+                            return Some(Err(status));
+                        }
                     }
                     return Some(response.map(|message| Response::whole(message, held)));
                 }
@@ -216,10 +222,11 @@ impl Api {
     }
 
     /// Whether a login that has failed at the source is checked here instead. Operators must be able
-    /// to authenticate even if the source is down, or has lost its users.
+    /// to authenticate even if the source is down, has lost its users, or has been replaced.
     fn logs_in_here(&self, status: &Status) -> bool {
         let has_no_auth = status.message == Status::AUTH_NOT_ENABLED.message;
-        status.code == Code::Unavailable || has_no_auth && !self.queue.is_auth_disabled()
+        let has_other_users = has_no_auth || self.standby_state() == State::Diverged;
+        status.code == Code::Unavailable || has_other_users && !self.queue.is_auth_disabled()
     }
 
     /// Whether `request` is a transaction that passes `test`.
@@ -357,13 +364,17 @@ impl Api {
     }
 
     /// Asks the source whether the caller may call `method`, by calling it with an empty request.
-    /// Returns `None` if this cluster is no standby, or if the source is down or approves everyone.
+    /// Returns `None` if this cluster is no standby or has diverged, or if the source is down or
+    /// approves everyone.
     pub(super) async fn verdict_of_source(
         &self,
         caller: &Caller,
         method: Method,
     ) -> Option<Result<Permit, Status>> {
         let source = self.followed()?;
+        if self.standby_state() == State::Diverged {
+            return None;
+        }
         match ask(source, method, caller, Bytes::new()).await {
             Ok(_) => {}
             Err(status) if status.code == Code::Unavailable => return None,

@@ -79,10 +79,9 @@ impl Api {
         }
         match (&caller.token, &caller.common_name) {
             (Some(token), _) => {
-                let principal = match &caller.signed {
-                    Some(signed) => signed.principal(&auth, self.queue.view().now_ms),
-                    None => self.tokens.principal(token, &auth, self.queue.view().now_ms),
-                };
+                let view = self.queue.view();
+                let signed = caller.signed.as_ref().and_then(|it| it.principal(&auth, &view));
+                let principal = signed.or_else(|| self.tokens.principal(token, &auth, view.now_ms));
                 principal.map_or(Credential::Invalid, Credential::User)
             }
             (None, Some(name)) if !caller.json => {

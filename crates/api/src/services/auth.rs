@@ -9,9 +9,10 @@ use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::authpb::{Permission, permission::Type};
 use cored_proto::etcdserverpb as pb;
-use cored_store::auth::{AuthError, Command, Hash, ROOT};
+use cored_store::auth::{AuthError, Command, Hash, IssuedToken, ROOT};
 
 use crate::Api;
+use crate::auth::jwt::Binding;
 use crate::auth::passwords::truncate_password;
 use crate::call::Call;
 use crate::status::Status;
@@ -72,7 +73,9 @@ impl Api {
                 let issuer = Arc::clone(&self.settings.issuer);
                 let now_ms = self.queue.view().now_ms;
                 let is_slow = issuer.is_slow();
-                let issue = move || issuer.issue(&name, auth_revision, revision.0, now_ms);
+                let incarnation = self.queue.view().incarnation;
+                let binding = Binding { incarnation, credential: Binding::digest(&hash) };
+                let issue = move || issuer.issue(&name, auth_revision, binding, revision.0, now_ms);
                 let (token, credentials) = if is_slow {
                     self.settings.signatures.run(client, issue).await??
                 } else {
@@ -85,6 +88,33 @@ impl Api {
                 return Ok(pb::AuthenticateResponse { header, token });
             }
         }
+    }
+
+    /// Makes the token that a standby's source has issued for `login` valid here too, if that is the
+    /// name and the password of one of the standby's own administrators.
+    pub(crate) async fn adopt_token(
+        &self,
+        call: &Call,
+        login: pb::AuthenticateRequest,
+        token: String,
+    ) -> Result<(), Status> {
+        let pb::AuthenticateRequest { name, password } = login;
+        let (hash, since) = {
+            let auth = self.queue.auth()?;
+            match auth.user(&name) {
+                Some(user) if user.has_role(ROOT) && !user.has_no_password() => {
+                    (user.record().password.clone(), auth.revision())
+                }
+                _ => return Ok(()),
+            }
+        };
+        let password = truncate_password(password);
+        if self.settings.passwords.matches(&name, call.client, password, hash).await? {
+            let adopted = IssuedToken { token, user: name.into(), since };
+            self.settings.issuer.learn(adopted.clone(), self.queue.view().now_ms);
+            self.queue.announce(adopted);
+        }
+        Ok(())
     }
 
     /// Changes users or roles. The responses of all such methods have the same encoding.

@@ -1,6 +1,9 @@
 //! JSON Web Tokens (RFC 7519) with etcd's claims: user name, auth revision at authentication, and
 //! expiry. Verification needs only the public key, so other systems can issue tokens too.
 //!
+//! A key does not identify a cluster: a member that has lost its data still has it. Each token that
+//! cored signs therefore has a further claim, its [`Binding`].
+//!
 //! This file implements the format. The cryptography comes from a library.
 
 use std::path::PathBuf;
@@ -17,6 +20,7 @@ use cored_store::auth::Principal;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::{self, PemObject as _};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 use signature::{EcdsaSigningAlgorithm, ParsedPublicKey, RsaEncoding, VerificationAlgorithm};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::pem::{Pem, parse_x509_pem};
@@ -30,6 +34,43 @@ pub struct Jwt {
     signer: Option<Signer>,
     verifier: Verifier,
     ttl: Duration,
+}
+
+/// The name of the claim with the [`Binding`].
+const BINDING_CLAIM: &str = "cored";
+
+/// The history and the credentials for which a token was issued.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Binding {
+    pub incarnation: u64,
+    /// The [digest](Binding::digest) of the user's password hash. It tells the cluster from an old
+    /// copy of itself, in which someone else has set the password.
+    pub credential: u64,
+}
+
+impl Binding {
+    /// It reveals nothing about the password, because the salt stays unknown.
+    pub fn digest(password_hash: &[u8]) -> u64 {
+        u64::from_be_bytes(*Sha256::digest(password_hash).first_chunk().expect("32 bytes"))
+    }
+
+    fn parse(claim: &Value) -> Option<Binding> {
+        let (incarnation, credential) = claim.as_str()?.split_once('/')?;
+        Some(Binding {
+            incarnation: u64::from_str_radix(incarnation, 16).ok()?,
+            credential: u64::from_str_radix(credential, 16).ok()?,
+        })
+    }
+}
+
+/// What a token with a valid signature says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    pub principal: Principal,
+    /// `None` if another system has issued it.
+    pub binding: Option<Binding>,
+    /// Its remaining lifetime.
+    pub left: Duration,
 }
 
 enum Signer {
@@ -144,7 +185,9 @@ impl Jwt {
             (Some(key), None) | (None, Some(key)) => Ok(jwt(key)),
             (Some(_), Some(given)) => {
                 let jwt = jwt(given);
-                let matches = jwt.sign("", 0).is_ok_and(|token| jwt.verify(&token).is_some());
+                let matches = jwt
+                    .sign("", 0, Binding::default())
+                    .is_ok_and(|token| jwt.verify(&token).is_some());
                 if matches { Ok(jwt) } else { Err(Error::Mismatch) }
             }
         }
@@ -156,13 +199,17 @@ impl Jwt {
     }
 
     /// Issues a token for `user`. Fails if there is no private key.
-    pub fn sign(&self, user: &str, auth_revision: u64) -> Result<String, Status> {
+    pub fn sign(&self, user: &str, auth_revision: u64, binding: Binding) -> Result<String, Status> {
         let verify_only = "auth: token signing attempted with verify-only key";
         let signer = self.signer.as_ref().ok_or(Status::fixed(Code::Unknown, verify_only))?;
         let header = serde_json::json!({ "alg": self.method, "typ": "JWT" });
         let expiry_s = (unix_time() + self.ttl).as_secs();
-        let claims =
-            serde_json::json!({ "username": user, "revision": auth_revision, "exp": expiry_s });
+        let claims = serde_json::json!({
+            "username": user,
+            "revision": auth_revision,
+            "exp": expiry_s,
+            BINDING_CLAIM: format!("{:x}/{:x}", binding.incarnation, binding.credential),
+        });
         let mut token =
             BASE64.encode(header.to_string()) + "." + &BASE64.encode(claims.to_string());
         let signature = signer.sign(token.as_bytes());
@@ -171,8 +218,8 @@ impl Jwt {
         Ok(token)
     }
 
-    /// Returns the token's user and remaining lifetime, or `None` if the token is invalid.
-    pub fn verify(&self, token: &str) -> Option<(Principal, Duration)> {
+    /// Returns `None` if the token is invalid.
+    pub fn verify(&self, token: &str) -> Option<Claims> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
         let json = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
@@ -204,7 +251,11 @@ impl Jwt {
         if !genuine {
             return None;
         }
-        Some((Principal { user: user.into(), revision }, left))
+        let binding = match claims.get(BINDING_CLAIM) {
+            Some(claim) => Some(Binding::parse(claim)?),
+            None => None,
+        };
+        Some(Claims { principal: Principal { user: user.into(), revision }, binding, left })
     }
 }
 

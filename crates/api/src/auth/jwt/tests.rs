@@ -6,6 +6,7 @@ use aws_lc_rs::rsa::KeySize;
 use base64::prelude::BASE64_STANDARD;
 
 use super::*;
+use crate::auth::sessions::Sessions;
 use crate::auth::tokens::Issuer;
 use crate::tests::double::{World, settings};
 use crate::{Caller, Settings};
@@ -72,8 +73,8 @@ fn every_method_signs_what_its_public_key_verifies() {
         let (private, public) = write_keys(directory.path(), name);
         let both = options(name, Some(&private), public.as_deref());
         let jwt = Jwt::open(&both).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let token = jwt.sign("ann", 7).expect("signed");
-        let (principal, left) = jwt.verify(&token).expect(name);
+        let token = jwt.sign("ann", 7, Binding::default()).expect("signed");
+        let Claims { principal, left, .. } = jwt.verify(&token).expect(name);
         assert_eq!(principal, Principal { user: "ann".into(), revision: 7 });
         assert!((50..=60).contains(&left.as_secs()), "{left:?}");
         let private_only = Jwt::open(&options(name, Some(&private), None)).expect(name);
@@ -81,7 +82,7 @@ fn every_method_signs_what_its_public_key_verifies() {
         let Some(public) = public else { continue };
         let public_only = Jwt::open(&options(name, None, Some(&public))).expect(name);
         assert!(public_only.verify(&token).is_some(), "{name}");
-        assert!(public_only.sign("ann", 7).is_err(), "{name}");
+        assert!(public_only.sign("ann", 7, Binding::default()).is_err(), "{name}");
     }
 }
 
@@ -90,8 +91,11 @@ fn a_key_pair_is_used_only_off_the_core() {
     let directory = tempfile::tempdir().expect("a directory");
     let (private, _) = write_keys(directory.path(), "ES256");
     let jwt = Jwt::open(&options("ES256", Some(&private), None)).expect("a key");
-    let token = Some(format!("{}A", jwt.sign("root", 1).expect("signed")));
-    let settings = Settings { issuer: Arc::new(Issuer::Jwt(jwt)), ..settings() };
+    let token = Some(format!("{}A", jwt.sign("root", 1, Binding::default()).expect("signed")));
+    let settings = Settings {
+        issuer: Arc::new(Issuer::Jwt(jwt.into(), Sessions::new(Duration::ZERO, 1))),
+        ..settings()
+    };
     let signatures = Arc::clone(&settings.signatures);
     let mut world = World::with(settings);
     let mut auth = cored_store::auth::Store::default();

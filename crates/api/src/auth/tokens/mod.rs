@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use cored_store::auth::{IssuedToken, Principal, Store};
 
-use crate::auth::jwt::Jwt;
+use crate::auth::jwt::{Binding, Claims, Jwt};
 use crate::auth::sessions::{self, Sessions, TokenArrival};
+use crate::request_queue::EngineView;
 use crate::status::Status;
 
 /// How long a standby remembers that its source has accepted a token. That only allows large
@@ -22,7 +23,8 @@ pub enum Issuer {
     None,
     /// Random tokens that the member stores.
     Simple(Sessions),
-    Jwt(Jwt),
+    /// With the tokens of another issuer that a standby has adopted for its administrators.
+    Jwt(Box<Jwt>, Sessions),
 }
 
 impl Issuer {
@@ -33,6 +35,7 @@ impl Issuer {
         &self,
         user: &str,
         auth_revision: u64,
+        binding: Binding,
         revision: i64,
         now_ms: u64,
     ) -> Result<(String, Option<IssuedToken>), Status> {
@@ -45,13 +48,20 @@ impl Issuer {
                 self.learn(issued.clone(), now_ms);
                 Ok((token, Some(issued)))
             }
-            Issuer::Jwt(jwt) => Ok((jwt.sign(user, auth_revision)?, None)),
+            Issuer::Jwt(jwt, _) => Ok((jwt.sign(user, auth_revision, binding)?, None)),
         }
     }
 
-    /// Registers a simple token issued by this or another member.
+    fn sessions(&self) -> Option<&Sessions> {
+        match self {
+            Issuer::None => None,
+            Issuer::Simple(sessions) | Issuer::Jwt(_, sessions) => Some(sessions),
+        }
+    }
+
+    /// Registers a token that this or another member has issued or adopted.
     pub fn learn(&self, issued: IssuedToken, now_ms: u64) {
-        if let Issuer::Simple(sessions) = self {
+        if let Some(sessions) = self.sessions() {
             sessions.add(issued.token, &issued.user, issued.since, now_ms);
         }
     }
@@ -61,21 +71,21 @@ impl Issuer {
     pub(crate) fn arrival<'a>(&'a self, token: &'a str) -> Option<TokenArrival<'a>> {
         match self {
             Issuer::Simple(sessions) => sessions.arrival(token),
-            Issuer::None | Issuer::Jwt(_) => None,
+            Issuer::None | Issuer::Jwt(..) => None,
         }
     }
 
     /// Whether issuing or verifying a token must not run on a core.
     pub fn is_slow(&self) -> bool {
-        matches!(self, Issuer::Jwt(jwt) if jwt.is_slow())
+        matches!(self, Issuer::Jwt(jwt, _) if jwt.is_slow())
     }
 
     /// Checks a JWT's signature and expiry.
     pub(crate) fn verify(&self, token: &str, now_ms: u64) -> Option<SignedToken> {
-        let Issuer::Jwt(jwt) = self else { return None };
-        let (principal, left) = jwt.verify(token)?;
+        let Issuer::Jwt(jwt, _) = self else { return None };
+        let Claims { principal, binding, left } = jwt.verify(token)?;
         let left_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        Some(SignedToken { principal, until_ms: now_ms.saturating_add(left_ms) })
+        Some(SignedToken { principal, binding, until_ms: now_ms.saturating_add(left_ms) })
     }
 }
 
@@ -83,14 +93,26 @@ impl Issuer {
 #[derive(Clone, Debug)]
 pub struct SignedToken {
     principal: Principal,
+    binding: Option<Binding>,
     until_ms: u64,
 }
 
 impl SignedToken {
-    pub(crate) fn principal(&self, auth: &Store, now_ms: u64) -> Option<Principal> {
+    pub(crate) fn principal(&self, auth: &Store, view: &EngineView) -> Option<Principal> {
         let Principal { user, revision } = &self.principal;
-        let is_valid = !self.is_ahead_of(auth) && auth.is_token_valid(user, *revision);
-        (is_valid && now_ms < self.until_ms).then(|| self.principal.clone())
+        if self.is_ahead_of(auth)
+            || !auth.is_token_valid(user, *revision)
+            || view.now_ms >= self.until_ms
+        {
+            return None;
+        }
+        if let Some(Binding { incarnation, credential }) = self.binding {
+            let password_hash = &auth.user(user)?.record().password;
+            if !view.continues(incarnation) || credential != Binding::digest(password_hash) {
+                return None;
+            }
+        }
+        Some(self.principal.clone())
     }
 
     /// Whether it was issued at a later auth revision. Then this member lags, or the cluster was
@@ -130,9 +152,9 @@ impl TokenCache {
         TokenCache { issuer, cached_max, known: RefCell::default(), salts: RandomState::new() }
     }
 
-    /// Looks up a simple token.
+    /// Looks up a simple or an adopted token.
     pub(crate) fn principal(&self, token: &str, auth: &Store, now_ms: u64) -> Option<Principal> {
-        let Issuer::Simple(sessions) = &*self.issuer else { return None };
+        let sessions = self.issuer.sessions()?;
         let mut known = self.known.borrow_mut();
         if known.revision != auth.revision() || known.tokens.len() > self.cached_max {
             known.revision = auth.revision();
@@ -152,7 +174,7 @@ impl TokenCache {
 
     /// Returns the result of [`Issuer::verify`], or `None` if that must be called.
     pub(crate) fn verified(&self, token: &str, now_ms: u64) -> Option<Option<SignedToken>> {
-        if !matches!(*self.issuer, Issuer::Jwt(_)) {
+        if !matches!(*self.issuer, Issuer::Jwt(..)) {
             return Some(None);
         }
         let mut known = self.known.borrow_mut();

@@ -3,10 +3,12 @@ use std::time::Duration;
 
 use cored_config::JwtOptions;
 use cored_proto::authpb::User;
+use cored_proto::call::ClusterIdentity;
 use cored_proto::etcdserverpb::WatchResponse;
 use cored_proto::shape::{self, Kind, Shape};
 use cored_proto::{Kind as Calls, Method};
 use cored_store::redo::Auth;
+use cored_store::standby::SourceRecord;
 use prost::encoding::encode_varint;
 
 use super::*;
@@ -33,15 +35,44 @@ fn sample(shape: &'static Shape) -> Vec<u8> {
     message
 }
 
-#[test]
-fn a_password_change_invalidates_signed_tokens_for_every_method() {
+fn jwt_issuer() -> Arc<Issuer> {
     let directory = tempfile::tempdir().expect("a directory");
     let secret = directory.path().join("secret");
     fs::write(&secret, "many letters").expect("written");
     let (method, ttl) = ("HS256".to_owned(), Duration::from_secs(60));
     let options = JwtOptions { method, public_key: None, private_key: Some(secret), ttl };
-    let issuer = Arc::new(Issuer::Jwt(Jwt::open(&options).expect("a key")));
-    let (token, _) = issuer.issue("root", 4, 1, 0).expect("signed");
+    let jwt = Jwt::open(&options).expect("a key");
+    Arc::new(Issuer::Jwt(jwt.into(), Sessions::new(ttl, 1)))
+}
+
+#[test]
+fn a_signed_token_is_valid_only_for_its_history_and_its_password() {
+    let issuer = jwt_issuer();
+    let root = User { name: "root".into(), password: "hash".into(), ..User::default() };
+    let mut auth = Store::default();
+    let users = vec![("root".into(), Some(root))];
+    auth.apply(&Auth { enabled: true, revision: 4, users, roles: Vec::new() });
+    let is_valid = |view: &EngineView, incarnation, hash: &str| {
+        let binding = Binding { incarnation, credential: Binding::digest(hash.as_bytes()) };
+        let (token, _) = issuer.issue("root", 4, binding, 1, 0).expect("signed");
+        issuer.verify(&token, 0).expect("genuine").principal(&auth, view).is_some()
+    };
+    let origin = ClusterIdentity { cluster_id: 1, incarnation: 8 };
+    let restored = EngineView { incarnation: 7, origin, ..EngineView::default() };
+    assert!(is_valid(&restored, 7, "hash"));
+    assert!(!is_valid(&restored, 7, "a stranger's"));
+    assert!(!is_valid(&restored, 8, "hash") && !is_valid(&restored, 0, "hash"));
+
+    let source_record = SourceRecord { cluster_id: 1, ..SourceRecord::default() }.into();
+    let standby = EngineView { source_record, ..restored };
+    assert!(is_valid(&standby, 8, "hash") && !is_valid(&standby, 9, "hash"));
+}
+
+#[test]
+fn a_password_change_invalidates_signed_tokens_for_every_method() {
+    let issuer = jwt_issuer();
+    let binding = Binding { incarnation: 0, credential: Binding::digest(b"old") };
+    let (token, _) = issuer.issue("root", 4, binding, 1, 0).expect("signed");
 
     let mut world = World::with(Settings { issuer, ..settings() });
     let mut auth = Store::default();
