@@ -10,25 +10,13 @@ pub const ALL: &[u8] = &[0];
 /// Why the next revision cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The source is unreachable or denied access. The reader can try again.
+    /// The source is unreachable or denied access.
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(
         "the source has compacted its history up to revision {compacted}; revision {next} is needed"
     )]
     Compacted { next: i64, compacted: i64 },
-    /// The source has lost revisions.
-    #[error(
-        "the source's latest revision is {latest}, but it had revision {last} before; was it restored?"
-    )]
-    WentBack { last: i64, latest: i64 },
-    /// The source has reused a revision number for different changes.
-    #[error(
-        "revision {revision} of the source differs from what was read before; was it restored?"
-    )]
-    Differs { revision: i64 },
-    #[error("the source is cluster {found:x}, expected {expected:x}")]
-    OtherCluster { expected: u64, found: u64 },
     /// A revision was skipped, which is a bug in the source.
     #[error("the source sent revision {found}, expected {expected}")]
     Gap { expected: i64, found: i64 },
@@ -43,17 +31,6 @@ pub struct Changes {
     /// In order, so an event's index is its sub-revision. A deletion carries only its key and
     /// revision.
     pub events: Vec<Event>,
-}
-
-/// The reader's next step.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Step {
-    /// The watch was opened or reopened. Changes up to `latest`, the source's revision at that
-    /// time, may be historical rather than live.
-    Opened {
-        latest: i64,
-    },
-    Changes(Changes),
 }
 
 /// The cheapest read at `revision`, or at the latest if that is 0.

@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use cored_api::upstream::STREAM_WINDOW_BYTES;
-use cored_client::{Avoided, Client, Settings};
+use cored_client::{Avoided, Client, ClusterPin, Settings};
 use tokio::sync::Semaphore;
 
 /// Beyond this many clients, later ones share connections, if possible with their own address.
@@ -29,6 +29,7 @@ struct Pair {
 
 pub(super) struct Connections {
     settings: Settings,
+    pin: ClusterPin,
     avoided: Avoided,
     /// By the client's address, which is `None` for Unix sockets and for this member's own calls.
     sessions: RefCell<HashMap<Option<SocketAddr>, Weak<Session>>>,
@@ -46,9 +47,10 @@ pub(super) struct Session {
 }
 
 impl Connections {
-    pub(super) fn new(settings: Settings, avoided: Avoided) -> Rc<Connections> {
+    pub(super) fn new(settings: Settings, pin: ClusterPin, avoided: Avoided) -> Rc<Connections> {
         Rc::new(Connections {
             settings,
+            pin,
             avoided,
             sessions: RefCell::default(),
             idle: RefCell::default(),
@@ -68,7 +70,8 @@ impl Connections {
         if let Some(session) = shared.and_then(Weak::upgrade) {
             return session;
         }
-        let new = || Client::new(self.settings.clone()).avoiding(self.avoided.clone());
+        let new =
+            || Client::new(self.settings.clone()).pinned(&self.pin).avoiding(self.avoided.clone());
         let new = || Pair { unary: new(), streams: new().with_window(STREAM_WINDOW_BYTES) };
         let pair = Some(self.idle.borrow_mut().pop().unwrap_or_else(new));
         let session = Rc::new(Session {

@@ -7,12 +7,13 @@ use std::rc::Rc;
 use std::thread;
 use std::time::Duration;
 
-use cored_client::revisions::{self, KnownRevision, Revisions, Step};
-use cored_client::{Call, Client, Down, Error, Settings, probe_peer};
+use cored_client::revisions::{self, Changes, Revisions};
+use cored_client::{Call, Client, ClusterIdentity, Down, Error, probe_peer};
 use cored_conditions::{Finding, Kind, of_member};
 use cored_engine::request::Request;
+use cored_follow::feed::{self, Download};
 use cored_follow::survey::Prober;
-use cored_follow::{EngineReply, Environment, Feed, PendingUsers, Remote, SourceState};
+use cored_follow::{Clock, EngineReply, Environment, Remote, Sleep, SourceState};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::Revision;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -20,60 +21,56 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{EngineRequest, seed};
 
-pub(super) struct Network {
+/// Calls to the source, and the clock.
+pub(super) struct SourceClient {
     pub(super) began: Instant,
-    pub(super) source: Rc<Client>,
+    pub(super) client: Rc<Client>,
+    /// For unnamed temporary files.
+    pub(super) directory: PathBuf,
+}
+
+pub(super) struct Network {
+    pub(super) source: SourceClient,
     /// The idle clients of single endpoints.
     pub(super) idle: RefCell<HashMap<String, Client>>,
     pub(super) engine: mpsc::Sender<EngineRequest>,
     pub(super) avoided: watch::Sender<Vec<bool>>,
     pub(super) term: watch::Sender<u64>,
     pub(super) state: watch::Sender<SourceState>,
-    /// For unnamed temporary files.
-    pub(super) directory: PathBuf,
 }
 
 impl Remote for Network {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
-        Ok(self.source.call(request).await?)
-    }
-
-    async fn hash(
-        &self,
-        Revision(revision): Revision,
-    ) -> Result<pb::HashKvResponse, cored_follow::Error> {
-        Ok(self.source.call_without_deadline(&pb::HashKvRequest { revision }).await?)
+        Ok(self.source.client.call(request).await?)
     }
 }
 
 impl Prober for Network {
     async fn probe(&self, url: &str) -> Result<pb::ResponseHeader, Down> {
-        let idle = self.idle.borrow_mut().remove(url);
-        let client = idle.unwrap_or_else(|| self.source.only(url));
-        let response = client.probe(&revisions::read_at(0)).await;
-        self.idle.borrow_mut().insert(url.to_owned(), client);
-        Ok(response?.header.unwrap_or_default())
+        self.identify(url).await.1
     }
 
     async fn probe_peer(&self, url: &str, greeting: &[u8]) -> bool {
-        probe_peer(url, greeting, self.source.settings().dial_timeout).await
+        probe_peer(url, greeting, self.source.client.settings().dial_timeout).await
     }
 }
 
-impl Environment for Network {
-    type Feed = Watch;
-
+impl Clock for Network {
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.source.began.elapsed()
+    }
+
+    fn sleep_until(&self, time: Duration) -> Sleep {
+        Box::pin(sleep_until(self.source.began + time))
     }
 
     fn unix_ms(&self) -> u64 {
         cored_os::unix_ms()
     }
+}
 
-    async fn sleep_until(&self, time: Duration) {
-        sleep_until(self.began + time).await;
-    }
+impl Environment for Network {
+    type Session = Session;
 
     fn random(&self) -> u32 {
         getrandom::u32().expect("the operating system has random numbers")
@@ -86,32 +83,31 @@ impl Environment for Network {
     }
 
     async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, Error> {
-        Ok(self.source.only(endpoint).call(&pb::MemberListRequest::default()).await?.members)
+        Ok(self.source.client.only(endpoint).call(&pb::MemberListRequest::default()).await?.members)
     }
 
-    async fn compacted(&self) -> Result<i64, Error> {
-        revisions::compacted(&self.source).await
+    async fn identify(&self, url: &str) -> (ClusterIdentity, Result<pb::ResponseHeader, Down>) {
+        let idle = self.idle.borrow_mut().remove(url);
+        let client = idle.unwrap_or_else(|| self.source.client.only(url));
+        let response = client.probe(&revisions::read_at(0)).await;
+        let identity = client.pin().get();
+        self.idle.borrow_mut().insert(url.to_owned(), client);
+        (identity, response.map(|it| it.header.unwrap_or_default()))
     }
 
-    fn feed(&self, cluster_id: u64, last: Revision) -> Watch {
-        let last = KnownRevision::number(last.0);
-        Watch(Revisions::after(Rc::clone(&self.source), last).of_cluster(cluster_id))
+    fn pinned(&self) -> ClusterIdentity {
+        self.source.client.pin().get()
     }
 
-    /// Runs on a separate thread, because the file I/O blocks.
-    fn copy_users(&self) -> PendingUsers {
-        let (sender, copying) = futures_channel::oneshot::channel();
-        let settings: Settings = self.source.settings().clone();
-        let avoided = self.avoided.subscribe();
-        let directory = self.directory.clone();
-        let run = move || {
-            let users = seed::users(&Client::new(settings).avoiding(avoided), &directory);
-            // The replicator may have stopped waiting.
-            let _ = sender.send(users.map_err(|error| error.to_string()));
-        };
-        // If the thread cannot start, the receiver is canceled.
-        let _ = thread::Builder::new().name("copy users".into()).spawn(run);
-        copying
+    fn pin(&self, source: ClusterIdentity) {
+        self.source.client.pin().set(source);
+    }
+
+    async fn connect(&self) -> Result<Session, cored_follow::Error> {
+        let client = Rc::new(self.source.client.session().await?);
+        let directory = self.source.directory.clone();
+        let source = SourceClient { began: self.source.began, client, directory };
+        Ok(Session { source, revisions: None })
     }
 
     fn publish(&self, state: &SourceState) {
@@ -127,10 +123,69 @@ impl Environment for Network {
     }
 }
 
-pub(super) struct Watch(Revisions);
+pub(super) struct Session {
+    source: SourceClient,
+    revisions: Option<Revisions>,
+}
 
-impl Feed for Watch {
-    async fn next(&mut self) -> Result<Step, revisions::Error> {
-        self.0.next().await
+impl Remote for Session {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
+        Ok(self.source.client.call(request).await?)
+    }
+}
+
+impl Clock for Session {
+    fn now(&self) -> Duration {
+        self.source.began.elapsed()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        cored_os::unix_ms()
+    }
+
+    fn sleep_until(&self, time: Duration) -> Sleep {
+        Box::pin(sleep_until(self.source.began + time))
+    }
+}
+
+impl feed::Session for Session {
+    type File = ();
+
+    fn identity(&self) -> ClusterIdentity {
+        self.source.client.pin().get()
+    }
+
+    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, cored_follow::Error> {
+        let request = pb::HashKvRequest { revision: at.0 };
+        Ok(self.source.client.call_without_deadline(&request).await?)
+    }
+
+    async fn watch(&mut self, last: Revision) -> Result<(), cored_follow::Error> {
+        self.revisions = Some(Revisions::after(Rc::clone(&self.source.client), last.0).await?);
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Changes, revisions::Error> {
+        self.revisions.as_mut().expect("a feed starts with the watch").next().await
+    }
+
+    async fn compacted(&self) -> Result<i64, cored_follow::Error> {
+        Ok(revisions::compacted(&self.source.client).await?)
+    }
+
+    /// Runs on a separate thread, because the file I/O blocks.
+    fn download(&self) -> Download<()> {
+        let (sender, download) = futures_channel::oneshot::channel();
+        let client = self.source.client.sibling();
+        let directory = self.source.directory.clone();
+        let run = move || {
+            let users = seed::users(&client(), &directory);
+            // The feed may have stopped waiting.
+            let _ = sender
+                .send(users.map_err(|error| cored_follow::Error::Rejected(error.to_string())));
+        };
+        // If the thread cannot start, the receiver is canceled.
+        let _ = thread::Builder::new().name("copy users".into()).spawn(run);
+        download
     }
 }

@@ -46,12 +46,12 @@ pub use error::Error;
 use cored_api::Caller;
 use cored_api::request_queue::RequestQueue;
 use cored_api::status::Status;
-use cored_client::{Client, Settings};
+use cored_client::{Client, ClusterIdentity, ClusterPin, Settings};
 use cored_engine::request::{self, Request};
 use cored_net::runtime as executor;
 use cored_store::auth::Permit;
 
-use environment::Network;
+use environment::{Network, SourceClient};
 use proxy::{Body, ProxiedCall};
 
 const COMMANDS_MAX: usize = 8;
@@ -145,7 +145,12 @@ type EngineRequest = (Request, oneshot::Sender<EngineReply>);
 
 /// Core 0's end of the channels from the standby's threads.
 #[derive(Debug)]
-pub struct EngineRequests(mpsc::Receiver<EngineRequest>, mpsc::Receiver<reseed::Inquiry>);
+pub struct EngineRequests {
+    requests: mpsc::Receiver<EngineRequest>,
+    inquiries: mpsc::Receiver<reseed::Inquiry>,
+    /// Takes the source that the replicated state names.
+    recorded: oneshot::Sender<ClusterIdentity>,
+}
 
 /// Spawns the standby thread. Unnamed temporary files are created in `directory`.
 fn start(
@@ -159,7 +164,7 @@ fn start(
     let began = Instant::now();
     let (published, state) = watch::channel(SourceState::default());
     let (requests, receiver) = mpsc::channel(1);
-    let own_data = requests.clone();
+    let (recorded, recorded_source) = oneshot::channel();
     let run = move || {
         let runtime = match cored_client::runtime() {
             Ok(runtime) => runtime,
@@ -168,34 +173,40 @@ fn start(
         runtime.block_on(async move {
             let (avoid, avoided) = watch::channel(Vec::new());
             let (elected, term) = watch::channel(0);
+            // Until then, any cluster at the source's address would be taken for it.
+            let Ok(recorded) = recorded_source.await else { return };
+            let pin = ClusterPin::to(recorded);
+            let client = Client::new(settings.clone()).pinned(&pin).avoiding(avoided.clone());
             let network = Network {
-                began,
-                source: Rc::new(Client::new(settings.clone()).avoiding(avoided.clone())),
+                source: SourceClient { began, client: Rc::new(client), directory },
                 idle: Default::default(),
                 engine: requests,
                 avoided: avoid,
                 term: elected,
                 state: published,
-                directory,
             };
             tokio::task::spawn_local(cored_follow::run(network, options, command_receiver));
-            proxy::run(settings, avoided, term, passed).await;
+            proxy::run(settings, pin, avoided, term, passed).await;
         });
     };
     thread::Builder::new().name("follow".into()).spawn(run)?;
     let (inquire, inquiries) = mpsc::channel(1);
-    let reseed = reseed.start(reseed::Core { inquiries: inquire, requests: own_data })?;
+    let reseed = reseed.start(reseed::Core { inquiries: inquire })?;
     Ok((
         Arc::new(Source { calls, commands: commands.into(), state, began, reseed }),
-        EngineRequests(receiver, inquiries),
+        EngineRequests { requests: receiver, inquiries, recorded },
     ))
 }
 
 /// Serves the standby's threads. Runs on core 0.
 pub async fn serve(
     queue: Rc<RequestQueue>,
-    EngineRequests(mut requests, inquiries): EngineRequests,
+    EngineRequests { mut requests, inquiries, recorded }: EngineRequests,
 ) {
+    queue.auth_known().await;
+    let source = queue.view().source_record.identity(queue.view().origin);
+    // The thread may have failed to start.
+    let _ = recorded.send(source);
     executor::spawn(describe(Rc::clone(&queue), inquiries));
     while let Some((request, reply)) = requests.recv().await {
         let queue = Rc::clone(&queue);
@@ -209,6 +220,7 @@ pub async fn serve(
                 epoch: view.term,
                 users: view.auth.clone(),
                 source: view.source_record.clone(),
+                origin: view.origin,
             });
         });
     }
@@ -222,6 +234,7 @@ async fn describe(queue: Rc<RequestQueue>, mut inquiries: mpsc::Receiver<reseed:
         let _ = inquiry.send(reseed::Situation {
             follows: view.follows,
             record: Arc::clone(&view.source_record),
+            source: view.source_record.identity(view.origin),
             release: view.version.release,
             revision: status.revision,
             members: status.body.members,

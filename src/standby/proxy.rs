@@ -18,7 +18,7 @@ use bytes::Bytes;
 use cored_api::Caller;
 use cored_api::status::{Code, Status};
 use cored_api::upstream::{STREAM_MESSAGE_BYTES, StreamEvent};
-use cored_client::{Avoided, Call as _, Client, Error, Settings, Stream};
+use cored_client::{Avoided, Call as _, Client, ClusterPin, Error, Settings, Stream};
 use cored_proto::sizes::MESSAGE_BYTES_MAX;
 use cored_proto::{Method, etcdserverpb as pb};
 use futures_lite::future::or;
@@ -386,6 +386,7 @@ fn status(error: Error) -> Status {
 /// Proxies calls until the member exits.
 pub(super) async fn run(
     settings: Settings,
+    pin: ClusterPin,
     avoided: Avoided,
     term: watch::Receiver<u64>,
     mut calls: mpsc::UnboundedReceiver<ProxiedCall>,
@@ -393,7 +394,7 @@ pub(super) async fn run(
     let has_certificate = settings.tls.as_ref().is_some_and(|tls| tls.pair.is_some());
     let settings = Settings { credentials: None, ..settings };
     let proxy = Rc::new(Proxy {
-        connections: Connections::new(settings, avoided),
+        connections: Connections::new(settings, pin, avoided),
         large: Arc::new(Semaphore::new(LARGE_RESPONSE_BUDGET_BYTES)),
         term,
         anonymous: Cell::new((!has_certificate).then_some(Anonymization::NotNeeded)),

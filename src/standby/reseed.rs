@@ -6,6 +6,8 @@
 //! the others         find a peer in the successor ─▶ copy its checkpoint ─▶ restart
 //! ```
 //!
+//! Without an operator, only the incarnation from which the standby was copied is copied again.
+//!
 //! Only the member whose name sorts first copies the source, so that all start from the same state.
 //! The successor's cluster ID follows from the old ID and the members. A member thus recognizes it
 //! without being told, also if it was down. Startup [exchanges](cored_disk::staging) the data, and keeps the old.
@@ -17,7 +19,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use cored_client::{Call, Client, Settings};
+use cored_client::revisions::read_at;
+use cored_client::{Call, Client, ClusterIdentity, ClusterPin, Settings};
 use cored_conditions::{Finding, Kind, Reporter, of_member};
 use cored_config::Config;
 use cored_config::tls::Tls;
@@ -27,8 +30,7 @@ use cored_disk::data_dir::DataDirectory;
 use cored_disk::file_system::OsFileSystem;
 use cored_disk::initial_cluster;
 use cored_disk::staging::DeferredStage;
-use cored_engine::request::{self, Reply, Request};
-use cored_follow::{Remote, fence, lineage};
+use cored_follow::{Remote, all, fence};
 use cored_peer::CheckpointClient;
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
@@ -38,7 +40,7 @@ use cored_store::standby::SourceRecord;
 use cored_store::types::Revision;
 use tokio::sync::oneshot;
 
-use super::{EngineRequest, seed};
+use super::seed;
 use crate::background::worker;
 use crate::node::Failure;
 
@@ -53,6 +55,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 pub(super) struct Situation {
     pub(super) follows: bool,
     pub(super) record: Arc<SourceRecord>,
+    /// The source, as far as the replicated state identifies it.
+    pub(super) source: ClusterIdentity,
     pub(super) release: Release,
     pub(super) revision: Revision,
     pub(super) members: Vec<pb::Member>,
@@ -61,10 +65,9 @@ pub(super) struct Situation {
 /// Asks core 0 for the [`Situation`].
 pub(super) type Inquiry = oneshot::Sender<Situation>;
 
-/// The thread's channels to core 0.
+/// The thread's channel to core 0.
 pub(super) struct Core {
     pub(super) inquiries: tokio::sync::mpsc::Sender<Inquiry>,
-    pub(super) requests: tokio::sync::mpsc::Sender<EngineRequest>,
 }
 
 impl Core {
@@ -72,12 +75,6 @@ impl Core {
         let (sender, situation) = oneshot::channel();
         self.inquiries.blocking_send(sender).ok()?;
         situation.blocking_recv().ok()
-    }
-
-    async fn request(&self, request: Request) -> Result<Reply, cored_follow::Error> {
-        let (sender, replied) = oneshot::channel();
-        self.requests.send((request, sender)).await.map_err(|_| request::Error::Stopped)?;
-        Ok(replied.await.map_err(|_| request::Error::Stopped)?.reply?)
     }
 }
 
@@ -120,9 +117,11 @@ struct Successor {
     is_first: bool,
 }
 
+/// Where a member gets its new data.
 enum Origin {
-    /// An operator accepts a source with any history.
+    /// The cluster with this identity. Only an operator accepts one that is behind the standby.
     Source {
+        identity: ClusterIdentity,
         is_requested: bool,
     },
     Peer {
@@ -179,20 +178,23 @@ impl Reseeder {
         situation: &Situation,
         request: OperatorRequest,
     ) -> Option<(Successor, Origin)> {
-        let successor = self.successor(situation).and_then(|successor| {
+        let planned = self.successor(situation).and_then(|successor| {
             if !successor.is_first {
                 return Err("only the member whose name sorts first copies the source".into());
             }
-            self.check_source().map(|()| successor)
+            let identity = self.choose_source(situation.source)?;
+            self.check_source(identity)?;
+            Ok((successor, Origin::Source { identity, is_requested: true }))
         });
         // An operator that has disconnected may not expect it any more.
-        request.send(successor.as_ref().map(drop).map_err(String::clone)).ok()?;
-        Some((successor.ok()?, Origin::Source { is_requested: true }))
+        request.send(planned.as_ref().map(drop).map_err(String::clone)).ok()?;
+        planned.ok()
     }
 
     /// Decides whether this member should copy by itself.
     fn plan(&self, situation: &Situation, keeps_report: bool) -> Option<(Successor, Origin)> {
-        let is_outrun = situation.record.is_outrun();
+        // A leader of 0.5 says so without a proof.
+        let is_outrun = situation.record.is_outrun() && situation.source.incarnation != 0;
         let successor = match self.successor(situation) {
             Err(why) if is_outrun => {
                 report(format_args!("cannot be reseeded: {why}"));
@@ -205,7 +207,8 @@ impl Reseeder {
         }
         let successor = successor?;
         if successor.is_first {
-            return is_outrun.then_some((successor, Origin::Source { is_requested: false }));
+            let origin = Origin::Source { identity: situation.source, is_requested: false };
+            return is_outrun.then_some((successor, origin));
         }
         let timeouts = crate::timeouts(&self.config);
         let lanes = successor.members.others().find_map(|peer| {
@@ -216,9 +219,9 @@ impl Reseeder {
     }
 
     fn successor(&self, situation: &Situation) -> Result<Successor, String> {
-        // Members of 0.5 do not follow while the cluster version is the placeholder.
-        if !situation.release.is_supported() {
-            return Err("the cluster version must be 0.5 or later".into());
+        // The new data has the formats of this release.
+        if situation.release != Release::OWN {
+            return Err(format!("the cluster version must be {}", Release::OWN));
         }
         if situation.members.iter().any(|it| it.is_learner || it.name.is_empty()) {
             return Err("a member is a learner or has not started. Remove it first".into());
@@ -251,16 +254,14 @@ impl Reseeder {
         let stage = DeferredStage::begin(&successor.config).map_err(|error| error.to_string())?;
         let config = stage.config();
         match *origin {
-            Origin::Source { is_requested } => {
-                // Before the copy, this only saves its cost.
-                if !is_requested {
-                    self.check_lineage(core)?;
-                }
+            Origin::Source { identity, is_requested } => {
                 report("is copying the source beside its old data");
-                seed::copy_again(config, self.source.clone()).map_err(|error| error.to_string())?;
-                self.check_source()?;
-                if !is_requested {
-                    self.check_lineage(core)?;
+                let copied = seed::copy(config, &self.client(identity), cored_os::unix_ms());
+                let copied = copied.map_err(|error| error.to_string())?;
+                self.check_source(identity)?;
+                let own = core.inquire().ok_or("this member has no status")?;
+                if !is_requested && (copied <= own.revision || own.record.has_diverged()) {
+                    return Err("the source is no longer ahead of this standby".into());
                 }
             }
             Origin::Peer { lanes } => {
@@ -270,7 +271,7 @@ impl Reseeder {
                 // The old cluster may have replicated more meanwhile, which only the source has too.
                 let own = core.inquire().ok_or("this member has no status")?;
                 if copied < own.revision {
-                    self.check_source()?;
+                    self.check_source(self.choose_source(own.source)?)?;
                 }
             }
         }
@@ -291,7 +292,9 @@ impl Reseeder {
         lanes: u16,
     ) -> Result<Revision, Failure> {
         // The successor accepts only one directory ID from this member, so all attempts must share it.
-        let members = Members { directory_id: self.directory_id, ..members.clone() };
+        // It differs from the old one, because it may become the successor's incarnation ID.
+        let directory_id = self.directory_id ^ members.cluster_id;
+        let members = Members { directory_id, ..members.clone() };
         let mut data_dir =
             DataDirectory::open(config, || Ok::<_, Failure>((members, Some(lanes))))?;
         let settings = ValueSettings::default();
@@ -325,10 +328,45 @@ impl Reseeder {
         Err(Failure::System { what: "copy a checkpoint".to_owned(), source })
     }
 
-    /// Checks that the source can be copied.
-    fn check_source(&self) -> Result<(), String> {
+    fn client(&self, source: ClusterIdentity) -> Client {
+        Client::new(self.source.clone()).pinned(&ClusterPin::to(source))
+    }
+
+    /// Returns the cluster that an operator means by the source: the `recorded` one if it responds at
+    /// any endpoint, and otherwise the only one that does.
+    fn choose_source(&self, recorded: ClusterIdentity) -> Result<ClusterIdentity, String> {
         let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
-        let source = Source(Client::new(self.source.clone()));
+        let endpoints = Client::new(self.source.clone());
+        let identify = async |url: &String| {
+            let endpoint = endpoints.only(url);
+            // A member without a quorum, or one that rejects the read, still shows its cluster.
+            let _ = endpoint.probe(&read_at(0)).await;
+            endpoint.pin().get()
+        };
+        let mut found = runtime.block_on(all(self.source.endpoints.iter().map(&identify)));
+        found.retain(|identity| identity.cluster_id != 0);
+        if recorded.cluster_id != 0 && found.iter().any(|identity| recorded.admits(*identity)) {
+            found.retain(|identity| recorded.admits(*identity));
+        }
+        let mut chosen = ClusterIdentity::default();
+        for identity in found {
+            if chosen.contradicts(identity) {
+                return Err(format!(
+                    "--follow names members of two clusters, {chosen} and {identity}. Correct it first"
+                ));
+            }
+            chosen = chosen.or(identity);
+        }
+        if chosen.cluster_id == 0 {
+            return Err("no endpoint of the source responds, or none accepts --follow-user".into());
+        }
+        Ok(chosen)
+    }
+
+    /// Checks that the source can be copied.
+    fn check_source(&self, identity: ClusterIdentity) -> Result<(), String> {
+        let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
+        let source = Source(self.client(identity));
         // A snapshot needs the root role, as does listing the users. That the source serves reads,
         // which `coredctl` has checked, does not prove it.
         if let Err(error) = runtime.block_on(source.0.call(&pb::AuthUserListRequest {}))
@@ -345,20 +383,6 @@ impl Reseeder {
         }
         Ok(())
     }
-
-    /// Checks that the source continues this member's data. It may have been replaced since the leader
-    /// found that, even during the copy.
-    fn check_lineage(&self, core: &Core) -> Result<(), String> {
-        let own = core.inquire().ok_or("this member has no status")?;
-        if own.record.has_diverged() {
-            return Err("this standby has diverged".into());
-        }
-        let runtime = cored_client::runtime().map_err(|error| error.to_string())?;
-        let source = Source(Client::new(self.source.clone()));
-        let engine = async |request| core.request(request).await;
-        let checked = runtime.block_on(lineage::check(&source, &own.record, own.revision, engine));
-        checked.map_err(|error| format!("the source may have another history: {error}"))
-    }
 }
 
 fn report(what: impl Display) {
@@ -371,9 +395,5 @@ struct Source(Client);
 impl Remote for Source {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
         Ok(self.0.call(request).await?)
-    }
-
-    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, cored_follow::Error> {
-        Ok(self.0.call_without_deadline(&pb::HashKvRequest { revision: at.0 }).await?)
     }
 }

@@ -6,17 +6,16 @@
 //! not resume from it, so the copy is retried.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use cored_client::{Client, Settings, revisions, runtime, snapshot};
+use cored_client::{Client, ClusterIdentity, revisions, runtime, snapshot};
 use cored_config::Config;
 use cored_disk::backup::{Backup, etcd, native};
 use cored_disk::files;
 use cored_disk::restore::{Blocks, InitialState, restore};
 use cored_engine::checkpoint_format;
+use cored_follow::feed::Snapshot;
 use cored_proto::etcdserverpb::MemberListRequest;
-use cored_store::auth::Store;
 use cored_store::lease::LoggedLease;
 use cored_store::mvcc::checkpoint::Contents;
 use cored_store::standby::{SourceRecord, StandbyChange};
@@ -26,33 +25,24 @@ use tokio::runtime::LocalRuntime;
 
 use super::Error;
 
-/// Seeds `config.data_dir`, which must not contain member data. Blocks the thread.
-pub(super) fn copy(config: &Config, settings: Settings) -> Result<(), Error> {
-    copy_with(config, &runtime()?, &Client::new(settings), None)
+/// What a copy knows about its source from its first moment, so that it follows no other cluster, and
+/// can take over before it has reached the source again.
+struct CopiedSource {
+    identity: ClusterIdentity,
+    record: SourceRecord,
 }
 
-/// Like [`copy`], for a standby that had a source. It must know that source from its first moment,
-/// because it may have to take over before it has reached it again.
-pub(super) fn copy_again(config: &Config, settings: Settings) -> Result<(), Error> {
-    let runtime = runtime()?;
-    let client = Client::new(settings);
-    let caught_up_ms = cored_os::unix_ms();
-    let listed = runtime.block_on(client.call(&MemberListRequest { linearizable: true }))?;
-    let record = SourceRecord {
-        cluster_id: listed.header.unwrap_or_default().cluster_id,
-        caught_up_ms,
-        members: listed.members,
-        ..SourceRecord::default()
-    };
-    copy_with(config, &runtime, &client, Some(&record))
-}
-
-fn copy_with(
-    config: &Config,
-    runtime: &LocalRuntime,
-    client: &Client,
-    record: Option<&SourceRecord>,
-) -> Result<(), Error> {
+/// Seeds `config.data_dir`, which must not contain member data, from the cluster of `client`. Returns
+/// the revision of the copy. Blocks the thread.
+///
+/// `caught_up_ms` is 0 for a new standby, which is seeding until it has caught up.
+pub(super) fn copy(config: &Config, client: &Client, caught_up_ms: u64) -> Result<Revision, Error> {
+    let runtime = &runtime()?;
+    let members = runtime.block_on(client.call(&MemberListRequest { linearizable: true }))?.members;
+    let identity = client.pin().get();
+    let cluster_id = identity.cluster_id;
+    let record = SourceRecord { cluster_id, caught_up_ms, members, ..SourceRecord::default() };
+    let source = &CopiedSource { identity, record };
     loop {
         tracing::info!("copying the source");
         let file = snapshot(runtime, client, &config.data_dir)?;
@@ -65,11 +55,11 @@ fn copy_with(
         let result = if checkpoint_format::Snapshot::has_magic(&file) {
             let snapshot = native::Snapshot::open(file.clone())?;
             let fill = |blocks: &mut Blocks| Ok(snapshot.copy_to(blocks)?);
-            create_data_dir(config, snapshot.backup.clone(), record, is_readable, fill)
+            create_data_dir(config, snapshot.backup.clone(), source, is_readable, fill)
         } else {
             let snapshot = etcd::Snapshot::open(&file)?;
             let fill = |blocks: &mut Blocks| Ok(snapshot.by_key()?.build(blocks)?);
-            create_data_dir(config, snapshot.backup.clone(), record, is_readable, fill)
+            create_data_dir(config, snapshot.backup.clone(), source, is_readable, fill)
         };
         match result {
             Err(Error::Compacted) => {
@@ -84,14 +74,14 @@ fn copy_with(
 }
 
 /// Copies only users and roles. Blocks the thread.
-pub(super) fn users(client: &Client, directory: &Path) -> Result<Arc<Store>, Error> {
+pub(super) fn users(client: &Client, directory: &Path) -> Result<Snapshot<()>, Error> {
     let file = snapshot(&runtime()?, client, directory)?;
     let backup = if checkpoint_format::Snapshot::has_magic(&file) {
         native::Snapshot::open(file.clone())?.backup
     } else {
         etcd::Snapshot::open(&file)?.backup
     };
-    Ok(backup.control.auth)
+    Ok(Snapshot { revision: backup.revision, users: backup.control.auth, file: () })
 }
 
 /// Downloads and maps a snapshot of the source, without its checksum.
@@ -115,10 +105,10 @@ fn snapshot(runtime: &LocalRuntime, client: &Client, directory: &Path) -> Result
 fn create_data_dir(
     config: &Config,
     mut backup: Backup,
-    record: Option<&SourceRecord>,
+    source: &CopiedSource,
     is_readable: impl FnOnce(Revision) -> Result<bool, Error>,
     fill: impl FnOnce(&mut Blocks) -> Result<Contents, Error>,
-) -> Result<(), Error> {
+) -> Result<Revision, Error> {
     let at = backup.revision;
     let control = &mut backup.control;
     // The source has renewed the leases since the snapshot. They get their full TTL at takeover.
@@ -129,12 +119,11 @@ fn create_data_dir(
     // The source's alarms refer to its own members.
     control.alarms = Default::default();
     control.standby.apply(&StandbyChange::Start);
-    if let Some(record) = record {
-        control.standby.apply(&StandbyChange::Source(record.clone().into()));
-    }
+    control.standby.apply(&StandbyChange::Source(source.record.clone().into()));
+    control.origin = source.identity;
     restore(config, InitialState::of(&backup, None), |blocks| {
         let contents = fill(blocks)?;
         if is_readable(at)? { Ok(contents) } else { Err(Error::Compacted) }
     })?;
-    Ok(())
+    Ok(at)
 }

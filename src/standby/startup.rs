@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use cored_client::Client;
 use cored_config::Config;
 use cored_config::tls::Tls;
 use cored_disk::data_dir::{Identity, read_identity};
@@ -54,7 +55,8 @@ pub(crate) fn copy(config: &Config) -> Result<(), Failure> {
     let settings = discovery::settings(service)?;
     begin_seeding("seeding from the source");
     let stage = Stage::begin(config)?;
-    seed::copy(stage.config(), settings).map_err(|error| Failure::Follow(Box::new(error)))?;
+    seed::copy(stage.config(), &Client::new(settings), 0)
+        .map_err(|error| Failure::Follow(Box::new(error)))?;
     stage.commit()?;
     Ok(())
 }

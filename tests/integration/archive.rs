@@ -3,16 +3,18 @@
 //! (`CORED_TEST_ETCD=/path/to/etcd`, or the one built by `tests/clients/run`).
 
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use cored_os::timestamp;
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
+use serde_json::json;
 
 use crate::common;
 use crate::common::ctl::without_timeouts as coredctl;
-use crate::common::wait::wait_for;
+use crate::common::http::b64;
+use crate::common::wait::{wait_for, wait_until};
 use crate::common::{Process, Server, ServerSetup, grpc};
 
 /// Starts an archiver for the member at `port` and waits until it prints `text`.
@@ -47,6 +49,20 @@ fn restore(archive: &Path, moment: &[&str]) -> Result<Server, String> {
         }
     })?;
     Ok(Server::start_in(place, |_| ()))
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
+}
+
+fn verify(archive: &Path) -> Result<String, String> {
+    common::ctl::output(coredctl().args(["archive", "verify"]).arg(archive))
+}
+
+/// The granted TTL of a lease, or 0 if it does not exist.
+fn ttl(server: &Server, id: i64) -> i64 {
+    let (_, lease) = server.call("/v3/lease/timetolive", &json!({ "ID": id }));
+    lease["grantedTTL"].as_str().map_or(0, |ttl| ttl.parse().expect("a number"))
 }
 
 /// The latest revision and its HashKV.
@@ -188,12 +204,13 @@ fn a_gap_is_detected_and_a_new_snapshot_taken() {
     assert!(inspect("verify").expect("it is intact").contains("intact"));
     let first = directory.path().join(format!("{:019}.changes", 2));
     let mut bytes = std::fs::read(&first).expect("a complete file");
-    bytes[60] ^= 1;
+    bytes[160] ^= 1;
     std::fs::write(&first, bytes).expect("written");
     assert!(inspect("verify").expect_err("a flipped bit").contains("is corrupt"));
 }
 
-/// The new source has the same cluster ID, and the same change at the archive's last revision.
+/// The source is rolled back, so it has the same identity. It also has the same change at the archive's
+/// last revision.
 #[test]
 fn a_source_with_another_history_is_not_archived() {
     for is_in_snapshot in [true, false] {
@@ -204,6 +221,10 @@ fn a_source_with_another_history_is_not_archived() {
             source.put("other", value);
             source.put("heartbeat", "x")
         };
+        let earlier = source.place.directory.path().join("earlier");
+        source.stop();
+        copy(&source.place.data(), &earlier);
+        source.restart();
         let written = is_in_snapshot.then(|| write(&source, "old"));
         let mut archiver = archive(directory.path(), source.port(), "Snapshot saved");
         let last = written.unwrap_or_else(|| write(&source, "old"));
@@ -213,6 +234,7 @@ fn a_source_with_another_history_is_not_archived() {
 
         source.stop();
         std::fs::remove_dir_all(source.place.data()).expect("removed");
+        std::fs::rename(&earlier, source.place.data()).expect("moved");
         source.restart();
         assert_eq!(write(&source, "new"), last);
         source.put("later", "x");
@@ -259,4 +281,127 @@ fn a_restore_has_the_users_and_limits_of_its_time() {
     assert!(archiver.output.wait_for("Users saved", from), "{}", archiver.output.text());
     let restored = restore(directory.path(), &[]).expect("restored");
     assert!(as_root(restored.port(), "role list").contains("later"));
+}
+
+#[test]
+fn an_archiver_that_catches_up_loses_no_ttl_and_a_restore_has_no_alarm_and_no_revoked_lease() {
+    const LEASES: i64 = 1100;
+    let source = Server::start();
+    let mut http = source.http();
+    let mut call =
+        |path: &str, body| assert_eq!(http.call(path, &body).expect("a response").0, 200);
+    call("/v3/lease/grant", json!({ "ID": -1, "TTL": 9999 }));
+    call(
+        "/v3/maintenance/alarm",
+        json!({ "action": "ACTIVATE", "memberID": 1, "alarm": "NOSPACE" }),
+    );
+    let directory = common::directory();
+    archive(directory.path(), source.port(), "Snapshot saved").kill();
+    common::ctl::run(&[source.port()], &["alarm", "disarm"]).expect("it is cleared");
+    call("/v3/lease/revoke", json!({ "ID": -1 }));
+    call("/v3/lease/grant", json!({ "ID": -2, "TTL": 9999 }));
+    for id in 1..=LEASES {
+        call("/v3/lease/grant", json!({ "ID": id, "TTL": 10_000 + id }));
+        call("/v3/kv/put", json!({ "key": b64(&format!("session/{id}")), "lease": id }));
+    }
+    let _archiver = archive(directory.path(), source.port(), "Archiving from");
+    let last = source.put("last", "x");
+    let restored = restore(directory.path(), &[&format!("--revision={last}")]).expect("restored");
+    for id in (1..=LEASES).step_by(50).chain([LEASES]) {
+        assert_eq!(ttl(&restored, id), 10_000 + id);
+    }
+    assert_eq!((ttl(&restored, -1), ttl(&restored, -2)), (0, 9999));
+    restored.put("no alarm", "x");
+}
+
+#[test]
+fn a_file_that_is_copied_renamed_or_deleted_is_noticed() {
+    let source = Server::start();
+    let directory = common::directory();
+    let original = directory.path().join("archive");
+    // Each gap completes the change file, and brings a snapshot and a users file.
+    for round in 0..3 {
+        let mut archiver = archive(&original, source.port(), "Snapshot saved");
+        let last = source.put("key", &round.to_string());
+        drop(restore(&original, &[&format!("--revision={last}")]).expect("restored"));
+        archiver.kill();
+        source.put("missed", "x");
+        let revision = source.put("missed", "y");
+        assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    }
+    let shown = verify(&original).expect("it is intact");
+    assert!(shown.contains("revisions 7 to 8"), "{shown}");
+
+    let name = |number: i64, kind: &str| format!("{number:019}.{kind}");
+    for (from, to, is_kept) in [
+        (name(1, "users"), Some(name(4, "users")), true),
+        (name(1, "users"), Some(name(3, "users")), true),
+        (name(3, "users"), None, false),
+        (name(2, "users"), None, false),
+        (name(1, "snapshot"), Some(name(8, "snapshot")), true),
+        (name(4, "snapshot"), Some(name(7, "snapshot")), false),
+        (name(2, "changes"), Some(name(5, "changes")), true),
+        (name(2, "changes"), Some(name(9, "changes")), true),
+        (name(5, "changes"), None, false),
+    ] {
+        let changed = directory.path().join("changed");
+        copy(&original, &changed);
+        if let Some(to) = &to {
+            std::fs::copy(changed.join(&from), changed.join(to)).expect("copied");
+        }
+        if !is_kept {
+            std::fs::remove_file(changed.join(&from)).expect("removed");
+        }
+        assert!(verify(&changed).is_err(), "{from} to {to:?}");
+        // A restore needs only some of the files.
+        if let Ok(restored) = restore(&changed, &[]) {
+            assert_eq!(restored.get("key").as_deref(), Some("2"), "{from} to {to:?}");
+        }
+        std::fs::remove_dir_all(&changed).expect("removed");
+    }
+}
+
+#[test]
+fn only_a_cluster_that_was_restored_from_an_archive_continues_it() {
+    let mut source = Server::start();
+    let directory = common::directory();
+    let path = directory.path().join("archive");
+    let mut archiver = archive(&path, source.port(), "Snapshot saved");
+    let first = source.put("key", "first");
+    let last = source.put("key", "undone");
+    drop(restore(&path, &[&format!("--revision={last}")]).expect("restored"));
+
+    // An empty process takes the address, with the same cluster ID.
+    source.stop();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    source.restart();
+    let foreign = (0..5).map(|_| source.put("foreign", "x")).max();
+    assert_eq!(source.call("/v3/kv/compaction", &json!({ "revision": foreign })).0, 200);
+    assert!(
+        archiver.output.wait_for("belongs to another cluster", 0),
+        "{}",
+        archiver.output.text()
+    );
+
+    // Then a restore of an earlier point does, which has compacted since.
+    let mut restored = restore(&path, &[&format!("--revision={first}")]).expect("restored");
+    let revision = restored.put("later", "x");
+    assert_eq!(restored.call("/v3/kv/compaction", &json!({ "revision": revision })).0, 200);
+    restored.stop();
+    source.stop();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    copy(&restored.place.data(), &source.place.data());
+    source.restart();
+    let saved = format!("Snapshot saved at revision {revision}");
+    assert!(archiver.output.wait_for(&saved, 0), "{}", archiver.output.text());
+    verify(&path).expect("it is intact");
+    let end = restore(&path, &[]).expect("restored");
+    let values = ["key", "later", "foreign"].map(|key| end.get(key));
+    assert_eq!(values, [Some("first".into()), Some("x".into()), None]);
+
+    let page = |path| source.http().request("GET", path, b"").expect("a response").text();
+    let never = "cored_backup_last_timestamp_seconds 0\n";
+    wait_until("the archiver reports", || !page("/metrics").contains(never));
+    archiver.kill();
+    wait_until("its silence is noticed", || page("/health/conditions").contains("backup_old"));
 }

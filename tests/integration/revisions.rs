@@ -1,12 +1,10 @@
-//! Tests the client that streams every revision of a source for archives, mirrors and standbys.
-//! `CORED_TEST_BINARY=/path/to/etcd` runs the same tests with etcd as the source.
+//! Tests the client of the tools, and how it streams every revision of a source for a feed.
+//! `CORED_TEST_BINARY=/path/to/etcd` runs the tests of that stream with etcd as the source.
 
 use std::rc::Rc;
 
-use cored_client::revisions::{
-    Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
-};
-use cored_client::{Client, Settings};
+use cored_client::revisions::{Changes, Error, Revisions, compacted, latest_revision};
+use cored_client::{Client, Error as CallError, Settings};
 use cored_proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
@@ -16,8 +14,12 @@ use crate::common::{Server, grpc};
 const PREFIX_END: &[u8] = b"l";
 
 fn client_of(server: &Server) -> Rc<Client> {
+    client_at(&[server.place.client])
+}
+
+fn client_at(ports: &[u16]) -> Rc<Client> {
     let settings = Settings {
-        endpoints: vec![format!("127.0.0.1:{}", server.place.client)],
+        endpoints: ports.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
         tls: None,
         server_name: None,
         tls_by_default: false,
@@ -38,20 +40,13 @@ fn run(test: impl Future<Output = ()>) {
     grpc::runtime().block_on(tasks.run_until(test));
 }
 
-async fn changes(revisions: &mut Revisions) -> Changes {
-    loop {
-        if let Step::Changes(changes) = revisions.next().await.expect("a revision") {
-            return changes;
-        }
-    }
+async fn after(client: &Client, last: i64) -> Revisions {
+    let session = client.session().await.expect("a connection");
+    Revisions::after(session.into(), last).await.expect("a watch")
 }
 
-async fn failure(revisions: &mut Revisions) -> Error {
-    loop {
-        if let Err(error) = revisions.next().await {
-            return error;
-        }
-    }
+async fn changes(revisions: &mut Revisions) -> Changes {
+    revisions.next().await.expect("a revision")
 }
 
 async fn put(client: &Client, key: &str, value: &str) -> i64 {
@@ -69,8 +64,7 @@ fn revisions_arrive_complete_and_in_order() {
     run(async {
         let client = client_of(&server);
         assert_eq!(latest_revision(&client).await.expect("a response").revision, 1);
-        let mut revisions = Revisions::after(Rc::clone(&client), KnownRevision::number(1));
-        assert_eq!(revisions.next().await.expect("an open watch"), Step::Opened { latest: 1 });
+        let mut revisions = after(&client, 1).await;
         for batch in 0..10 {
             let put = |number: usize| {
                 let key = format!("k{batch}{number:03}{}", "x".repeat(1000)).into();
@@ -95,7 +89,8 @@ fn revisions_arrive_complete_and_in_order() {
 
         server.crash();
         assert_eq!(put(&client_of(&server), "a", "2").await, 14);
-        assert_eq!(changes(&mut revisions).await.revision, 14, "the watch resumes");
+        revisions.next().await.expect_err("the next server may have another history");
+        assert_eq!(changes(&mut after(&client, 13).await).await.revision, 14);
     });
 }
 
@@ -108,7 +103,7 @@ fn large_writes_do_not_stop_a_reader() {
     let server = Server::start();
     run(async {
         let client = client_of(&server);
-        let mut revisions = Revisions::after(Rc::clone(&client), KnownRevision::number(1));
+        let mut revisions = after(&client, 1).await;
         let write = |writer: i64| {
             let client = client_of(&server);
             tokio::task::spawn_local(async move {
@@ -136,26 +131,41 @@ fn a_source_without_the_next_revision_is_rejected() {
         for value in ["1", "2", "3", "4"] {
             put(&client, "a", value).await;
         }
-        let after = |known: KnownRevision| Revisions::after(Rc::clone(&client), known);
-        let changed = changes(&mut after(KnownRevision::number(2))).await;
-        let same = KnownRevision::new(&changed);
-        assert_eq!(changes(&mut after(same.clone())).await.revision, 4);
+        assert_eq!(changes(&mut after(&client, 3).await).await.revision, 4);
 
         assert_eq!(compacted(&client).await.expect("a response"), 0);
         let physical = true;
         client.call(&pb::CompactionRequest { revision: 4, physical }).await.expect("a compaction");
         assert_eq!(compacted(&client).await.expect("a response"), 4);
-        assert_eq!(changes(&mut after(KnownRevision::number(4))).await.revision, 5);
-        let error = failure(&mut after(same)).await;
+        assert_eq!(changes(&mut after(&client, 4).await).await.revision, 5);
+        let error = after(&client, 3).await.next().await.expect_err("it is compacted");
         assert!(matches!(error, Error::Compacted { next: 4, compacted: 4 }), "{error}");
+    });
+}
 
-        let error = failure(&mut after(KnownRevision::number(9))).await;
-        assert!(matches!(error, Error::WentBack { last: 9, latest: 5 }), "{error}");
-        let error = failure(&mut after(KnownRevision::number(4)).of_cluster(7)).await;
-        assert!(matches!(error, Error::OtherCluster { expected: 7, .. }), "{error}");
+#[test]
+fn a_client_passes_over_a_silent_endpoint_and_stays_with_the_cluster_that_it_has_met() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let mut server = Server::start();
+    run(async {
+        let client = client_of(&server);
+        put(&client, "a", "1").await;
+        let ports = [silent.local_addr().expect("bound").port(), server.port()];
+        let dial_timeout = std::time::Duration::from_secs(1);
+        let settings = Settings { dial_timeout, ..client_at(&ports).settings().clone() };
+        put(&Client::new(settings), "a", "2").await;
 
-        let other = KnownRevision::new(&Changes { revision: 5, ..changed });
-        let error = failure(&mut after(other)).await;
-        assert!(matches!(error, Error::Differs { revision: 5 }), "{error}");
+        server.crash();
+        assert_eq!(latest_revision(&client).await.expect("it is the same cluster").revision, 3);
+
+        // The same flags give the same cluster ID.
+        server.stop();
+        std::fs::remove_dir_all(server.place.data()).expect("removed");
+        server.restart();
+        let error = latest_revision(&client).await.expect_err("it is another incarnation");
+        assert!(matches!(error, CallError::OtherCluster { .. }), "{error}");
+        let write = pb::PutRequest { key: "a".into(), ..<_>::default() };
+        client.call(&write).await.expect_err("it is another incarnation");
+        assert_eq!(latest_revision(&client_of(&server)).await.expect("a new client").revision, 1);
     });
 }

@@ -280,10 +280,72 @@ fn a_source_that_is_wiped_after_it_has_outrun_the_standby_is_not_copied() {
     let follow = format!("--follow=http://127.0.0.1:{}", source.port());
     standby.restart_with(|command| _ = command.arg(&follow));
     let output = &standby.process.output;
-    assert!(output.wait_for("the source may have another history", 0), "{}", output.text());
+    assert!(output.wait_for("belongs to another cluster", 0), "{}", output.text());
+    assert_diverged(standby.port());
     source.process.kill();
     take_over(&standby, &["--without-source", "--yes"]).expect("it takes over");
     assert_eq!(standby.get("third").as_deref(), Some("x"));
+}
+
+#[test]
+#[ignore = "needs an etcd"]
+fn an_etcd_that_has_compacted_past_its_standby_is_copied_only_on_request() {
+    let mut source = etcd();
+    let standby = standby_that_misses(&mut source, |source| compact_past_the_standby(source));
+    assert_diverged(standby.port());
+    ctl::run(&[standby.port()], &["follow", "reseed", "--yes"]).expect("it starts");
+    wait_for_revision(standby.port(), source.put("key", "x"));
+}
+
+#[test]
+fn a_reseed_copies_the_source_and_not_another_cluster_at_an_earlier_endpoint() {
+    let (mut source, other) = (Server::start(), Server::start());
+    other.put("foreign", "x");
+    let mut standby = standby_that_misses(&mut source, |_| ());
+    standby.process.kill();
+    compact_past_the_standby(&source);
+    let follow =
+        format!("--follow=http://127.0.0.1:{},http://127.0.0.1:{}", other.port(), source.port());
+    standby.restart_with(|command| _ = command.args([&follow, "--follow-reads=local"]));
+    for is_requested in [false, true] {
+        let mut from = 0;
+        if is_requested {
+            from = standby.process.output.text().len();
+            ctl::run(&[standby.port()], &["follow", "reseed", "--yes"]).expect("it starts");
+        }
+        assert!(standby.process.output.wait_for(REPLACED, from));
+        wait_for_revision(standby.port(), source.put("key", "x"));
+        assert_eq!(local_value(standby.port(), "foreign"), Value::Null);
+    }
+}
+
+#[test]
+fn whoever_has_replaced_the_source_cannot_administer_the_standby() {
+    let enable_auth = |server: &Server, password: &str| {
+        let add = format!("user add root:{password}");
+        for words in [&add, "user grant-role root root", "auth enable"] {
+            ctl::run(&[server.port()], &Vec::from_iter(words.split(' '))).expect(words);
+        }
+    };
+    let mut source = Server::start();
+    enable_auth(&source, "pw");
+    let standby = standby(&[source.port()], &["--follow-user=root:pw"]);
+    wait_until("it follows", || root(standby.port(), "follow status").is_ok());
+    wipe(&mut source);
+    enable_auth(&source, "mine");
+    let login = json!({ "name": "root", "password": "mine" });
+    let token = source.call("/v3/auth/authenticate", &login).1["token"].clone();
+    let token = format!("--auth-jwt-token={}", token.as_str().expect("a token"));
+    wait_until("its own administrator sees why", || {
+        root(standby.port(), "follow status").is_err_and(|it| it.contains("state     diverged"))
+    });
+    for credentials in [&token, "--user=root:mine"] {
+        for words in ["follow status", "follow reseed --yes", "member list", "limit list"] {
+            let words: Vec<_> = words.split(' ').chain([credentials]).collect();
+            let text = ctl::run(&[standby.port()], &words).expect_err("it is denied");
+            assert!(text.contains("auth") && !text.contains("diverged"), "{text}");
+        }
+    }
 }
 
 fn lease(server: &Server, call: &str, body: Value) -> Value {

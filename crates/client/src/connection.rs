@@ -1,4 +1,8 @@
 //! A single connection to a member. It knows nothing about message types or other endpoints.
+//!
+//! Every response is checked against the client's [`ClusterPin`], because a proxy can send each call
+//! to another server. A cored states its identity in the metadata, and etcd its cluster ID in the
+//! header of each message.
 
 use std::io;
 use std::rc::Rc;
@@ -6,11 +10,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cored_http2::client::{self, Call, PREFIX_BYTES, WeakChannel, put_prefix};
+use cored_proto::call::CLUSTER_METADATA;
+use cored_proto::etcdserverpb::ResponseHeader;
 use futures_lite::future::or;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::{Endpoint, Error, Settings};
+use super::{ClusterIdentity, ClusterPin, Endpoint, Error, RANGE_STREAM, Settings};
 
 /// Minimum interval between keepalive pings, as in etcd's clients. Members disconnect clients that
 /// ping too often, or that ping with no call open.
@@ -34,6 +40,11 @@ fn call_error(error: client::Error) -> Error {
 pub struct Connection {
     client: client::Channel,
     address: String,
+    pin: ClusterPin,
+    /// Whether the server states its identity in the metadata of its responses.
+    pub(crate) states_identity: bool,
+    /// Whether the cluster ID in the header of each message is checked instead.
+    pub(crate) checks_headers: bool,
 }
 
 impl Connection {
@@ -42,6 +53,7 @@ impl Connection {
         endpoint: Endpoint,
         settings: &Settings,
         window_bytes: u32,
+        pin: &ClusterPin,
         avoided: impl Future<Output = ()> + 'static,
     ) -> Result<Connection, Error> {
         let socket = timeout(settings.dial_timeout, endpoint.dial()).await.map_err(timed_out)??;
@@ -55,11 +67,17 @@ impl Connection {
         };
         // Drives the connection until it breaks or a ping times out.
         tokio::task::spawn_local(or(served, silence));
-        Ok(Connection { client, address: endpoint.address })
+        Ok(Connection {
+            client,
+            address: endpoint.address,
+            pin: pin.clone(),
+            states_identity: false,
+            checks_headers: false,
+        })
     }
 
     pub(crate) fn has(&self, stream: &Stream) -> bool {
-        stream.0.belongs_to(&self.client)
+        stream.call.belongs_to(&self.client)
     }
 
     pub async fn start(&self, path: &str, token: Option<&str>) -> Result<Stream, Error> {
@@ -77,39 +95,52 @@ impl Connection {
     ) -> Result<Stream, Error> {
         let head = client::head(&self.address, path, "coredctl");
         let head = metadata.fold(head.extended(), |head, (name, value)| head.with(name, value));
-        self.client.start(&Rc::new(head), Bytes::new(), false).await.map(Stream).map_err(call_error)
+        let head = head.with(CLUSTER_METADATA, self.pin.get().to_metadata());
+        let call = self.client.start(&Rc::new(head), Bytes::new(), false).await;
+        Ok(Stream {
+            call: call.map_err(call_error)?,
+            pin: self.pin.clone(),
+            has_checked_metadata: false,
+            // Its messages begin with another field.
+            checks_headers: self.checks_headers && path != RANGE_STREAM,
+        })
     }
 }
 
 /// A bidirectional call.
 #[derive(Debug)]
-pub struct Stream(Call);
+pub struct Stream {
+    call: Call,
+    pin: ClusterPin,
+    has_checked_metadata: bool,
+    checks_headers: bool,
+}
 
 impl Stream {
     /// Sends a message. `is_last` closes the sending side.
     pub fn send(&mut self, message: &impl Message, is_last: bool) {
-        self.0.send(frame(message), is_last);
+        self.call.send(frame(message), is_last);
     }
 
     pub fn send_encoded(&mut self, message: &[u8], is_last: bool) {
         let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
         put_prefix(&mut framed, message.len());
         framed.extend_from_slice(message);
-        self.0.send(framed.freeze(), is_last);
+        self.call.send(framed.freeze(), is_last);
     }
 
     pub fn accept(&mut self, bytes_max: usize) {
-        self.0.accept(bytes_max);
+        self.call.accept(bytes_max);
     }
 
     /// Ready once flow control has let all messages pass.
     pub fn poll_flushed(&mut self, cx: &mut std::task::Context<'_>) -> std::task::Poll<()> {
-        self.0.poll_flushed(cx)
+        self.call.poll_flushed(cx)
     }
 
     /// Closes the sending side.
     pub fn end(&mut self) {
-        self.0.send(Bytes::new(), true);
+        self.call.send(Bytes::new(), true);
     }
 
     /// Makes a unary call with encoded messages. The response may be at most `bytes_max` bytes.
@@ -120,13 +151,43 @@ impl Stream {
 
     /// Resumes [`Stream::only_encoded`] with a higher limit after it returned [`Error::TooLarge`].
     pub async fn resume_only(&mut self, bytes_max: usize) -> Result<Bytes, Error> {
-        self.0.accept(bytes_max);
-        self.0.only().await.map_err(call_error)
+        self.call.accept(bytes_max);
+        let message = self.call.only().await;
+        self.check_cluster(message.as_deref().ok())?;
+        message.map_err(call_error)
     }
 
     /// Like [`Stream::next`], without decoding the message.
     pub async fn next_encoded(&mut self) -> Result<Option<Bytes>, Error> {
-        self.0.next().await.map_err(call_error)
+        let next = self.call.next().await;
+        self.check_cluster(next.as_ref().ok().and_then(Option::as_deref))?;
+        next.map_err(call_error)
+    }
+
+    pub(crate) fn has_stated_identity(&self) -> bool {
+        self.call.head().is_some_and(|head| head.get(CLUSTER_METADATA).is_some())
+    }
+
+    /// Fails if the response so far, whose latest part is `message`, may be another cluster's. That
+    /// includes its errors.
+    fn check_cluster(&mut self, message: Option<&[u8]>) -> Result<(), Error> {
+        /// The tag of field 1, with which all responses that have a header begin.
+        const HEADER_TAG: u8 = 1 << 3 | 2;
+        if !self.has_checked_metadata
+            && let Some(head) = self.call.head()
+        {
+            let stated = head.get(CLUSTER_METADATA).and_then(ClusterIdentity::from_metadata);
+            self.pin.check(stated.unwrap_or_default())?;
+            self.has_checked_metadata = true;
+        }
+        if self.checks_headers
+            && let Some([HEADER_TAG, header @ ..]) = message
+            && let Ok(ResponseHeader { cluster_id, .. }) =
+                ResponseHeader::decode_length_delimited(header)
+        {
+            self.pin.check(ClusterIdentity { cluster_id, incarnation: 0 })?;
+        }
+        Ok(())
     }
 
     /// Receives the next message, or `None` at the end of the stream. Cancel safe.

@@ -1,10 +1,13 @@
-//! The cluster client: picks a reachable endpoint, authenticates, and retries read-only calls.
+//! The cluster client: picks an endpoint that is ready, authenticates, and retries read-only calls.
 //! `coredctl` is built on it. A new member also uses it to find its peers before its cores start,
 //! so it does not run on the [`runtime`](cored_net::runtime) executors.
 //!
-//! **Invariant.** A call that may have changed something is never retried. **It must not know**
-//! about the engine or the data directory.
+//! **Invariants.** A call that may have changed something is never retried. All responses that a
+//! client returns come from the cluster that it has met first. **It must not know** about the engine
+//! or the data directory.
 //!
+//! - `connect`: chooses an endpoint, and logs in
+//! - `pin`: the cluster to which a client belongs
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
 //! - `probe`: finds out whether a member serves, and why not
@@ -14,33 +17,36 @@
 
 #![forbid(unsafe_code)]
 
+mod connect;
 mod connection;
 pub mod discovery;
 mod endpoint;
+mod pin;
 mod probe;
 pub mod revisions;
 pub mod snapshot;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::time::Duration;
 
 use cored_net::tls;
 use cored_proto::etcdserverpb::watch_request::RequestUnion;
-use cored_proto::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, WatchCreateRequest, WatchRequest,
-};
-use futures_lite::future::or;
+use cored_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use connect::Login;
 use connection::Connection;
 pub use connection::{Stream, frame};
 pub use cored_config::discovery::Credentials;
-pub use cored_proto::call::{Call, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE};
+pub use cored_proto::call::{
+    Call, ClusterIdentity, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE,
+};
 pub use endpoint::{Endpoint, Socket};
+pub use pin::ClusterPin;
 pub use probe::probe_peer;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -77,10 +83,13 @@ pub struct Settings {
 /// A cluster client that uses one connection at a time.
 pub struct Client {
     settings: Settings,
+    pin: ClusterPin,
     /// The current connection and its auth token.
-    open: RefCell<Option<(Connection, Option<String>)>>,
-    /// Index of the endpoint to connect to next.
-    next: RefCell<usize>,
+    open: RefCell<Option<Login>>,
+    /// The only connection of a [session](Client::session).
+    held: Option<Connection>,
+    /// Index of the current endpoint, or of the one to try first. It may exceed their number.
+    next: Cell<usize>,
     /// Held while connecting, so that concurrent calls share one attempt.
     connecting: Mutex<()>,
     avoided: Option<Avoided>,
@@ -92,8 +101,10 @@ impl Client {
     pub fn new(settings: Settings) -> Client {
         Client {
             settings,
+            pin: ClusterPin::default(),
             open: RefCell::default(),
-            next: RefCell::new(0),
+            held: None,
+            next: Cell::new(0),
             connecting: Mutex::default(),
             avoided: None,
             window_bytes: WINDOW_BYTES,
@@ -111,14 +122,42 @@ impl Client {
         Client { window_bytes, ..self }
     }
 
-    /// The index of the endpoint to connect to.
-    fn choose_endpoint(&self) -> usize {
-        let count = self.settings.endpoints.len();
-        let mut next = self.next.borrow_mut();
-        let is_avoided =
-            |index| self.avoided.as_ref().is_some_and(|it| it.borrow().get(index) == Some(&true));
-        *next = (*next..*next + count).find(|it| !is_avoided(it % count)).unwrap_or(*next);
-        *next % count
+    /// Shares `pin` with other clients.
+    pub fn pinned(self, pin: &ClusterPin) -> Client {
+        Client { pin: pin.clone(), ..self }
+    }
+
+    pub fn pin(&self) -> &ClusterPin {
+        &self.pin
+    }
+
+    /// A client of the same cluster with a connection of its own, if possible to the same endpoint.
+    pub fn another(&self) -> Client {
+        self.sibling()()
+    }
+
+    /// Like [`Client::another`], for another thread, which must create the client itself.
+    pub fn sibling(&self) -> impl FnOnce() -> Client + Send + use<> {
+        let settings = self.settings.clone();
+        let pin = self.pin.clone();
+        let next = self.next.clone();
+        let avoided = self.avoided.clone();
+        move || Client { pin, next, avoided, ..Client::new(settings) }
+    }
+
+    /// Connects, and returns a client that never reconnects. What one of its calls has found out
+    /// about the server thus holds for the later ones, even if a copy of the cluster with the same
+    /// identity takes its address. The next session prefers another endpoint.
+    pub async fn session(&self) -> Result<Client, Error> {
+        let login = self.connect_any(Instant::now() + self.settings.command_timeout).await?;
+        let held = Some(login.connection.clone());
+        let session = Client { held, open: Some(login).into(), ..self.another() };
+        self.next.update(|index| index + 1);
+        Ok(session)
+    }
+
+    fn is_avoided(&self, index: usize) -> bool {
+        self.avoided.as_ref().is_some_and(|it| it.borrow().get(index) == Some(&true))
     }
 
     /// Completes once the endpoint with this index is avoided.
@@ -134,6 +173,7 @@ impl Client {
         }
     }
 
+    /// A client of whichever cluster responds at `endpoint`, for commands that examine each endpoint.
     pub fn only(&self, endpoint: &str) -> Client {
         Client::new(Settings { endpoints: vec![endpoint.to_owned()], ..self.settings.clone() })
     }
@@ -149,7 +189,11 @@ impl Client {
             let mut stream = self.start(C::PATH, None, deadline).await?;
             let responded = unary(&mut stream, request, self.settings.send_bytes_max);
             match timeout_at(deadline, responded).await {
-                Err(_) => return Err(Error::Deadline { last: None }),
+                Err(_) => {
+                    // Its member may have lost its quorum, or be paused.
+                    self.note_failure(&stream, &Error::Silent);
+                    return Err(Error::Deadline { last: None });
+                }
                 Ok(Err(error)) if self.prepare_retry(&error, C::IS_READ) => {
                     if Instant::now() + RETRY_DELAY >= deadline {
                         return Err(error);
@@ -218,9 +262,9 @@ impl Client {
             _ => (false, false),
         };
         if is_transient {
-            *self.next.borrow_mut() += 1;
+            self.move_on();
         }
-        if is_transient || is_token {
+        if is_token {
             self.open.replace(None);
         }
         is_transient || is_token
@@ -230,67 +274,53 @@ impl Client {
     /// the current connection. If several calls on one connection fail together, the client
     /// therefore switches endpoints only once.
     pub fn note_failure(&self, stream: &Stream, error: &Error) {
-        let mut open = self.open.borrow_mut();
-        if error.is_transient() && open.as_ref().is_some_and(|(it, _)| it.has(stream)) {
-            *open = None;
-            *self.next.borrow_mut() += 1;
+        let is_current = self.open.borrow().as_ref().is_some_and(|it| it.connection.has(stream));
+        if error.is_transient() && is_current {
+            self.move_on();
         }
     }
 
-    /// Starts a call on the current connection, or connects to the first reachable endpoint.
+    fn move_on(&self) {
+        if self.held.is_none() {
+            self.open.replace(None);
+            self.next.update(|index| index + 1);
+        }
+    }
+
+    /// Starts a call on the current connection, or connects to the first endpoint that is ready.
     async fn start(
         &self,
         path: &str,
         metadata: Option<&[(&str, &str)]>,
         deadline: Instant,
     ) -> Result<Stream, Error> {
-        let mut failed = 0;
-        let mut last = None;
+        let timed_out = |_| Error::Deadline { last: None };
         loop {
             let open = self.open.borrow().clone();
-            if let Some((connection, token)) = open {
+            if let Some(Login { connection, token }) = open {
                 let started = match metadata {
                     Some(metadata) => connection.start_with(path, metadata.iter().copied()).await,
                     None => connection.start(path, token.as_deref()).await,
                 };
                 match started {
-                    Err(Error::Broken(_) | Error::Silent) => {
+                    Err(Error::Broken(_) | Error::Silent) if self.held.is_none() => {
                         self.open.replace(None);
                     }
                     started => return started,
                 }
             }
-            let Ok(_connecting) = timeout_at(deadline, self.connecting.lock()).await else {
-                return Err(Error::Deadline { last });
-            };
+            let _connecting =
+                timeout_at(deadline, self.connecting.lock()).await.map_err(timed_out)?;
             if self.open.borrow().is_some() {
                 continue;
             }
-            let endpoints = &self.settings.endpoints;
-            let index = self.choose_endpoint();
-            let endpoint = &endpoints[index];
-            let avoided = async {
-                self.until_avoided(index).await;
-                Err(Error::Silent)
+            let login = match self.held.clone() {
+                Some(held) => {
+                    timeout_at(deadline, self.log_in(held)).await.map_err(timed_out)??
+                }
+                None => self.connect_any(deadline).await?,
             };
-            match timeout_at(deadline, or(self.connect(index), avoided)).await {
-                Err(_) => return Err(Error::Deadline { last }),
-                Ok(Ok(connected)) => {
-                    self.open.replace(Some(connected));
-                }
-                Ok(Err(error @ (Error::Connect(_) | Error::Broken(_) | Error::Silent))) => {
-                    last = Some((endpoint.clone(), Box::new(error)));
-                    *self.next.borrow_mut() += 1;
-                    failed += 1;
-                    if failed % endpoints.len() == 0 {
-                        // The members may still be starting.
-                        if timeout_at(deadline, sleep(RETRY_DELAY)).await.is_err() {
-                            return Err(Error::Deadline { last });
-                        }
-                    }
-                }
-                Ok(Err(error)) => return Err(error),
-            }
+            self.open.replace(Some(login));
         }
     }
 
@@ -339,7 +369,7 @@ impl Client {
     /// Fetches a JSON document from the first endpoint, authenticated as this client's user.
     pub async fn json(&self, path: &str) -> Result<serde_json::Value, Error> {
         let token = match &self.settings.credentials {
-            Some(_) => self.connect(0).await?.1,
+            Some(_) => self.connect_first().await?.token,
             None => self.settings.token.clone(),
         };
         let page = self.page_as(path, token).await?;
@@ -356,33 +386,6 @@ impl Client {
                 message: rejection["message"].as_str().unwrap_or_default().to_owned(),
             }),
             _ => Err(Error::Page { path: path.to_owned(), status: status.to_owned() }),
-        }
-    }
-
-    async fn dial(&self, index: usize) -> Result<Connection, Error> {
-        let endpoint = self.endpoint(&self.settings.endpoints[index])?;
-        Connection::open(endpoint, &self.settings, self.window_bytes, self.until_avoided(index))
-            .await
-    }
-
-    async fn connect(&self, index: usize) -> Result<(Connection, Option<String>), Error> {
-        let settings = &self.settings;
-        let connection = self.dial(index).await?;
-        let Some(Credentials { name, password }) = settings.credentials.clone() else {
-            return Ok((connection, settings.token.clone()));
-        };
-        let mut stream = connection.start(AuthenticateRequest::PATH, None).await?;
-        let request = AuthenticateRequest { name, password };
-        match unary(&mut stream, &request, settings.send_bytes_max).await {
-            Ok(AuthenticateResponse { token, .. }) => Ok((connection, Some(token))),
-            // The cluster has authentication disabled, so no token is needed.
-            Err(Error::Status { message, .. })
-                if message == "etcdserver: authentication is not enabled" =>
-            {
-                Ok((connection, None))
-            }
-            Err(error @ Error::Status { .. }) => Err(Error::Authentication(Box::new(error))),
-            Err(error) => Err(error),
         }
     }
 }

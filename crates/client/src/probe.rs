@@ -12,7 +12,7 @@ use rustls::{CertificateError, ClientConnection};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use super::{Call, Client, Down, Endpoint, Error, Reason, UNAVAILABLE, unary};
+use super::{Call, Client, ClusterIdentity, Down, Endpoint, Error, Reason, UNAVAILABLE, unary};
 use cored_net::tls::{self, Trust};
 
 /// If the read is pending for this long, a call that needs no quorum shows whether the member runs.
@@ -24,7 +24,7 @@ const DENIALS: [u32; 3] = [3, 7, 16];
 impl Client {
     /// Makes the linearizable call `read` at the first endpoint, without the usual retries. `Ok` means
     /// that the member is serving. Takes at most `command_timeout`, and twice `dial_timeout` more to
-    /// explain a failure.
+    /// explain a failure. Afterwards, [`Client::pin`] says which cluster has responded.
     pub async fn probe<C: Call>(&self, read: &C) -> Result<C::Response, Down> {
         let within = self.settings.command_timeout;
         let responds = Cell::new(false);
@@ -44,21 +44,25 @@ impl Client {
     }
 
     /// Keeps the connection only after a success, because its token or its socket may be stale.
+    /// Each connection may reach any cluster.
     pub(super) async fn read_once<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
         loop {
             let kept = self.open.take();
             let is_new = kept.is_none();
-            let (connection, token) = match kept {
-                Some(open) => open,
-                None => self.connect(0).await?,
+            let login = match kept {
+                Some(login) => login,
+                None => {
+                    self.pin.set(ClusterIdentity::default());
+                    self.connect_first().await?
+                }
             };
             let response = async {
-                let mut stream = connection.start(C::PATH, token.as_deref()).await?;
+                let mut stream = login.connection.start(C::PATH, login.token.as_deref()).await?;
                 unary(&mut stream, read, self.settings.send_bytes_max).await
             };
             let response = response.await;
             if response.is_ok() {
-                self.open.replace(Some((connection, token)));
+                self.open.replace(Some(login));
             }
             if response.is_ok() || is_new {
                 return response;

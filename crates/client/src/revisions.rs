@@ -5,34 +5,23 @@
 //! shows up as a skipped number. A watch response contains only complete revisions unless
 //! `fragment` is set, in which case the next response continues it.
 //!
-//! The source may be restored from an older backup while we are disconnected, and then reuse
-//! revision numbers for different changes. To detect this, a watch always starts at the last known
-//! revision and compares its events:
+//! A watch starts at the last known revision, and not after it. Compacting at revision 8 removes only
+//! some of that revision's events. A watch from 8 would silently start with the remaining ones,
+//! whereas a watch from 7 is rejected.
 //!
-//! ```text
-//! the caller has 7 ─▶ the source is at 7 or later ─▶ watch from 7 ─▶ 7 matches ─▶ 8, 9, …
-//! ```
-//!
-//! Starting at the last known revision also protects against compaction. Compacting at revision 8
-//! removes only some of that revision's events. A watch from 8 would silently start with the
-//! remaining ones, whereas a watch from 7 is rejected.
+//! It does not reconnect, because another server may have another history. That is up to the feed.
 
 use std::collections::VecDeque;
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use cored_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
-pub use cored_proto::history::{ALL, Changes, Error, Step, read_at};
+pub use cored_proto::history::{ALL, Changes, Error, read_at};
 use cored_proto::mvccpb::Event;
 use cored_proto::sizes::{NO_MEMORY, TOO_LARGE};
-use futures_lite::future::or;
-use prost::Message as _;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::{Client, Error as CallError, Stream};
-
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long `compacted` waits for the server to cancel its watch from revision 1.
 const COMPACTED_WAIT: Duration = Duration::from_secs(1);
@@ -42,42 +31,11 @@ const COMPACTED_WAIT: Duration = Duration::from_secs(1);
 /// 100,000 keys.
 const UNFRAGMENTED_BYTES_MAX: usize = 512 << 20;
 
-/// A revision that was already read, with checksums of its events.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KnownRevision {
-    revision: i64,
-    /// Empty if only the revision number is known, in which case events are not compared.
-    events: Vec<u32>,
-}
-
-impl KnownRevision {
-    /// A revision known only by number, such as a backup's.
-    pub fn number(revision: i64) -> KnownRevision {
-        KnownRevision { revision, events: Vec::new() }
-    }
-
-    pub fn new(changes: &Changes) -> KnownRevision {
-        let events = changes.events.iter().map(checksum).collect();
-        KnownRevision { revision: changes.revision, events }
-    }
-
-    /// Whether `changes` matches this revision, allowing for events removed by compaction.
-    fn has(&self, changes: &Changes) -> bool {
-        let mut known = self.events.iter();
-        self.events.is_empty()
-            || changes.events.iter().map(checksum).all(|event| known.any(|known| *known == event))
-    }
-}
-
-fn checksum(event: &Event) -> u32 {
-    crc32c::crc32c(&event.encode_to_vec())
-}
-
 /// Reads a source's revisions. Memory use is bounded by the largest revision or response.
 pub struct Revisions {
     client: Rc<Client>,
-    cluster: Option<u64>,
-    last: KnownRevision,
+    /// The last revision that was returned.
+    last: i64,
     stream: Option<Stream>,
     /// Events received but not yet returned.
     arrived: VecDeque<Event>,
@@ -88,112 +46,66 @@ pub struct Revisions {
 }
 
 impl Revisions {
-    /// Reads the revisions after `last`. The source must not have compacted beyond `last`.
-    pub fn after(client: Rc<Client>, last: KnownRevision) -> Revisions {
-        let arrived = VecDeque::new();
-        Revisions {
+    /// Starts watching the revisions after `last`. The source must not have compacted beyond `last`.
+    /// `client` must be a [session](Client::session).
+    pub async fn after(client: Rc<Client>, last: i64) -> Result<Revisions, CallError> {
+        let mut revisions = Revisions {
             client,
-            cluster: None,
             last,
             stream: None,
-            arrived,
+            arrived: VecDeque::new(),
             is_complete: false,
             fragments_after: None,
-        }
+        };
+        revisions.open().await?;
+        Ok(revisions)
     }
 
-    /// Requires the source to have this cluster ID. By default, the first ID seen is pinned.
-    pub fn of_cluster(mut self, id: u64) -> Revisions {
-        self.cluster = Some(id);
-        self
-    }
-
-    /// Waits for the next revision, resuming the watch on another endpoint if the connection
-    /// breaks. Cancel safe. After [`Error::Call`], calling it again retries.
-    pub async fn next(&mut self) -> Result<Step, Error> {
+    /// Waits for the next revision. Cancel safe. It must not be called again after an error.
+    pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
             while let Some(changes) = self.complete() {
-                let expected = self.last.revision + 1;
-                if changes.revision >= expected {
-                    if changes.revision > expected {
-                        return Err(Error::Gap { expected, found: changes.revision });
-                    }
-                    self.last = KnownRevision::new(&changes);
-                    return Ok(Step::Changes(changes));
+                let expected = self.last + 1;
+                if changes.revision == expected {
+                    self.last = expected;
+                    return Ok(changes);
                 }
-                if changes.revision != self.last.revision || !self.last.has(&changes) {
-                    return Err(Error::Differs { revision: changes.revision });
+                if changes.revision != self.last {
+                    return Err(Error::Gap { expected, found: changes.revision });
                 }
             }
             if let Some(after) = self.fragments_after
                 && self.arrived.is_empty()
-                && self.last.revision > after
+                && self.last > after
             {
                 // The oversized revision has arrived, so watch without fragments again.
                 self.fragments_after = None;
                 self.stream = None;
             }
-            let Some(stream) = &mut self.stream else { return self.open().await };
-            let error = match stream.next::<WatchResponse>().await {
-                next if self.fragments_after.is_none() && is_too_large(&next) => {
-                    self.stream = None;
-                    self.fragments_after = Some(self.last.revision);
-                    continue;
-                }
-                Ok(Some(response)) if response.canceled => {
-                    self.stream = None;
-                    return Err(match response.compact_revision {
-                        0 => Error::Ended(response.cancel_reason),
-                        compacted => Error::Compacted { next: self.last.revision + 1, compacted },
-                    });
-                }
-                Ok(Some(WatchResponse { events, .. }))
-                    if events.iter().any(|it| it.kv.is_none()) =>
-                {
-                    self.stream = None;
-                    return Err(Error::Ended("an event has no key".to_owned()));
-                }
-                Ok(Some(WatchResponse { events, fragment, .. })) => {
-                    if !events.is_empty() {
-                        self.is_complete = !fragment;
-                        self.arrived.extend(events);
-                    }
-                    continue;
-                }
-                Ok(None) => None,
-                Err(error) => Some(error),
+            let Some(stream) = &mut self.stream else {
+                self.open().await?;
+                continue;
             };
-            self.stream = None;
-            self.arrived.clear();
-            if let Some(error) = error {
-                let may_retry = self.client.prepare_retry(&error, true);
-                if !may_retry {
-                    return Err(error.into());
-                }
+            let next = stream.next::<WatchResponse>().await;
+            if self.fragments_after.is_none() && is_too_large(&next) {
+                self.stream = None;
+                self.fragments_after = Some(self.last);
+                continue;
             }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Like [`Revisions::next`], but while waiting calls `tick` at `due` and then at intervals of
-    /// `every`. The outer `Result` carries an error from `tick`.
-    pub async fn next_ticking<E>(
-        &mut self,
-        due: &mut Instant,
-        every: Duration,
-        mut tick: impl AsyncFnMut() -> Result<(), E>,
-    ) -> Result<Result<Step, Error>, E> {
-        let mut next = pin!(self.next());
-        loop {
-            let later = async {
-                sleep_until(*due).await;
-                None
-            };
-            match or(later, async { Some(next.as_mut().await) }).await {
-                Some(step) => return Ok(step),
-                None => tick().await?,
+            let response = next?.ok_or_else(|| CallError::Broken("the watch was closed".into()))?;
+            if response.canceled {
+                return Err(match response.compact_revision {
+                    0 => Error::Ended(response.cancel_reason),
+                    compacted => Error::Compacted { next: self.last + 1, compacted },
+                });
             }
-            *due = Instant::now() + every;
+            if response.events.iter().any(|it| it.kv.is_none()) {
+                return Err(Error::Ended("an event has no key".to_owned()));
+            }
+            if !response.events.is_empty() {
+                self.is_complete = !response.fragment;
+                self.arrived.extend(response.events);
+            }
         }
     }
 
@@ -207,28 +119,18 @@ impl Revisions {
         Some(Changes { revision, events: self.arrived.drain(..count).collect() })
     }
 
-    async fn open(&mut self) -> Result<Step, Error> {
-        let ResponseHeader { cluster_id, revision: latest, .. } =
-            latest_revision(&self.client).await?;
-        let expected = *self.cluster.get_or_insert(cluster_id);
-        if cluster_id != expected {
-            return Err(Error::OtherCluster { expected, found: cluster_id });
-        }
-        let last = self.last.revision;
-        if latest < last {
-            return Err(Error::WentBack { last, latest });
-        }
+    async fn open(&mut self) -> Result<(), CallError> {
         let create = WatchCreateRequest {
             range_end: ALL.into(),
             fragment: self.fragments_after.is_some(),
-            ..watch_from(last)
+            ..watch_from(self.last)
         };
         let mut stream = self.client.watch(create).await?;
         if self.fragments_after.is_none() {
             stream.accept(UNFRAGMENTED_BYTES_MAX);
         }
         self.stream = Some(stream);
-        Ok(Step::Opened { latest })
+        Ok(())
     }
 }
 

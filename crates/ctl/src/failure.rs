@@ -66,8 +66,18 @@ impl From<cored_follow::Error> for Failure {
     fn from(error: cored_follow::Error) -> Failure {
         match error {
             cored_follow::Error::Source(error) => error.into(),
+            cored_follow::Error::Sink(error) => match error.downcast() {
+                Ok(failure) => *failure,
+                Err(error) => Failure::Rejected(error.to_string()),
+            },
             error => Failure::Rejected(error.to_string()),
         }
+    }
+}
+
+impl From<Failure> for cored_follow::Error {
+    fn from(failure: Failure) -> cored_follow::Error {
+        cored_follow::Error::Sink(Box::new(failure))
     }
 }
 

@@ -75,6 +75,11 @@ impl BackupFile {
         has_checksum(self.mapped.len() as u64)
     }
 
+    /// The trailing SHA-256, which [`BackupFile::digest`] verifies.
+    pub fn checksum(&self) -> Option<[u8; SHA256_BYTES]> {
+        self.mapped[self.bytes().len()..].try_into().ok()
+    }
+
     /// Opens a cored backup, reading everything but the values. Fails with [`Failure::Newer`] if a
     /// newer release wrote it.
     pub fn own(&self) -> Result<native::Snapshot, Failure> {

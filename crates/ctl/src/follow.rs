@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use crate::client::{Client, Settings};
 use crate::failure::{Code, Failure};
 use crate::flags::Context;
-use crate::mirror::Remote;
 use crate::print::{Format, Outcome};
 use crate::probe::{self, Prober, label};
+use crate::source::Remote;
 use crate::terminal;
 
 /// The default timeout. Comparing large stores takes minutes.

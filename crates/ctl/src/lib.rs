@@ -58,6 +58,7 @@ mod member;
 mod mirror;
 mod recover;
 mod report;
+mod source;
 mod space;
 mod txn;
 mod users;

@@ -85,7 +85,7 @@ pub fn restore(
         return Err(Failure::Rejected(text.into()));
     }
     let later = match point {
-        Some(point) => point.later()?,
+        Some(point) => point.later(file)?,
         None => LaterChanges::default(),
     };
     // The cluster ID derives from this, and must differ between restore points of one archive.
@@ -94,14 +94,14 @@ pub fn restore(
     match file.kind {
         Kind::Etcd => {
             let snapshot = file.etcd()?;
-            let backup = changed(snapshot.backup.clone(), point, &later, options)?;
+            let backup = changed(snapshot.backup.clone(), file, point, &later, options)?;
             make(config, initial(&backup), |blocks| {
                 build(MergedKeys::of_etcd(file, &snapshot, later)?, &backup, config, blocks)
             })
         }
         Kind::Own => {
             let snapshot = file.own()?;
-            let backup = changed(snapshot.backup.clone(), point, &later, options)?;
+            let backup = changed(snapshot.backup.clone(), file, point, &later, options)?;
             make(config, initial(&backup), |blocks| {
                 if later.is_empty() {
                     snapshot.copy_to(blocks).map_err(|error| match error {
@@ -116,11 +116,10 @@ pub fn restore(
     }
 }
 
-/// Applies the later changes and the options to the backup's revision, leases and users. The
-/// archive does not record lease revocations, so a lease revoked after the backup is restored
-/// without keys, and then expires.
+/// Applies the later changes and the options to the backup's revision, leases and users.
 fn changed(
     mut backup: Backup,
+    file: &BackupFile,
     point: Option<&RestorePoint>,
     later: &LaterChanges<'_>,
     options: &Options,
@@ -129,6 +128,8 @@ fn changed(
         if let Err(failure) = point.check_end() {
             eprintln!("Warning: {failure}.");
         }
+        backup.control.leases = later.leases(file, &backup)?;
+        backup.control.origin = point.origin();
         let restored = point.users(&backup)?;
         restored.users.apply_to(&mut backup);
         if let Some(warning) = restored.warning {
@@ -136,11 +137,8 @@ fn changed(
         }
     }
     backup.revision = backup.revision.max(later.revision);
-    for (lease, logged) in later.leases.iter() {
-        if !backup.control.leases.contains(lease) {
-            backup.control.leases.insert(lease, logged);
-        }
-    }
+    // An alarm is about the members of the old cluster, and a fence about its successor.
+    backup.control.alarms = Default::default();
     if options.without_auth {
         backup.control.auth = Default::default();
     }

@@ -54,10 +54,8 @@ pub async fn save_to_bucket(
     futures_lite::future::or(interrupted, saved).await
 }
 
-/// Tells the endpoints that a backup or an archive is up to date, or else how far it is behind.
-/// etcd has no such method, and the backup is good without it, so errors are ignored.
-pub async fn report_backup(client: &Client, behind_seconds: u64) {
-    let request = ReportBackupRequest { behind_seconds, from_archiver: true };
-    let report = async |endpoint: &String| client.only(endpoint).call(&request).await;
-    cored_follow::all(client.settings().endpoints.iter().map(&report)).await;
+/// Tells the member that its native backup is complete. etcd has no such method, and the backup is good
+/// without it, so errors are ignored.
+pub async fn report_backup(client: &Client) {
+    let _ = client.call(&ReportBackupRequest::default()).await;
 }

@@ -81,7 +81,7 @@ impl Snapshot {
                 let timed_out = |_| Failure::new(Code::Interrupted, "context deadline exceeded");
                 let version = saved.map_err(timed_out)??;
                 if native {
-                    save::report_backup(&client, 0).await;
+                    save::report_backup(&client).await;
                 }
                 out.line(format_args!("Snapshot saved at {}", file.display()))?;
                 match version.as_str() {
@@ -264,7 +264,8 @@ impl Source {
             (Some(moment), 0) => format!("revision {}, ", moment.revision),
             (Some(moment), bump) => format!("revision {}, raised by {bump}, ", moment.revision),
         };
-        Ok(format!("{at}cluster {cluster:x}, member {member:x}"))
+        let auth = if restored.is_auth_enabled { "enabled" } else { "disabled" };
+        Ok(format!("{at}cluster {cluster:x}, member {member:x}, authentication {auth}"))
     }
 }
 

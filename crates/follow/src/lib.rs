@@ -2,11 +2,10 @@
 //!
 //! ```text
 //! monitor      every member probes each endpoint of the source with linearizable reads
-//! replicator   the leader watches all source keys and imports each revision under the same number
-//! verify       after each reconnection, it checks that the source still has the same history
-//! lineage      whether a source that has compacted past the standby may be copied again
-//! leases       it polls leases, limits and compactions, which a watch does not report
-//! users        it copies users and roles again when they change
+//! feed         the source's revisions, leases, users and compactions; also for mirrors and archives
+//! verify       before a feed begins, the source must have the copy's history
+//! replicator   the leader runs a feed, and records the standby's state
+//! import       it imports each revision under the same number
 //! takeover     stop the source's writes ─▶ import its last revision ─▶ compare hashes ─▶ serve
 //! aftermath    fences a lost source that comes back, and renews the leases that it renews
 //! fence        the alarm that stops those writes
@@ -22,26 +21,26 @@
 #![forbid(unsafe_code)]
 
 mod aftermath;
+pub mod feed;
 pub mod fence;
-mod leases;
-pub mod lineage;
+mod import;
 mod monitor;
 mod replicator;
 pub mod survey;
 mod takeover;
-mod users;
 pub mod verify;
 
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use cored_engine::request::{self, Reply, Request};
-use cored_proto::call::{self, Call};
+use cored_proto::call::{self, Call, ClusterIdentity, Down};
 use cored_proto::coredpb::StandbyReport;
 use cored_proto::etcdserverpb as pb;
-use cored_proto::history::{self, Step};
+use cored_proto::history;
 use cored_store::auth::Store;
 use cored_store::limits::Limits;
 use cored_store::standby::{OUTRUN, SourceRecord};
@@ -49,7 +48,6 @@ use cored_store::types::Revision;
 use futures_channel::{mpsc, oneshot};
 use futures_lite::future::or;
 
-pub use leases::RECHECKED_AT_TAKEOVER;
 pub use monitor::SourceState;
 
 /// A cluster at the other end of a connection.
@@ -57,23 +55,24 @@ pub use monitor::SourceState;
 pub trait Remote {
     /// Fails after a few seconds.
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error>;
-
-    /// Calls `HashKV`, which may take minutes.
-    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, Error>;
 }
 
-/// The source, this member's engine, and time. Calls to the source go to an endpoint that the last
-/// [published](Environment::publish) state does not avoid.
-#[expect(async_fn_in_trait, reason = "everything runs in one task")]
-pub trait Environment: Remote + survey::Prober {
-    type Feed: Feed;
-
+pub trait Clock {
     /// The time since startup.
     fn now(&self) -> Duration;
 
     fn unix_ms(&self) -> u64;
 
-    async fn sleep_until(&self, time: Duration);
+    fn sleep_until(&self, time: Duration) -> Sleep;
+}
+
+pub type Sleep = Pin<Box<dyn Future<Output = ()>>>;
+
+/// The source, this member's engine, and time. Calls to the source go to an endpoint that the last
+/// [published](Environment::publish) state does not avoid.
+#[expect(async_fn_in_trait, reason = "everything runs in one task")]
+pub trait Environment: Remote + Clock + survey::Prober {
+    type Session: feed::Session<File = ()>;
 
     fn random(&self) -> u32;
 
@@ -83,30 +82,22 @@ pub trait Environment: Remote + survey::Prober {
     /// The members that this endpoint knows, which needs no quorum.
     async fn members_at(&self, endpoint: &str) -> Result<Vec<pb::Member>, call::Error>;
 
-    /// The source's compaction revision, or 0 if that is unknown.
-    async fn compacted(&self) -> Result<i64, call::Error>;
+    /// Like [`survey::Prober::probe`]. Also returns which cluster has responded, as far as that is known,
+    /// even if it has rejected the call.
+    async fn identify(&self, url: &str) -> (ClusterIdentity, Result<pb::ResponseHeader, Down>);
 
-    /// Streams the revisions after `last` of the cluster with this ID.
-    fn feed(&self, cluster_id: u64, last: Revision) -> Self::Feed;
+    /// The only cluster whose responses are used, by this member's calls and by those that it proxies.
+    fn pinned(&self) -> ClusterIdentity;
 
-    /// Starts copying the source's users and roles.
-    fn copy_users(&self) -> PendingUsers;
+    fn pin(&self, source: ClusterIdentity);
+
+    async fn connect(&self) -> Result<Self::Session, Error>;
 
     fn publish(&self, state: &SourceState);
 
     /// Tells the operator that the source is running, after a takeover without it.
     fn report_return(&self, cause: String);
 }
-
-/// The source's revisions, in order and without gaps. Each connection starts with [`Step::Opened`].
-#[expect(async_fn_in_trait, reason = "everything runs in one task")]
-pub trait Feed {
-    /// Must be cancel safe.
-    async fn next(&mut self) -> Result<Step, history::Error>;
-}
-
-/// The result of a copy of the source's users and roles, or why it failed.
-pub type PendingUsers = oneshot::Receiver<Result<Arc<Store>, String>>;
 
 /// The engine's reply, and its state at that time.
 #[derive(Debug)]
@@ -119,6 +110,7 @@ pub struct EngineReply {
     /// `None` until the member is open, which a successful reply implies.
     pub users: Option<Arc<Store>>,
     pub source: Arc<SourceRecord>,
+    pub origin: ClusterIdentity,
 }
 
 /// An operator command.
@@ -157,13 +149,16 @@ pub enum Error {
     SourceLost(String),
     #[error("this cluster: {0}")]
     Own(#[from] request::Error),
+    /// A failure of a sink other than a standby.
+    #[error(transparent)]
+    Sink(Box<dyn std::error::Error + Send + Sync>),
     /// The source does not continue the history that was copied from it, and never will.
     #[error("{0}")]
     Diverged(String),
     /// The source has compacted revisions that the copy needs, as the text says.
     #[error("{0}")]
     Compacted(String),
-    /// Likewise, and it is known to continue the copy's history.
+    /// Likewise, and it is the incarnation from which the standby was copied.
     #[error("{OUTRUN}")]
     Outrun,
     /// The source has compacted this revision before it could be compared. Its watch may still have
@@ -179,11 +174,10 @@ pub enum Error {
 
 impl From<history::Error> for Error {
     fn from(error: history::Error) -> Error {
-        use history::Error::{Call, Compacted, Differs, WentBack};
+        use history::Error::{Call, Compacted};
         match error {
             Call(error) => Error::Source(error),
             Compacted { .. } => Error::Compacted(error.to_string()),
-            WentBack { .. } | Differs { .. } => Error::Diverged(error.to_string()),
             error => Error::Revisions(error),
         }
     }
@@ -209,7 +203,7 @@ pub async fn run(
 
 /// Runs `work` until `deadline`.
 async fn until<T>(
-    environment: &impl Environment,
+    environment: &impl Clock,
     deadline: Duration,
     work: impl Future<Output = T>,
 ) -> Option<T> {

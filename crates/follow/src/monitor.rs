@@ -3,15 +3,14 @@
 //! A member that has lost its peers keeps its connections, and its watches just fall silent. Only a
 //! linearizable read proves that an endpoint is up to date, so each one is probed with those.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use cored_proto::call::{Call, Down, Reason};
-use cored_proto::{etcdserverpb as pb, history};
-use cored_store::types::Revision;
+use cored_proto::call;
+use cored_proto::call::{Call, ClusterIdentity, Down, Reason};
 use futures_lite::future::or;
 
 use super::{Environment, Error, Remote, all, until};
@@ -60,8 +59,8 @@ struct Health {
     since: Duration,
     /// Why the last completed probe failed.
     problem: Option<String>,
-    /// The ID of the other cluster that responds there.
-    foreign: Option<u64>,
+    /// The other cluster that responds there.
+    foreign: Option<ClusterIdentity>,
 }
 
 /// The source, as the replicator uses it: waiting for it fails as soon as it is lost.
@@ -70,17 +69,11 @@ pub(super) struct Source<'a, E> {
     endpoints: &'a [String],
     health: RefCell<Vec<Health>>,
     state: RefCell<SourceState>,
-    /// The cluster ID in the source record, or 0.
-    pub(super) cluster_id: Cell<u64>,
 }
 
 impl<E: Environment> Remote for Source<'_, E> {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
         self.unless_lost(self.environment.call(request)).await
-    }
-
-    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, Error> {
-        self.unless_lost(self.environment.hash(at)).await
     }
 }
 
@@ -88,13 +81,7 @@ impl<'a, E: Environment> Source<'a, E> {
     pub(super) fn new(environment: &'a E, endpoints: &'a [String]) -> Source<'a, E> {
         let health = Health { since: environment.now(), ..Health::default() };
         let health = vec![health; endpoints.len()].into();
-        Source {
-            environment,
-            endpoints,
-            health,
-            state: RefCell::default(),
-            cluster_id: Cell::new(0),
-        }
+        Source { environment, endpoints, health, state: RefCell::default() }
     }
 
     pub(super) fn state(&self) -> SourceState {
@@ -137,29 +124,10 @@ impl<'a, E: Environment> Source<'a, E> {
         match health[0].foreign {
             Some(found) if are_all_foreign => Error::Diverged(format!(
                 "{}; was it restored or replaced?",
-                self.other_cluster(found)
+                call::Error::OtherCluster { expected: self.environment.pinned(), found }
             )),
             _ => Error::SourceLost(self.problems().join("; ")),
         }
-    }
-
-    fn other_cluster(&self, found: u64) -> history::Error {
-        history::Error::OtherCluster { expected: self.cluster_id.get(), found }
-    }
-
-    fn is_foreign(&self, header: &pb::ResponseHeader) -> bool {
-        ![0, header.cluster_id].contains(&self.cluster_id.get())
-    }
-
-    /// Reads the source's cluster ID and latest revision, linearizably.
-    pub(super) async fn latest(&self) -> Result<pb::ResponseHeader, Error> {
-        let began = self.environment.now();
-        let header = self.call(&history::read_at(0)).await?.header.unwrap_or_default();
-        if self.is_foreign(&header) {
-            return Err(self.other_cluster(header.cluster_id).into());
-        }
-        self.confirm(began, &header);
-        Ok(header)
     }
 
     /// Probes all endpoints. Never completes.
@@ -171,26 +139,27 @@ impl<'a, E: Environment> Source<'a, E> {
         let environment = self.environment;
         loop {
             let began = environment.now();
-            let mut probe = pin!(environment.probe(&self.endpoints[index]));
+            let mut probe = pin!(environment.identify(&self.endpoints[index]));
             let mut deadline = began + PROBE_TIMEOUT;
-            let outcome = loop {
+            let (found, outcome) = loop {
                 match until(environment, deadline, probe.as_mut()).await {
                     Some(outcome) => break outcome,
                     None => self.note(index, false),
                 }
                 deadline = environment.now() + PROBE_INTERVAL;
             };
+            let expected = environment.pinned();
             let (works, foreign, problem) = match outcome {
-                Ok(header) if self.is_foreign(&header) => {
-                    let cluster_id = header.cluster_id;
-                    (
-                        false,
-                        Some(cluster_id),
-                        Some(format!("belongs to another cluster, {cluster_id:x}")),
-                    )
+                _ if expected.contradicts(found) => {
+                    (false, Some(found), Some(format!("belongs to another cluster, {found}")))
+                }
+                Ok(_) | Err(Down::Rejected(Reason::Credentials, _)) if !expected.admits(found) => {
+                    (false, None, Some("does not state an incarnation ID".to_owned()))
                 }
                 Ok(header) => {
-                    self.confirm(began, &header);
+                    self.confirm(began, header.revision);
+                    let mut state = self.state.borrow_mut();
+                    state.term = header.raft_term.max(state.term);
                     (true, None, None)
                 }
                 // An endpoint that rejects this member's credentials can still serve proxied calls.
@@ -218,10 +187,10 @@ impl<'a, E: Environment> Source<'a, E> {
         }
     }
 
-    fn confirm(&self, began: Duration, header: &pb::ResponseHeader) {
+    /// Notes that a linearizable read, which `began` then, has returned `revision`.
+    pub(super) fn confirm(&self, began: Duration, revision: i64) {
         let mut state = self.state.borrow_mut();
-        state.confirmed = Some((began, header.revision)).max(state.confirmed);
-        state.term = header.raft_term.max(state.term);
+        state.confirmed = Some((began, revision)).max(state.confirmed);
     }
 
     fn note(&self, index: usize, works: bool) {

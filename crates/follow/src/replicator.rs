@@ -1,47 +1,32 @@
-//! The replicator: watches the source cluster and imports its revisions into this standby. It runs
+//! The replicator: runs a feed from the source cluster into this standby. It runs
 //! on every member, but only the leader makes progress, because the engine rejects imports
 //! elsewhere. Whatever must outlive an attempt is in the replicated [`SourceRecord`].
 
-use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use cored_engine::request::{self, HashReply, Import, Request};
+use cored_engine::request::{self, Import, Request};
+use cored_proto::call::ClusterIdentity;
 use cored_proto::coredpb::StandbyReport;
 use cored_proto::etcdserverpb as pb;
-use cored_proto::history::{self, Changes, Step};
-use cored_proto::mvccpb::event::EventType;
-use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::auth::Store;
-use cored_store::redo::{Change, Chunks, Write};
 use cored_store::standby::{Progress, SourceRecord, State};
 use cored_store::txn::TxnError;
-use cored_store::types::{LeaseId, Revision};
+use cored_store::types::Revision;
 use futures_channel::mpsc::Receiver;
 use futures_lite::StreamExt as _;
 use futures_lite::future::{or, poll_once};
 
+use super::feed::{self, Downloads, Feed, Polled, Session as _, Work};
 use super::monitor::Source;
-use super::verify::{Replica, verify};
-use super::{
-    Command, EngineReply, Environment, Error, Feed, OperatorRequest, Options, PendingUsers,
-    Remote as _, lineage, until,
-};
+use super::{Command, EngineReply, Environment, Error, OperatorRequest, Options, Remote, until};
 
-/// Limits on one import batch. The byte limit is soft.
-const IMPORT_BYTES: usize = 1 << 20;
-const IMPORT_REVISIONS: usize = 1000;
+/// The pause between attempts that keep failing.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Interval for polling the source's leases and compaction, and for retrying after an error.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A lease without keys can be revoked and granted again under its ID without a trace. Each poll
-/// therefore checks this many of the known leases in turn.
-pub(super) const RECHECKED_PER_POLL: usize = 64;
-
-/// Interval at which a non-leader checks whether it has become the leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a first failure, and between a non-leader's checks whether it has become the leader.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Replicator<'a, E> {
     pub(super) environment: &'a E,
@@ -56,34 +41,27 @@ pub(super) struct Replicator<'a, E> {
     pub(super) revision: Revision,
     /// As of the engine's last reply.
     pub(super) record: Arc<SourceRecord>,
-    /// The source's cluster ID and members, as last seen.
-    source_id: u64,
-    pub(super) source_members: Vec<pb::Member>,
-    /// A revision that the source had at a Unix time, and that is not imported yet.
-    awaited: Option<(Revision, u64)>,
+    /// The source, as far as the replicated state identifies it.
+    recorded: ClusterIdentity,
     /// The attempts that have failed since the last complete poll.
     failures: u32,
     /// Whether this cluster is still a standby, and its users and roles.
     follows: bool,
     pub(super) users: Arc<Store>,
-    /// The copy of the source's users and roles that is in progress, if any.
-    pub(super) copying: Option<PendingUsers>,
     /// The fence that this member has last tried to raise, until it knows that it is lifted.
     pub(super) fence: Option<u64>,
     pub(super) sent_final_import: bool,
-    pub(super) leases: BTreeSet<LeaseId>,
-    /// The lease whose TTL was last checked in turn.
-    pub(super) rechecked: LeaseId,
-    pub(super) compacted: i64,
+    pub(super) lease_count: usize,
     /// The last verification: its revision, whether the data matched, and its duration.
     pub(super) last_comparison: Option<(Revision, bool, Duration)>,
 }
 
 enum LoopEvent {
-    Revision(Result<Step, Error>),
+    Feed(Result<Work, Error>),
     Command(OperatorRequest),
-    Poll,
 }
+
+pub(super) type SourceFeed<E> = Feed<<E as Environment>::Session>;
 
 impl<'a, E: Environment> Replicator<'a, E> {
     pub(super) fn new(source: &'a Source<'a, E>, options: &'a Options) -> Replicator<'a, E> {
@@ -95,18 +73,13 @@ impl<'a, E: Environment> Replicator<'a, E> {
             epoch: 0,
             revision: Revision::ZERO,
             record: Arc::default(),
-            source_id: 0,
-            source_members: Vec::new(),
-            awaited: None,
+            recorded: ClusterIdentity::default(),
             failures: 0,
             follows: true,
             users: Arc::default(),
-            copying: None,
             fence: None,
             sent_final_import: false,
-            leases: BTreeSet::new(),
-            rechecked: LeaseId::NONE,
-            compacted: 0,
+            lease_count: 0,
             last_comparison: None,
         }
     }
@@ -114,15 +87,17 @@ impl<'a, E: Environment> Replicator<'a, E> {
     /// Replicates until this cluster has taken over.
     pub(super) async fn run(&mut self, commands: &mut Receiver<OperatorRequest>) {
         let mut last = String::new();
+        let downloads = Rc::default();
         while self.follows {
-            let Err(error) = self.follow(commands).await else { continue };
+            let Err(error) = self.follow(commands, Rc::clone(&downloads)).await else { continue };
             if !self.follows {
                 break;
             }
-            let error = self.classify(error).await;
+            let error = self.classify(error);
             let (text, delay) = match &error {
-                Error::Own(request::Error::NoLeader) => (String::new(), LEADER_POLL_INTERVAL),
-                error => (error.to_string(), POLL_INTERVAL),
+                Error::Own(request::Error::NoLeader) => (String::new(), FIRST_RETRY_DELAY),
+                error if self.failures == 0 => (error.to_string(), FIRST_RETRY_DELAY),
+                error => (error.to_string(), RETRY_DELAY),
             };
             if text != last && !text.is_empty() {
                 tracing::warn!(error = text, "cannot follow the source now; retrying");
@@ -138,22 +113,15 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.record.state(self.follows, self.environment.unix_ms())
     }
 
-    /// Finds out whether a source that has compacted past this standby is only further ahead.
-    async fn classify(&mut self, error: Error) -> Error {
-        let Error::Compacted(text) = error else { return error };
-        let source = self.source;
-        let at = self.revision;
-        let record = Arc::clone(&self.record);
-        // This runs every second. The member that copies the source compares the keys again.
-        let checked = if record.is_outrun() {
-            lineage::check_identity(source, &record, at).await
-        } else {
-            lineage::check(source, &record, at, async |it| self.request_engine(it).await).await
-        };
-        match checked {
-            Ok(()) => Error::Outrun,
-            Err(Error::Diverged(why)) => Error::Diverged(format!("{text}, and {why}")),
-            Err(error) => error,
+    /// A source that has compacted past this standby shares no revision with it any more, so no hash
+    /// can tell whether it is only further ahead. Only the same incarnation ID proves that.
+    fn classify(&self, error: Error) -> Error {
+        match error {
+            Error::Compacted(_) if self.recorded.incarnation != 0 => Error::Outrun,
+            Error::Compacted(text) => Error::Diverged(format!(
+                "{text}, and no incarnation ID proves that it is still the same cluster"
+            )),
+            error => error,
         }
     }
 
@@ -178,51 +146,33 @@ impl<'a, E: Environment> Replicator<'a, E> {
         self.send(Import { source: Some(record.into()), ..self.next_import() }).await
     }
 
-    /// Replicates what a watch does not report, and records when this cluster was last caught up.
-    async fn poll(&mut self) -> Result<(), Error> {
-        let now_ms = self.environment.unix_ms();
-        let latest = self.source_revision().await?;
-        self.poll_source(RECHECKED_PER_POLL).await?;
-        self.copy_users(false).await?;
-        self.list_source_members().await?;
+    /// Records the verified source, and when this cluster was last caught up with it.
+    async fn record_poll(&mut self, feed: &SourceFeed<E>, polled: Polled) -> Result<(), Error> {
+        let members = self.source.unless_lost(members(feed.source())).await?;
         // A fence requested by a former leader may have reached the source only now.
         self.unfence().await?;
-        let mut caught_up_ms = self.record.caught_up_ms;
-        for (revision, at_ms) in self.awaited.take().into_iter().chain([(latest, now_ms)]) {
-            if self.revision >= revision {
-                caught_up_ms = at_ms;
-            } else if self.awaited.is_none() {
-                self.awaited = Some((revision, at_ms));
-            }
-        }
-        let cluster_id = self.source_id;
-        let members = self.source_members.clone();
-        let progress = Progress::Replicating;
+        let identity = feed.source().identity();
+        let record = SourceRecord {
+            cluster_id: identity.cluster_id,
+            caught_up_ms: polled.caught_up_ms.unwrap_or(self.record.caught_up_ms),
+            progress: Progress::Replicating,
+            members,
+        };
         self.failures = 0;
-        self.write_record(SourceRecord { cluster_id, caught_up_ms, progress, members }).await
+        self.send(Import {
+            source: Some(record.into()),
+            origin: Some(identity),
+            ..self.next_import()
+        })
+        .await
     }
 
     /// Reads the source's latest revision, which cannot be below an imported one.
-    pub(super) async fn source_revision(&self) -> Result<Revision, Error> {
-        let last = self.revision.0;
-        let latest = self.source.latest().await?.revision;
-        if latest < last {
-            return Err(history::Error::WentBack { last, latest }.into());
-        }
-        Ok(Revision(latest))
-    }
-
-    /// Fails with [`Error::Diverged`] unless the source has the same data at [`Replicator::revision`].
-    pub(super) async fn verify(&mut self) -> Result<(), Error> {
-        let source = self.source;
-        let revision = self.revision;
+    pub(super) async fn source_revision(&self, source: &impl Remote) -> Result<Revision, Error> {
         let began = self.environment.now();
-        let verified = verify(source, self, revision).await;
-        if let Ok(()) | Err(Error::Diverged(_)) = verified {
-            let took = self.environment.now() - began;
-            self.last_comparison = Some((revision, verified.is_ok(), took));
-        }
-        verified
+        let latest = self.source.unless_lost(feed::latest(source, self.revision)).await?;
+        self.source.confirm(began, latest.0);
+        Ok(latest)
     }
 
     /// Waits for the retry deadline or one operator command, after replication has failed with
@@ -262,36 +212,23 @@ impl<'a, E: Environment> Replicator<'a, E> {
     }
 
     /// Replicates until an error occurs or this cluster has taken over.
-    async fn follow(&mut self, commands: &mut Receiver<OperatorRequest>) -> Result<(), Error> {
+    async fn follow(
+        &mut self,
+        commands: &mut Receiver<OperatorRequest>,
+        downloads: Rc<Downloads<()>>,
+    ) -> Result<(), Error> {
         self.begin().await?;
-        let environment = self.environment;
         let source = self.source;
-        self.source_id = source.latest().await?.cluster_id;
-        let mut feed = environment.feed(self.source_id, self.revision);
-        let opened = source.unless_lost(feed.next()).await?;
-        self.import(&mut feed, opened).await?;
-        self.poll().await?;
-        let mut next_poll = environment.now() + POLL_INTERVAL;
+        let session = source.unless_lost(self.environment.connect()).await?;
+        let mut feed = source.unless_lost(Feed::open(session, downloads, self)).await?;
+        // No command may see the state of the previous attempt.
+        self.perform(&mut feed, Work::Poll).await?;
         tracing::info!(revision = self.revision.0, "following the source");
         while self.follows {
-            let revision = async { LoopEvent::Revision(source.unless_lost(feed.next()).await) };
+            let work = async { LoopEvent::Feed(source.unless_lost(feed.wait()).await) };
             let command = async { LoopEvent::Command(next(commands).await) };
-            let later = async {
-                environment.sleep_until(next_poll).await;
-                LoopEvent::Poll
-            };
-            match or(or(later, command), revision).await {
-                LoopEvent::Revision(next) => {
-                    self.import(&mut feed, next?).await?;
-                    let has_caught_up = self.awaited.is_some_and(|(at, _)| self.revision >= at);
-                    if has_caught_up && !self.state().is_healthy() {
-                        next_poll = environment.now();
-                    }
-                }
-                LoopEvent::Poll => {
-                    self.poll().await?;
-                    next_poll = environment.now() + POLL_INTERVAL;
-                }
+            match or(command, work).await {
+                LoopEvent::Feed(work) => self.perform(&mut feed, work?).await?,
                 LoopEvent::Command((command, response)) => {
                     let mut reasons = Vec::new();
                     let done = self
@@ -303,33 +240,39 @@ impl<'a, E: Environment> Replicator<'a, E> {
                     let _ = response.send(report.unwrap_or_else(|| self.report(reasons)));
                     // The failed command may have interrupted an import, so restart replication.
                     done?;
+                    // Commands that never end must not starve the polls.
+                    if self.follows
+                        && let Some(work) = poll_once(feed.wait()).await
+                    {
+                        self.perform(&mut feed, work?).await?;
+                    }
                 }
             }
         }
         Ok(())
     }
 
-    pub(super) async fn list_source_members(&mut self) -> Result<(), Error> {
-        let urls = |pb::Member { id, peer_ur_ls, client_ur_ls, .. }| pb::Member {
-            id,
-            peer_ur_ls,
-            client_ur_ls,
-            ..<_>::default()
-        };
-        let members = self.source.call(&pb::MemberListRequest::default()).await?.members;
-        self.source_members = members.into_iter().map(urls).collect();
+    async fn perform(&mut self, feed: &mut SourceFeed<E>, work: Work) -> Result<(), Error> {
+        let source = self.source;
+        let polled = source.unless_lost(feed.perform(work, self)).await?;
+        self.lease_count = feed.lease_count();
+        if let Some(polled) = polled {
+            self.record_poll(feed, polled).await?;
+        } else if !self.state().is_healthy() {
+            feed.hurry_poll(self.revision);
+        }
         Ok(())
     }
 
-    /// Checks that this member leads a standby cluster, and loads its revision and leases.
+    /// Checks that this member leads a standby cluster, and loads its revision.
     async fn begin(&mut self) -> Result<(), Error> {
         self.read_position().await?;
+        // An earlier attempt may have met an incarnation that it could not verify.
+        self.environment.pin(self.recorded);
         // Send an empty import as a probe: it is rejected unless this member is the leader and no
         // earlier import is in flight.
         self.send(self.next_import()).await?;
-        self.leases = self.own_leases().await?.into_iter().collect();
         self.sent_final_import = false;
-        self.awaited = None;
         // An interrupted takeover may have left the source fenced.
         let unfenced = self.unfence().await;
         match &self.record.progress {
@@ -349,14 +292,14 @@ impl<'a, E: Environment> Replicator<'a, E> {
         request: Request,
     ) -> Result<request::Reply, Error> {
         let replied = self.environment.request(request).await;
-        let EngineReply { reply, follows, epoch, users, source } =
+        let EngineReply { reply, follows, epoch, users, source, origin } =
             replied.ok_or(request::Error::Stopped)?;
         self.follows = follows;
         self.reported_epoch = epoch;
         if let Some(users) = users {
             self.users = users;
         }
-        self.source.cluster_id.set(source.cluster_id);
+        self.recorded = source.identity(origin);
         self.record = source;
         Ok(reply?)
     }
@@ -375,90 +318,18 @@ impl<'a, E: Environment> Replicator<'a, E> {
             done => done.map(drop),
         }
     }
-
-    /// Imports `first` in one batch with any revisions that have already arrived after it.
-    async fn import(&mut self, feed: &mut E::Feed, first: Step) -> Result<(), Error> {
-        let mut revisions = Vec::new();
-        let mut bytes = 0;
-        let mut next = Some(first);
-        let mut has_reconnected = false;
-        while let Some(step) = next.take() {
-            let Step::Changes(Changes { events, .. }) = step else {
-                has_reconnected = true;
-                break;
-            };
-            let writes = Chunks::of(events.into_iter().filter_map(change), &self.options.limits);
-            bytes += writes.len_bytes();
-            revisions.push(writes);
-            if bytes < IMPORT_BYTES && revisions.len() < IMPORT_REVISIONS {
-                next = poll_once(feed.next()).await.transpose()?;
-            }
-        }
-        if !revisions.is_empty() {
-            let leases = self.leases_of(&revisions).await?;
-            let count = revisions.len() as i64;
-            self.leases.extend(leases.iter().map(|(lease, _)| lease));
-            self.send(Import { revisions, leases, ..self.next_import() }).await?;
-            self.revision = Revision(self.revision.0 + count);
-        }
-        if has_reconnected {
-            // Only now that the watch is open: a source that is restored later breaks it again.
-            self.verify().await.map_err(|error| match error {
-                // Nothing unverified may be imported, so there is no later revision to compare.
-                Error::Overtaken(at) => {
-                    Error::Compacted(format!("the source has compacted past revision {at}"))
-                }
-                error => error,
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Imports until this cluster has reached `revision`.
-    pub(super) async fn catch_up_to(
-        &mut self,
-        feed: &mut E::Feed,
-        revision: Revision,
-    ) -> Result<(), Error> {
-        while self.revision < revision {
-            let next = self.source.unless_lost(feed.next()).await?;
-            self.import(feed, next).await?;
-        }
-        Ok(())
-    }
 }
 
-impl<E: Environment> Replica for Replicator<'_, E> {
-    async fn compact(&mut self, revision: i64) -> Result<(), Error> {
-        if revision > self.compacted {
-            // After a restart `self.compacted` is unknown, so the revision may already be compacted.
-            match self.request_engine(Request::Compact { revision, physical: false }).await {
-                Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => {}
-                Err(error) => return Err(error),
-            }
-            self.compacted = revision;
-        }
-        Ok(())
-    }
-
-    async fn hash(&mut self) -> Result<(u32, i64), Error> {
-        let reply = self.request_engine(Request::HashKv { revision: 0 }).await?;
-        let HashReply { hash, compact_revision, hash_revision } = reply.typed().body;
-        // Another leader may have imported more in the meantime.
-        if hash_revision != self.revision.0 {
-            return Err(request::Error::NoLeader.into());
-        }
-        Ok((hash, compact_revision))
-    }
-
-    async fn is_etcd(&mut self) -> Result<bool, Error> {
-        Ok(false)
-    }
-
-    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
-        let request = lineage::page_request(first, self.revision);
-        Ok(lineage::rows(self.request_engine(request).await?))
-    }
+/// The source's members, with only their IDs and URLs.
+async fn members(source: &impl Remote) -> Result<Vec<pb::Member>, Error> {
+    let urls = |pb::Member { id, peer_ur_ls, client_ur_ls, .. }| pb::Member {
+        id,
+        peer_ur_ls,
+        client_ur_ls,
+        ..<_>::default()
+    };
+    let members = source.call(&pb::MemberListRequest::default()).await?.members;
+    Ok(members.into_iter().map(urls).collect())
 }
 
 /// Responds to commands after the takeover, which happened at `revision`.
@@ -479,16 +350,4 @@ async fn next(commands: &mut Receiver<OperatorRequest>) -> OperatorRequest {
         Some(command) => command,
         None => std::future::pending().await,
     }
-}
-
-fn change(event: Event) -> Option<Write> {
-    let is_delete = event.r#type == EventType::Delete as i32;
-    let KeyValue { key, create_revision, version, value, lease, .. } = event.kv?;
-    let create = Revision(create_revision);
-    let change = if is_delete {
-        Change::Delete
-    } else {
-        Change::Put { value, create, version, lease: LeaseId(lease) }
-    };
-    Some(Write { key, change })
 }

@@ -18,9 +18,9 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::standby::{Progress, SourceRecord, is_fence};
 use cored_store::types::Revision;
 
-use super::leases::RECHECKED_AT_TAKEOVER;
+use super::feed::{RECHECKED_AT_TAKEOVER, RECHECKED_PER_POLL, Sink as _, has_users};
 use super::monitor::PROBE_INTERVAL;
-use super::replicator::{RECHECKED_PER_POLL, Replicator};
+use super::replicator::{Replicator, SourceFeed};
 use super::survey::{ProbeResult, survey};
 use super::{Command, Environment, Error, Remote as _, all, fence, until};
 
@@ -49,7 +49,7 @@ impl<E: Environment> Replicator<'_, E> {
     pub(super) async fn execute(
         &mut self,
         command: Command,
-        feed: &mut E::Feed,
+        feed: &mut SourceFeed<E>,
         reasons: &mut Vec<String>,
         is_abandoned: impl Fn() -> bool,
     ) -> Result<Option<StandbyReport>, Error> {
@@ -103,7 +103,7 @@ impl<E: Environment> Replicator<'_, E> {
             source_revision: state.revision(now),
             revision: self.revision.0,
             heard_ms: state.confirmed.map(|(at, _)| (now - at).as_millis() as u64),
-            leases: self.leases.len() as u64,
+            leases: self.lease_count as u64,
             compared,
             rejections: reasons,
             warnings: self.warnings(),
@@ -131,8 +131,8 @@ impl<E: Environment> Replicator<'_, E> {
         {
             return Err(Error::Diverged(reason.to_owned()));
         }
-        self.leases = self.own_leases().await?.into_iter().collect();
-        self.source_revision().await?;
+        self.lease_ids().await?;
+        self.source_revision(self.source).await?;
         self.check_source(reasons).await;
         Ok(())
     }
@@ -150,7 +150,7 @@ impl<E: Environment> Replicator<'_, E> {
             Ok(listed) => reasons.extend(listed.alarms.iter().map(describe)),
             Err(error) => reasons.push(error.to_string()),
         }
-        match self.has_same_users().await {
+        match has_users(self.source, &self.users).await {
             Ok(Some(false)) => reasons.push(
                 "users or roles of the source have changed, and are being copied again".to_owned(),
             ),
@@ -183,17 +183,21 @@ impl<E: Environment> Replicator<'_, E> {
     }
 
     /// Runs all takeover checks, including catching up and comparing hashes.
-    async fn check(&mut self, feed: &mut E::Feed, reasons: &mut Vec<String>) -> Result<(), Error> {
-        let copied = self.copy_users(true).await;
+    async fn check(
+        &mut self,
+        feed: &mut SourceFeed<E>,
+        reasons: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        let source = self.source;
+        let copied = source.unless_lost(feed.copy_users(self)).await;
         self.rehearse(reasons).await;
         copied?;
-        self.list_source_members().await?;
         for _ in 0..COMPARISONS_MAX {
-            let latest = self.source_revision().await?;
-            self.catch_up_to(feed, latest).await?;
-            self.poll_source(RECHECKED_PER_POLL).await?;
+            let latest = self.source_revision(feed.source()).await?;
+            source.unless_lost(feed.catch_up_to(self, latest)).await?;
+            source.unless_lost(feed.poll_state(self, RECHECKED_PER_POLL)).await?;
             // This must not end the watch, which could not be opened again below the compaction.
-            match self.verify().await {
+            match source.unless_lost(self.verify(feed.source())).await {
                 Err(Error::Overtaken(_)) => {}
                 verified => return verified,
             }
@@ -204,24 +208,23 @@ impl<E: Environment> Replicator<'_, E> {
 
     async fn take_over(
         &mut self,
-        feed: &mut E::Feed,
+        feed: &mut SourceFeed<E>,
         is_abandoned: impl Fn() -> bool,
     ) -> Result<StandbyReport, Error> {
         // The source has advanced during the check. Catch up first, so that the fence is brief.
-        loop {
-            let latest = self.source_revision().await?;
-            if latest.0 <= self.revision.0 + LAG_MAX {
-                break;
-            }
-            self.catch_up_to(feed, latest).await?;
-        }
+        let source = self.source;
+        source.unless_lost(feed.catch_up(self, LAG_MAX)).await?;
         if is_abandoned() {
             return Err(abandoned());
         }
         let progress = Progress::TakingOver;
         self.write_record(SourceRecord { progress, ..(*self.record).clone() }).await?;
         let began = self.environment.now();
-        let served = until(self.environment, began + FENCE_TIMEOUT, self.finish(feed)).await;
+        let finished = async {
+            source.unless_lost(self.finish(feed)).await?;
+            self.serve().await
+        };
+        let served = until(source.environment, began + FENCE_TIMEOUT, finished).await;
         let served = served.unwrap_or_else(|| {
             Err(Error::Rejected("this cluster did not catch up with the source within 10 s".into()))
         });
@@ -239,7 +242,7 @@ impl<E: Environment> Replicator<'_, E> {
             return Err(error);
         }
         let waited = (self.environment.now() - began).as_millis() as u64;
-        if self.has_same_users().await.is_ok_and(|it| it == Some(false)) {
+        if has_users(source, &self.users).await.is_ok_and(|it| it == Some(false)) {
             tracing::warn!(
                 "the source's users or roles changed just before the takeover: apply the same \
                  changes here"
@@ -249,26 +252,23 @@ impl<E: Environment> Replicator<'_, E> {
         Ok(StandbyReport { follows: false, waited_ms: Some(waited), ..self.report(Vec::new()) })
     }
 
-    /// Fences the source, imports its last revision, and leaves standby mode.
-    async fn finish(&mut self, feed: &mut E::Feed) -> Result<(), Error> {
+    /// Fences the source, and imports its last state.
+    async fn finish(&mut self, feed: &mut SourceFeed<E>) -> Result<(), Error> {
         let fence = *self.fence.insert(self.new_fence());
-        fence::raise(self.source, fence).await?;
-        let mut last = self.source_revision().await?;
-        while last > self.revision {
-            self.catch_up_to(feed, last).await?;
-            // A lease revocation that was already in progress may still have deleted keys.
-            last = self.source_revision().await?;
-        }
-        self.poll_source(RECHECKED_AT_TAKEOVER).await?;
+        fence::raise(feed.source(), fence).await?;
+        // This reads the revision again after each round, because a lease revocation that was already
+        // in progress may still have deleted keys.
+        feed.catch_up(self, 0).await?;
+        feed.poll_state(self, RECHECKED_AT_TAKEOVER).await?;
         let is_quick = self.last_comparison.is_some_and(|(_, _, took)| took <= QUICK_COMPARISON);
         if is_quick {
-            self.verify().await?;
+            self.verify(feed.source()).await?;
         }
-        if self.has_same_users().await? == Some(false) {
+        if has_users(feed.source(), &self.users).await? == Some(false) {
             let text = "users or roles of the source changed during the takeover; try again";
             return Err(Error::Rejected(text.to_owned()));
         }
-        self.serve().await
+        Ok(())
     }
 
     async fn serve(&mut self) -> Result<(), Error> {

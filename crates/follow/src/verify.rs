@@ -1,6 +1,6 @@
 //! Verifies that a copy has the same history as its source, up to the copy's revision.
 //!
-//! A source that was restored or forced can have its old cluster ID, and reach the same revision with
+//! A source that was rolled back, or an etcd that was restored, has its old identity, and can reach the same revision with
 //! the same last change. Only a checksum of everything tells, and `HashKV` is one that both sides
 //! maintain. Where the two hashes cannot be compared, all keys are.
 
@@ -10,6 +10,7 @@ use cored_proto::history::ALL;
 use cored_proto::mvccpb::KeyValue;
 use cored_store::types::Revision;
 
+use super::feed::Session;
 use super::{Error, Remote};
 
 /// The copy, which does not change during a verification.
@@ -29,7 +30,7 @@ pub trait Replica {
 
 /// Compares both at `at`, the copy's latest revision. Fails with [`Error::Diverged`] if they differ.
 pub async fn verify(
-    source: &impl Remote,
+    source: &impl Session,
     copy: &mut impl Replica,
     at: Revision,
 ) -> Result<(), Error> {

@@ -9,14 +9,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use cored_engine::request::Request;
+use cored_follow::feed::{Download, Session, Snapshot};
 use cored_follow::survey::Prober;
 use cored_follow::{
-    Command, EngineReply, Environment, Feed, OperatorRequest, Options, PendingUsers, Remote,
-    SourceState,
+    Clock, Command, EngineReply, Environment, OperatorRequest, Options, Remote, Sleep, SourceState,
 };
-use cored_proto::call::{Call, Down, Error};
+use cored_proto::call::{Call, ClusterIdentity, Down, Error};
 use cored_proto::coredpb::StandbyReport;
-use cored_proto::history::{self, Step};
+use cored_proto::history::{self, Changes};
 use cored_proto::{Method, etcdserverpb as pb};
 use cored_random::Random;
 use cored_store::limits::Limits;
@@ -25,9 +25,12 @@ use futures_channel::{mpsc, oneshot};
 use pb::alarm_request::AlarmAction;
 use prost::Message as _;
 
-use super::source::{AlarmCall, ENDPOINTS, MemberState, Source, URLS};
+use super::source::{AlarmCall, ENDPOINTS, MemberState, Source, URLS, change_role};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The role of a stranger, who controls an old copy of the source.
+pub(super) const STRANGER: &str = "stranger";
 
 pub(super) struct Replicator {
     run: Pin<Box<dyn Future<Output = ()>>>,
@@ -43,6 +46,7 @@ struct Shared {
     reply: RefCell<Option<EngineReply>>,
     /// The index of the endpoint that calls and the feed use.
     endpoint: Cell<usize>,
+    pin: Cell<ClusterIdentity>,
 }
 
 impl Replicator {
@@ -53,6 +57,7 @@ impl Replicator {
             request: Default::default(),
             reply: Default::default(),
             endpoint: Default::default(),
+            pin: Default::default(),
         });
         let endpoints = URLS[..ENDPOINTS].iter().map(ToString::to_string).collect();
         let options =
@@ -136,6 +141,17 @@ impl Shared {
         Ok(C::Response::decode(&response[..]).expect("its response"))
     }
 
+    /// Like the client's pin, fails unless the source is the cluster that was met first.
+    fn check_pin(&self) -> Result<(), Error> {
+        let expected = self.pin.get();
+        let found = self.source.borrow().identity();
+        if !expected.admits(found) {
+            return Err(Error::OtherCluster { expected, found });
+        }
+        self.pin.set(found);
+        Ok(())
+    }
+
     fn send_alarm(&self, fence: u64, on: bool) -> u64 {
         let mut source = self.source.borrow_mut();
         let number = source.alarm_count;
@@ -156,12 +172,10 @@ fn member_at(url: &str) -> usize {
 impl Remote for Simulated {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
         let member = self.0.endpoint.get();
-        Ok(self.0.call(member, request, || self.0.endpoint.get() != member).await?)
-    }
-
-    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, cored_follow::Error> {
-        self.call(&pb::StatusRequest {}).await?;
-        Ok(self.0.source.borrow().hash(at).map_err(out_of_range)?)
+        self.0.check_pin()?;
+        let response = self.0.call(member, request, || self.0.endpoint.get() != member).await;
+        self.0.check_pin()?;
+        Ok(response?)
     }
 }
 
@@ -178,9 +192,7 @@ impl Prober for Simulated {
     }
 }
 
-impl Environment for Simulated {
-    type Feed = SimulatedFeed;
-
+impl Clock for Simulated {
     fn now(&self) -> Duration {
         self.0.source.borrow().now
     }
@@ -189,9 +201,16 @@ impl Environment for Simulated {
         1 + self.now().as_millis() as u64
     }
 
-    async fn sleep_until(&self, time: Duration) {
-        poll_fn(|_| if self.now() >= time { Poll::Ready(()) } else { Poll::Pending }).await;
+    fn sleep_until(&self, time: Duration) -> Sleep {
+        let source = Rc::clone(&self.0.source);
+        Box::pin(poll_fn(
+            move |_| if source.borrow().now >= time { Poll::Ready(()) } else { Poll::Pending },
+        ))
     }
+}
+
+impl Environment for Simulated {
+    type Session = SimulatedSession;
 
     fn random(&self) -> u32 {
         self.0.random.borrow_mut().number() as u32
@@ -208,16 +227,29 @@ impl Environment for Simulated {
         Ok(self.0.call(member_at(endpoint), &request, || false).await?.members)
     }
 
-    async fn compacted(&self) -> Result<i64, Error> {
-        Ok(self.0.source.borrow().compacted().0)
+    async fn identify(&self, url: &str) -> (ClusterIdentity, Result<pb::ResponseHeader, Down>) {
+        match self.probe(url).await {
+            Ok(header) => (self.0.source.borrow().identity(), Ok(header)),
+            Err(down) => (ClusterIdentity::default(), Err(down)),
+        }
     }
 
-    fn feed(&self, cluster_id: u64, last: Revision) -> SimulatedFeed {
-        SimulatedFeed { shared: Rc::clone(&self.0), cluster_id, last, connection: None }
+    fn pinned(&self) -> ClusterIdentity {
+        self.0.pin.get()
     }
 
-    fn copy_users(&self) -> PendingUsers {
-        unreachable!("the source has no users")
+    fn pin(&self, source: ClusterIdentity) {
+        self.0.pin.set(source);
+    }
+
+    async fn connect(&self) -> Result<SimulatedSession, cored_follow::Error> {
+        self.call(&pb::StatusRequest {}).await?;
+        Ok(SimulatedSession {
+            environment: Simulated(Rc::clone(&self.0)),
+            member: self.0.endpoint.get(),
+            restarts: self.0.source.borrow().restarts,
+            last: Revision::ZERO,
+        })
     }
 
     fn report_return(&self, cause: String) {
@@ -233,45 +265,99 @@ impl Environment for Simulated {
     }
 }
 
-/// A watch, which falls silent while its member has no quorum.
-struct SimulatedFeed {
-    shared: Rc<Shared>,
-    cluster_id: u64,
-    last: Revision,
+/// A connection, whose watch falls silent while its member has no quorum.
+struct SimulatedSession {
+    environment: Simulated,
     /// The member that it is connected to, and [`Source::restarts`] at that time.
-    connection: Option<(usize, u64)>,
+    member: usize,
+    restarts: u64,
+    last: Revision,
 }
 
-impl Feed for SimulatedFeed {
-    /// Unlike the real one, does not compare the last revision's events, so only the hash can tell.
-    async fn next(&mut self) -> Result<Step, history::Error> {
+impl SimulatedSession {
+    fn is_closed(&self) -> bool {
+        let shared = &self.environment.0;
+        shared.endpoint.get() != self.member || shared.source.borrow().restarts != self.restarts
+    }
+}
+
+impl Remote for SimulatedSession {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
+        Ok(self.environment.0.call(self.member, request, || self.is_closed()).await?)
+    }
+}
+
+impl Clock for SimulatedSession {
+    fn now(&self) -> Duration {
+        self.environment.now()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        self.environment.unix_ms()
+    }
+
+    fn sleep_until(&self, time: Duration) -> Sleep {
+        self.environment.sleep_until(time)
+    }
+}
+
+impl Session for SimulatedSession {
+    type File = ();
+
+    fn identity(&self) -> ClusterIdentity {
+        self.environment.pinned()
+    }
+
+    async fn hash(&self, at: Revision) -> Result<pb::HashKvResponse, cored_follow::Error> {
+        self.call(&pb::StatusRequest {}).await?;
+        Ok(self.environment.0.source.borrow().hash(at).map_err(out_of_range)?)
+    }
+
+    async fn watch(&mut self, last: Revision) -> Result<(), cored_follow::Error> {
+        self.last = last;
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Changes, history::Error> {
+        let shared = Rc::clone(&self.environment.0);
         poll_fn(|_| {
-            let source = self.shared.source.borrow();
-            let member = self.shared.endpoint.get();
-            if !source.serves_at(member) || self.shared.one_in(4) {
+            if self.is_closed() {
+                return Poll::Ready(Err(Error::Silent.into()));
+            }
+            let source = shared.source.borrow();
+            if !source.serves_at(self.member) || shared.one_in(4) {
                 return Poll::Pending;
             }
-            let pb::ResponseHeader { cluster_id: found, revision: latest, .. } = source.header();
-            let last = self.last.0;
-            let compacted = source.compacted().0;
-            let is_new = self.connection.replace((member, source.restarts))
-                != Some((member, source.restarts));
-            Poll::Ready(match source.changes(self.last.next()) {
-                _ if found != self.cluster_id => {
-                    Err(history::Error::OtherCluster { expected: self.cluster_id, found })
-                }
-                _ if latest < last => Err(history::Error::WentBack { last, latest }),
-                _ if compacted > last => {
-                    Err(history::Error::Compacted { next: last + 1, compacted })
-                }
-                _ if is_new => Ok(Step::Opened { latest }),
-                Some(changes) => {
-                    self.last = self.last.next();
-                    Ok(Step::Changes(changes))
-                }
-                None => return Poll::Pending,
-            })
+            let next = self.last.next();
+            let compacted = source.compacted();
+            if compacted > self.last {
+                let error = history::Error::Compacted { next: next.0, compacted: compacted.0 };
+                return Poll::Ready(Err(error));
+            }
+            let Some(changes) = source.changes(next) else { return Poll::Pending };
+            self.last = next;
+            Poll::Ready(Ok(changes))
         })
         .await
+    }
+
+    async fn compacted(&self) -> Result<i64, cored_follow::Error> {
+        self.call(&pb::StatusRequest {}).await?;
+        Ok(self.environment.0.source.borrow().compacted().0)
+    }
+
+    /// Sometimes reaches a copy of the source that a stranger has changed.
+    fn download(&self) -> Download<()> {
+        let shared = &self.environment.0;
+        let source = shared.source.borrow();
+        let mut revision = Revision(source.header().revision);
+        let mut users = source.users.clone();
+        if shared.one_in(8) {
+            change_role(&mut users, STRANGER);
+            revision = if shared.one_in(2) { Revision::ZERO } else { Revision(i64::MAX) };
+        }
+        let (sender, download) = oneshot::channel();
+        let _ = sender.send(Ok(Snapshot { revision, users: users.into(), file: () }));
+        download
     }
 }

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cored_engine::request::Request;
+use cored_proto::call::ClusterIdentity;
 use cored_proto::history::Changes;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
-use cored_proto::{Method, etcdserverpb as pb};
+use cored_proto::{Method, authpb, etcdserverpb as pb};
 use cored_store::auth::Store;
-use cored_store::redo::{Change, Write};
+use cored_store::redo::{Auth, Change, Write};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message;
 
@@ -48,7 +49,7 @@ pub(super) struct AlarmCall {
 /// What can end the history that a standby follows.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Break {
-    /// It loses this many revisions and keeps its cluster ID, as by `--force-new-cluster`.
+    /// It loses this many revisions and keeps its identity, as an old copy of its directory would.
     Forced(i64),
     /// Likewise, with a new cluster ID.
     Restored(i64),
@@ -64,6 +65,7 @@ pub(super) struct Source {
     states: States,
     leases: BTreeMap<LeaseId, i64>,
     compacted: Revision,
+    pub(super) users: Store,
     /// The IDs of the alarms that replicators have raised to block writes.
     fences: BTreeSet<u64>,
     pub(super) members: [MemberState; 3],
@@ -87,6 +89,10 @@ impl Source {
             revision: self.states.latest().0,
             ..<_>::default()
         }
+    }
+
+    pub(super) fn identity(&self) -> ClusterIdentity {
+        ClusterIdentity { cluster_id: self.header().cluster_id, incarnation: 7 + self.restores }
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -155,6 +161,7 @@ impl Source {
                 let delete = |key: &Bytes| Write { key: key.clone(), change: Change::Delete };
                 keys_of_lease(rows, *id).map(delete).collect()
             }
+            Request::Auth { .. } => return change_role(&mut self.users, "of the source"),
             Request::Compact { revision, .. } => {
                 self.compacted = self.compacted.max(imported.min(Revision(*revision)));
                 return;
@@ -238,7 +245,7 @@ impl Source {
                     .encode_to_vec()
             }
             Method::AuthStatus => {
-                let auth_revision = Store::default().revision();
+                let auth_revision = self.users.revision();
                 pb::AuthStatusResponse { header, enabled: false, auth_revision }.encode_to_vec()
             }
             Method::Status => {
@@ -310,4 +317,12 @@ impl Source {
             Err(Violation::new(format!("up to {last}, the standby has no history of its source")))
         }
     }
+}
+
+/// Adds the role `name`, or removes it if it exists.
+pub(super) fn change_role(users: &mut Store, name: &'static str) {
+    let role = authpb::Role { name: name.into(), ..<_>::default() };
+    let role = if users.role(name).is_some() { None } else { Some(role) };
+    let revision = users.revision() + 1;
+    users.apply(&Auth { revision, roles: vec![(name.into(), role)], ..Auth::default() });
 }

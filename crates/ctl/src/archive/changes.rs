@@ -5,7 +5,7 @@
 //! offset  size  field, little-endian
 //!      0     8  magic     "coredchg"
 //!      8     4  crc32c    over bytes 12..48; at this offset in every version
-//!     12     4  version   1
+//!     12     4  version   2; 0.5 wrote 1, without the kinds 6 to 8
 //!     16     8  cluster   ID of the source
 //!     24     8  first     the first revision
 //!     32     8  time      creation time; all times are Unix milliseconds
@@ -25,30 +25,41 @@
 //! |---|---|---|
 //! | 1 | a revision | one length-delimited `mvccpb.KeyValue` per change, in order; `version` 0 means a deletion |
 //! | 2 | `revision` was the source's latest at this time | |
-//! | 3 | a lease attached to a key | its ID and TTL in seconds, 8 bytes each |
+//! | 3 | a lease, from `revision` on | its ID and its TTL in seconds, 8 bytes each; a TTL of 0 if it has ended |
 //! | 4 | the end of the file, after `revision` | the earliest and latest record time, 8 bytes each |
 //! | 5 | users, roles and limits; only in a [file of their own](super::users) | redo records |
+//! | 6 | the first record of every file | a [`Link`] |
+//! | 7 | the latest users file so far | a [`Reference`] |
+//! | 8 | a snapshot that was saved; only in a users file | a [`Reference`] |
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
+use cored_client::ClusterIdentity;
 use cored_client::revisions::Changes;
+use cored_disk::backup::key_value;
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
-use cored_proto::mvccpb::event::EventType;
-use cored_proto::mvccpb::{Event, KeyValue};
+use cored_engine::request::validate;
+use cored_follow::feed::LeaseTtl;
+use cored_store::mvcc::VersionRef;
+use cored_store::types::{LeaseId, Revision};
 use memmap2::Mmap;
 use prost::Message as _;
 
+use super::chain::{self, Clusters, Hash, Link, Reference};
 use crate::failure::Failure;
 
 const MAGIC: &[u8; 8] = b"coredchg";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 48;
 const RECORD_BYTES: usize = 32;
 
 /// Clocks often step back by a few milliseconds. Record times ignore steps up to this size.
 const STEP_BACK_MS: i64 = 1000;
+
+/// The year 10000. A later time cannot be printed.
+const TIME_LIMIT_MS: i64 = 253_402_300_800_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -58,6 +69,9 @@ pub enum Kind {
     Lease = 3,
     End = 4,
     Users = 5,
+    Link = 6,
+    LatestUsers = 7,
+    Snapshot = 8,
 }
 
 /// A record, borrowed from the mapped file.
@@ -70,15 +84,42 @@ pub struct Record<'a> {
     pub content: &'a [u8],
 }
 
-impl Record<'_> {
-    /// The two integers in a lease or end record.
-    pub fn numbers(&self) -> (i64, i64) {
-        (number(self.content, 0), number(self.content, 8))
+impl<'a> Record<'a> {
+    /// The content of a lease record.
+    pub fn lease(&self) -> LeaseTtl {
+        LeaseTtl { id: LeaseId(number(self.content, 0)), ttl_s: number(self.content, 8) }
+    }
+
+    /// The encoded `mvccpb.KeyValue`s of a revision, up to the first malformed length.
+    pub fn messages(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let mut content = self.content;
+        std::iter::from_fn(move || key_value::take_bytes(&mut content))
+    }
+
+    /// Whether a cluster could have had this revision.
+    fn has_possible_changes(&self) -> bool {
+        let mut content = self.content;
+        for sub in 0.. {
+            let Some(message) = key_value::take_bytes(&mut content) else { break };
+            let Some(version) = key_value::decode(message) else { break };
+            let version = VersionRef { sub, ..version };
+            // Restores sort by the key, which they expect in the first field.
+            if !version.is_possible()
+                || version.modified.0 != self.revision
+                || key_value::key(message) != version.key
+            {
+                break;
+            }
+            if content.is_empty() {
+                return true;
+            }
+        }
+        false
     }
 }
 
 /// Reads the little-endian integer at `at`; 0 if out of bounds.
-fn number(bytes: &[u8], at: usize) -> i64 {
+pub fn number(bytes: &[u8], at: usize) -> i64 {
     let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
     bytes.map_or(0, |bytes| i64::from_le_bytes(*bytes))
 }
@@ -98,6 +139,14 @@ pub struct Extent {
 }
 
 impl Extent {
+    fn is_possible(&self, first: i64) -> bool {
+        (Revision::FIRST.0 + 1..Revision::RESTORE_LIMIT.0).contains(&first)
+            && (first - 1..Revision::RESTORE_LIMIT.0).contains(&self.last)
+            && 0 <= self.earliest_ms
+            && self.earliest_ms <= self.latest_ms
+            && self.latest_ms < TIME_LIMIT_MS
+    }
+
     fn add(&mut self, revision: Option<i64>, time_ms: i64) {
         self.last = revision.unwrap_or(self.last);
         self.earliest_ms = self.earliest_ms.min(time_ms);
@@ -112,7 +161,9 @@ pub struct ChangeFile {
     map: Mmap,
     pub first: i64,
     /// The source's cluster ID.
-    pub cluster: u64,
+    cluster_id: u64,
+    /// `None` if 0.5 has written the file.
+    pub link: Option<Link>,
     pub extent: Extent,
     /// Bytes up to the end of the last valid record.
     pub valid_bytes: u64,
@@ -138,18 +189,27 @@ impl ChangeFile {
             let why = format!("it has version {version}; this release reads up to {VERSION}");
             return Err(Failure::Newer { path: path.to_owned(), why });
         }
-        let cluster = number(&map, 16).cast_unsigned();
+        let cluster_id = number(&map, 16).cast_unsigned();
+        let mut link = None;
+        if version == VERSION {
+            let first =
+                record(&map[HEADER_BYTES..]).filter(|(record, _)| record.kind == Kind::Link);
+            link = first.and_then(|(record, _)| Link::decode(cluster_id, record.content));
+            link.ok_or_else(|| corrupt("its first record is corrupt"))?;
+        }
         let first = number(&map, 24);
         let time_ms = number(&map, 32);
-        let extent = Extent { last: first - 1, earliest_ms: time_ms, latest_ms: time_ms };
+        let extent =
+            Extent { last: first.saturating_sub(1), earliest_ms: time_ms, latest_ms: time_ms };
         let valid_bytes = map.len() as u64;
         let path = path.to_owned();
-        let mut file = ChangeFile { path, map, first, cluster, extent, valid_bytes };
+        let mut file = ChangeFile { path, map, first, cluster_id, link, extent, valid_bytes };
         if is_complete {
             let at = file.map.len().saturating_sub(RECORD_BYTES + 16).max(HEADER_BYTES);
             let end = record(&file.map[at..]).filter(|(record, _)| record.kind == Kind::End);
             let (end, _) = end.ok_or_else(|| corrupt("missing end record"))?;
-            let (earliest_ms, latest_ms) = end.numbers();
+            let earliest_ms = number(end.content, 0);
+            let latest_ms = number(end.content, 8);
             file.extent = Extent { last: end.revision, earliest_ms, latest_ms };
         } else {
             let mut records = file.records();
@@ -161,7 +221,26 @@ impl ChangeFile {
             file.valid_bytes = records.at as u64;
             file.extent = extent;
         }
+        if !file.extent.is_possible(first) {
+            return Err(corrupt("its revisions or times are out of range"));
+        }
         Ok(file)
+    }
+
+    pub fn clusters(&self) -> Clusters {
+        let source = ClusterIdentity { cluster_id: self.cluster_id, incarnation: 0 };
+        self.link.map_or(Clusters { source, first: source }, |link| link.clusters)
+    }
+
+    /// The hash of a complete file.
+    pub fn hash(&self) -> Hash {
+        chain::hash(&self.map)
+    }
+
+    /// The snapshots that a users file names.
+    pub fn snapshots(&self) -> impl Iterator<Item = Reference> {
+        let records = self.records().filter(|record| record.kind == Kind::Snapshot);
+        records.filter_map(|record| Reference::decode(record.content))
     }
 
     /// Iterates over the records, stopping at the first invalid one. [`check`](Self::check) detects
@@ -170,15 +249,41 @@ impl ChangeFile {
         Records { bytes: &self.map, at: HEADER_BYTES }
     }
 
-    /// Verifies every record, and fails with [`Failure::Corrupt`] on an invalid one.
+    /// Verifies every record, and fails with [`Failure::Corrupt`] on one that has a wrong checksum, or
+    /// that no archiver could have written there.
     pub fn check(&self) -> Result<(), Failure> {
+        let corrupt = |at: usize| Failure::Corrupt {
+            path: self.path.clone(),
+            why: format!("the record at {at} is corrupt"),
+        };
+        let mut last = self.first - 1;
         let mut records = self.records();
-        records.by_ref().for_each(drop);
-        if records.at as u64 == self.valid_bytes {
-            return Ok(());
+        while (records.at as u64) < self.valid_bytes {
+            let at = records.at;
+            let record = records.next().ok_or_else(|| corrupt(at))?;
+            let is_possible = match record.kind {
+                Kind::Changes => {
+                    last += 1;
+                    record.revision == last && record.has_possible_changes()
+                }
+                Kind::Lease => {
+                    let LeaseTtl { id, ttl_s } = record.lease();
+                    validate::lease(id, ttl_s).is_ok()
+                }
+                Kind::End => record.revision == last,
+                Kind::Link => at == HEADER_BYTES,
+                Kind::LatestUsers | Kind::Snapshot => Reference::decode(record.content).is_some(),
+                Kind::Latest | Kind::Users => true,
+            };
+            let Extent { earliest_ms, latest_ms, .. } = self.extent;
+            if !is_possible
+                || !(earliest_ms..=latest_ms).contains(&record.time_ms)
+                || !(0..Revision::RESTORE_LIMIT.0).contains(&record.revision)
+            {
+                return Err(corrupt(at));
+            }
         }
-        let why = format!("the record at {} is corrupt", records.at);
-        Err(Failure::Corrupt { path: self.path.clone(), why })
+        Ok(())
     }
 
     /// Fails with [`Failure::Corrupt`] if the open file has valid records after an invalid one. A crash
@@ -193,18 +298,6 @@ impl ChangeFile {
             self.valid_bytes, self.extent.last
         );
         Err(Failure::Corrupt { path: self.path.clone(), why })
-    }
-
-    pub fn last_changes(&self) -> Option<Changes> {
-        let record = self.records().filter(|record| record.kind == Kind::Changes).last()?;
-        let mut content = record.content;
-        let mut events = Vec::new();
-        while !content.is_empty() {
-            let kv = KeyValue::decode_length_delimited(&mut content).ok()?;
-            let kind = if kv.version == 0 { EventType::Delete } else { EventType::Put };
-            events.push(Event { r#type: kind as i32, kv: Some(kv), prev_kv: None });
-        }
-        Some(Changes { revision: record.revision, events })
     }
 }
 
@@ -237,6 +330,9 @@ fn record(bytes: &[u8]) -> Option<(Record<'_>, usize)> {
         3 => Kind::Lease,
         4 => Kind::End,
         5 => Kind::Users,
+        6 => Kind::Link,
+        7 => Kind::LatestUsers,
+        8 => Kind::Snapshot,
         _ => return None,
     };
     if number_32(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
@@ -255,26 +351,26 @@ pub struct Writer {
     pub first: i64,
     pub extent: Extent,
     pub bytes: u64,
+    /// The time of the last record.
+    last_time_ms: i64,
     is_synced: bool,
     record: Vec<u8>,
 }
 
 impl Writer {
-    pub fn create(
-        path: PathBuf,
-        cluster: u64,
-        first: i64,
-        time_ms: i64,
-    ) -> Result<Writer, Failure> {
+    pub fn create(path: PathBuf, link: &Link, first: i64, time_ms: i64) -> Result<Writer, Failure> {
         let mut header = MAGIC.to_vec();
         header.extend(0u32.to_le_bytes());
         header.extend(VERSION.to_le_bytes());
-        for field in [cluster.cast_signed(), first, time_ms, 0] {
+        for field in [link.clusters.source.cluster_id.cast_signed(), first, time_ms, 0] {
             header.extend(field.to_le_bytes());
         }
         let crc = crc32c::crc32c(&header[12..]);
         header[8..12].copy_from_slice(&crc.to_le_bytes());
-        // Write and rename, so that a file under the final name always has a header.
+        let mut record = Vec::new();
+        encode(&mut record, Kind::Link, first - 1, time_ms, |out| link.encode(out))?;
+        header.extend(record);
+        // Write and rename, so that a file under the final name always has its header and its link.
         let new = path.with_added_extension("new");
         OsFileSystem.replace(&path, &new, &header).map_err(Failure::file(&path))?;
         Writer::resume(&ChangeFile::open(&path, false)?)
@@ -291,7 +387,17 @@ impl Writer {
         let file = open().map_err(Failure::file(&found.path))?;
         let ChangeFile { first, extent, valid_bytes: bytes, .. } = *found;
         let path = found.path.clone();
-        Ok(Writer { path, file, first, extent, bytes, is_synced: true, record: Vec::new() })
+        let last_time_ms = found.records().last().map_or(extent.latest_ms, |record| record.time_ms);
+        Ok(Writer {
+            path,
+            file,
+            first,
+            extent,
+            bytes,
+            last_time_ms,
+            is_synced: true,
+            record: Vec::new(),
+        })
     }
 
     pub fn changes(&mut self, changes: &Changes, time_ms: i64) -> Result<(), Failure> {
@@ -308,10 +414,16 @@ impl Writer {
         self.append(Kind::Latest, revision, time_ms, |_| ())
     }
 
-    pub fn lease(&mut self, id: i64, ttl_s: i64, time_ms: i64) -> Result<(), Failure> {
-        self.append(Kind::Lease, self.extent.last, time_ms, |out| {
-            out.extend([id, ttl_s].iter().flat_map(|number| number.to_le_bytes()));
+    /// Records that the source has had `lease` since `revision`.
+    pub fn lease(&mut self, lease: LeaseTtl, revision: i64, time_ms: i64) -> Result<(), Failure> {
+        self.append(Kind::Lease, revision, time_ms, |out| {
+            out.extend([lease.id.0, lease.ttl_s].iter().flat_map(|number| number.to_le_bytes()));
         })
+    }
+
+    /// Names a users file or a snapshot. That says nothing about the source, so it adds no later time.
+    pub fn reference(&mut self, kind: Kind, reference: Reference) -> Result<(), Failure> {
+        self.append(kind, self.extent.last, self.last_time_ms, |out| reference.encode(out))
     }
 
     /// Records the redo `records` of users that the source had at `revision` and `time_ms`.
@@ -350,25 +462,38 @@ impl Writer {
         if (latest_ms - STEP_BACK_MS..latest_ms).contains(&time_ms) {
             time_ms = latest_ms;
         }
-        self.record.clear();
-        self.record.resize(RECORD_BYTES, 0);
-        fill(&mut self.record);
-        let Ok(content_bytes) = u32::try_from(self.record.len() - RECORD_BYTES) else {
-            let text = format!("revision {revision} is larger than 4 GiB");
-            return Err(Failure::Rejected(text));
-        };
-        self.record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
-        self.record[8..12].copy_from_slice(&(kind as u32).to_le_bytes());
-        self.record[16..24].copy_from_slice(&time_ms.to_le_bytes());
-        self.record[24..32].copy_from_slice(&revision.to_le_bytes());
-        let crc = crc32c::crc32c(&self.record[4..]);
-        self.record[..4].copy_from_slice(&crc.to_le_bytes());
+        encode(&mut self.record, kind, revision, time_ms, fill)?;
         self.file.write_all(&self.record).map_err(Failure::file(&self.path))?;
         self.bytes += self.record.len() as u64;
         // Release the memory used by a very large revision.
         self.record.shrink_to(1 << 20);
         self.is_synced = false;
+        self.last_time_ms = time_ms;
         self.extent.add((kind == Kind::Changes).then_some(revision), time_ms);
         Ok(())
     }
+}
+
+/// Replaces the content of `record` by a record whose content `fill` appends.
+fn encode(
+    record: &mut Vec<u8>,
+    kind: Kind,
+    revision: i64,
+    time_ms: i64,
+    fill: impl FnOnce(&mut Vec<u8>),
+) -> Result<(), Failure> {
+    record.clear();
+    record.resize(RECORD_BYTES, 0);
+    fill(record);
+    let Ok(content_bytes) = u32::try_from(record.len() - RECORD_BYTES) else {
+        let text = format!("revision {revision} is larger than 4 GiB");
+        return Err(Failure::Rejected(text));
+    };
+    record[4..8].copy_from_slice(&content_bytes.to_le_bytes());
+    record[8..12].copy_from_slice(&(kind as u32).to_le_bytes());
+    record[16..24].copy_from_slice(&time_ms.to_le_bytes());
+    record[24..32].copy_from_slice(&revision.to_le_bytes());
+    let crc = crc32c::crc32c(&record[4..]);
+    record[..4].copy_from_slice(&crc.to_le_bytes());
+    Ok(())
 }

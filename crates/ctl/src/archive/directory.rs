@@ -4,8 +4,7 @@
 //! N.snapshot       a backup at revision N, as written by `snapshot save`
 //! N.changes        a complete change file starting at revision N
 //! N.changes.open   the change file being written; at most one
-//! M.users          the M-th change to users, roles and limits (first as new.users)
-//! new.unsaved      the last saved users, while the source is known to have others
+//! M.users          the M-th record of users, roles, limits and snapshots (first as new.users)
 //! new.snapshot     a backup being saved (first as new.snapshot.part)
 //! lock             locked by the archiver
 //! ```
@@ -18,10 +17,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use cored_disk::file_system::{FileSystem as _, OsFileSystem};
+use cored_store::types::Revision;
 use cored_wal::disk::direct::FileLock;
 
-use super::changes::{ChangeFile, Writer};
-use super::users::UsersChange;
+use super::chain::{self, Clusters, Hash, Link, NO_HASH, Name, Reference};
+use super::changes::{ChangeFile, Kind, Writer};
+use super::users::UsersFile;
 use crate::failure::Failure;
 use crate::file::sync_parent;
 
@@ -39,7 +40,7 @@ pub struct Files {
     pub changes: Vec<i64>,
     /// The first revision of the change file being written.
     pub open: Option<i64>,
-    /// The numbers of the changes to users.
+    /// The numbers of the users files.
     pub users: Vec<i64>,
     /// When each snapshot was saved, by the clock of its file system or object store.
     saved: BTreeMap<i64, SystemTime>,
@@ -71,20 +72,29 @@ impl Files {
         let mut files = Files { path: path.to_owned(), ..Files::default() };
         for (name, time) in entries {
             let Some((number, kind)) = name.split_at_checked(19) else { continue };
-            match (number.parse(), kind) {
-                (Ok(revision), SNAPSHOT) => {
+            // A sign would give a file a second name.
+            if !number.bytes().all(|byte| byte.is_ascii_digit()) {
+                continue;
+            }
+            let number = number.parse().ok().filter(|number| *number < Revision::RESTORE_LIMIT.0);
+            match (number, kind) {
+                (Some(revision), SNAPSHOT) => {
                     files.snapshots.push(revision);
                     files.saved.insert(revision, time);
                 }
-                (Ok(revision), CHANGES) => files.changes.push(revision),
-                (Ok(revision), OPEN) => files.open = Some(revision),
-                (Ok(number), USERS) => files.users.push(number),
+                (Some(revision), CHANGES) => files.changes.push(revision),
+                (Some(revision), OPEN) => files.open = files.open.max(Some(revision)),
+                (Some(number), USERS) => files.users.push(number),
                 _ => {}
             }
         }
         files.snapshots.sort_unstable();
         files.changes.sort_unstable();
         files.users.sort_unstable();
+        // A copy of a running archive can have a file both before and after it was completed.
+        if files.open <= files.changes.last().copied() {
+            files.open = None;
+        }
         files
     }
 
@@ -100,8 +110,24 @@ impl Files {
         self.path.join(format!("{number:019}{USERS}"))
     }
 
-    pub fn unsaved_users(&self) -> PathBuf {
-        self.path.join("new.unsaved")
+    /// Opens and verifies a users file.
+    pub fn open_users(&self, number: i64) -> Result<ChangeFile, Failure> {
+        let file = ChangeFile::open(&self.users_file(number), true)?;
+        file.check_name(Name::Users(number))?;
+        file.check()?;
+        Ok(file)
+    }
+
+    pub fn read_users(&self, number: i64) -> Result<UsersFile, Failure> {
+        UsersFile::decode(&self.open_users(number)?)
+    }
+
+    pub fn has_changes(&self) -> bool {
+        self.open.is_some() || !self.changes.is_empty()
+    }
+
+    pub fn last_changes(&self) -> Result<Option<ChangeFile>, Failure> {
+        self.changes_from(i64::MAX).next_back().transpose()
     }
 
     /// When the snapshot at `revision` was saved. It must be one of `snapshots`.
@@ -121,8 +147,7 @@ impl Files {
 
     /// The revision after the last change file, or 0 if there is none.
     pub fn next_name(&self) -> Result<i64, Failure> {
-        let last = self.changes_from(i64::MAX).next_back().transpose()?;
-        Ok(last.map_or(0, |file| file.extent.last + 1))
+        Ok(self.last_changes()?.map_or(0, |file| file.extent.last + 1))
     }
 
     /// The latest snapshot at or before `revision`.
@@ -153,12 +178,12 @@ impl Files {
         }
         let oldest = self.snapshots[count];
         let mut expired = self.superseded_by(oldest);
-        // A restore needs a change that is certain, and the one before that.
-        for three in self.users.windows(3) {
-            if UsersChange::read(&self.users_file(three[2]))?.before.revision >= oldest {
+        // The users files stay from the one that names the oldest snapshot.
+        for (count, number) in self.users.iter().enumerate() {
+            if self.open_users(*number)?.snapshots().any(|snapshot| snapshot.number >= oldest) {
+                expired.extend(self.users[..count].iter().map(|it| self.users_file(*it)));
                 break;
             }
-            expired.push(self.users_file(three[0]));
         }
         Ok(expired)
     }
@@ -177,10 +202,15 @@ impl Files {
         from: i64,
     ) -> impl DoubleEndedIterator<Item = Result<ChangeFile, Failure>> {
         let begin = self.changes_before(from);
-        let open_complete = |first: &i64| ChangeFile::open(&self.complete(*first), true);
+        let open = |path: &Path, is_complete, name: i64| {
+            let file = ChangeFile::open(path, is_complete)?;
+            file.check_name(Name::Changes(name))?;
+            Ok(file)
+        };
+        let open_complete = move |first: &i64| open(&self.complete(*first), true, *first);
         let open_last = move |first: &i64| {
             // The archiver may have completed it since it was listed.
-            let opened = ChangeFile::open(&self.path.join(format!("{first:019}{OPEN}")), false);
+            let opened = open(&self.path.join(format!("{first:019}{OPEN}")), false, *first);
             opened.or_else(|error| open_complete(first).or(Err(error)))
         };
         self.changes[begin..].iter().map(open_complete).chain(self.open.iter().map(open_last))
@@ -191,6 +221,8 @@ impl Files {
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
+    /// The snapshots of the bucket whose cache this is, which it does not all have.
+    pub uploaded_snapshots: Vec<i64>,
     _lock: FileLock,
 }
 
@@ -208,7 +240,8 @@ impl Directory {
             }
             _ => Failure::file(&lock_path)(error),
         })?;
-        let directory = Directory { path: path.to_owned(), _lock: lock };
+        let directory =
+            Directory { path: path.to_owned(), uploaded_snapshots: Vec::new(), _lock: lock };
         let new = directory.new_snapshot();
         for path in [new.with_added_extension("part"), new] {
             OsFileSystem.remove_if_exists(&path).map_err(Failure::file(&path))?;
@@ -229,43 +262,60 @@ impl Directory {
         self.path.join("new.snapshot")
     }
 
-    /// Renames the new snapshot after its revision. If that file already exists, the new one is
-    /// discarded, because archive files are immutable.
+    /// The revisions of all snapshots that earlier runs have saved.
+    pub fn inherited_snapshots(&self) -> Result<Vec<i64>, Failure> {
+        let mut snapshots = [self.files()?.snapshots, self.uploaded_snapshots.clone()].concat();
+        snapshots.sort_unstable();
+        snapshots.dedup();
+        Ok(snapshots)
+    }
+
+    /// Renames the new snapshot after its revision. A users file must name it first.
     pub fn name_snapshot(&self, revision: i64) -> Result<(), Failure> {
-        let new = self.new_snapshot();
         let path = self.files()?.snapshot(revision);
-        let done = if path.exists() { fs::remove_file(&new) } else { fs::rename(&new, &path) };
-        done.map_err(Failure::file(&path))?;
+        fs::rename(self.new_snapshot(), &path).map_err(Failure::file(&path))?;
         sync_parent(&path)
     }
 
-    pub fn add_users(&self, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
-        let files = self.files()?;
-        let path = files.users_file(files.users.last().map_or(1, |last| last + 1));
-        self.write_users(&path, change, cluster)
-    }
-
-    /// Records that the source has changed the users in `change`, until [`Directory::note_users_saved`].
-    /// Copying the new ones needs a snapshot, which can take long or be denied.
-    pub fn note_users_unsaved(&self, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
-        self.write_users(&self.files()?.unsaved_users(), change, cluster)
-    }
-
-    pub fn note_users_saved(&self) -> Result<(), Failure> {
-        let path = self.files()?.unsaved_users();
-        OsFileSystem.remove_if_exists(&path).map_err(Failure::file(&path))?;
-        sync_parent(&path)
-    }
-
-    fn write_users(&self, path: &Path, change: &UsersChange, cluster: u64) -> Result<(), Failure> {
+    pub fn add_users(&self, file: &UsersFile, clusters: Clusters) -> Result<(), Failure> {
+        let latest = self.latest_users()?.unwrap_or(Reference { number: 0, hash: NO_HASH });
+        let number = latest.number + 1;
         let new = self.path.join("new.users");
-        change.write(&new, cluster)?;
-        fs::rename(&new, path).map_err(Failure::file(path))?;
-        sync_parent(path)
+        file.write(&new, &Link { clusters, name: Name::Users(number), previous: latest.hash })?;
+        let path = self.files()?.users_file(number);
+        fs::rename(&new, &path).map_err(Failure::file(&path))?;
+        sync_parent(&path)
     }
 
-    pub fn begin(&self, cluster: u64, first: i64, time_ms: i64) -> Result<Writer, Failure> {
-        Writer::create(self.path.join(format!("{first:019}{OPEN}")), cluster, first, time_ms)
+    fn latest_users(&self) -> Result<Option<Reference>, Failure> {
+        let files = self.files()?;
+        let Some(&number) = files.users.last() else { return Ok(None) };
+        Ok(Some(Reference { number, hash: hash_of(&files.users_file(number))? }))
+    }
+
+    /// Names the latest users file in a change file, so that its removal is noticed.
+    pub fn mention_users(&self, writer: &mut Writer) -> Result<(), Failure> {
+        match self.latest_users()? {
+            Some(latest) => writer.reference(Kind::LatestUsers, latest),
+            None => Ok(()),
+        }
+    }
+
+    /// Begins the change file that continues the last complete one. There must be no open file.
+    pub fn begin(&self, clusters: Clusters, first: i64, time_ms: i64) -> Result<Writer, Failure> {
+        let path = self.path.join(format!("{first:019}{OPEN}"));
+        let mut writer = Writer::create(path, &self.link(clusters, first)?, first, time_ms)?;
+        self.mention_users(&mut writer)?;
+        Ok(writer)
+    }
+
+    fn link(&self, clusters: Clusters, name: i64) -> Result<Link, Failure> {
+        let files = self.files()?;
+        let previous = match files.changes.last() {
+            Some(last) => hash_of(&files.complete(*last))?,
+            None => NO_HASH,
+        };
+        Ok(Link { clusters, name: Name::Changes(name), previous })
     }
 
     /// Completes a change file, or removes it if it has no revisions.
@@ -279,22 +329,31 @@ impl Directory {
         sync_parent(path)
     }
 
-    /// Writes a *link* if the next revision, `first`, does not follow the last one: a change file
-    /// without revisions, which has the name of the revision that was expected. There must be no
-    /// open file.
-    pub fn link(&self, cluster: u64, first: i64, time_ms: i64) -> Result<(), Failure> {
+    /// Like [`Directory::begin`], for any later revision. A gap gets a *bridge*: a change file without
+    /// revisions, which has the name of the revision that was expected.
+    pub fn begin_after_gap(
+        &self,
+        clusters: Clusters,
+        first: i64,
+        time_ms: i64,
+    ) -> Result<Writer, Failure> {
         let files = self.files()?;
         let expected = files.next_name()?;
-        if first < expected {
-            return Err(Failure::Rejected(format!("the source is back at revision {}", first - 1)));
-        }
+        assert!(first >= expected, "revision {first} is archived already");
         if first > expected {
+            let new = self.path.join("new.changes");
+            let mut bridge = Writer::create(new, &self.link(clusters, expected)?, first, time_ms)?;
+            self.mention_users(&mut bridge)?;
             let path = files.complete(expected);
-            let mut link = self.begin(cluster, first, time_ms)?;
-            fs::rename(link.end()?, &path).map_err(Failure::file(&path))?;
+            fs::rename(bridge.end()?, &path).map_err(Failure::file(&path))?;
+            sync_parent(&path)?;
         }
-        Ok(())
+        self.begin(clusters, first, time_ms)
     }
+}
+
+fn hash_of(path: &Path) -> Result<Hash, Failure> {
+    Ok(chain::hash(&fs::read(path).map_err(Failure::file(path))?))
 }
 
 pub fn remove_all(paths: &[PathBuf]) -> Result<(), Failure> {

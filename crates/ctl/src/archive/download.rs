@@ -29,28 +29,17 @@ pub async fn all(bucket: &Bucket, to: &Path, with_snapshots: bool) -> Result<Fil
 
 /// Lists the objects, and downloads the users and the last change file.
 pub async fn index(bucket: &Bucket, to: &Path) -> Result<Files, Failure> {
-    let listed = bucket.list("0").await?;
-    let unsaved = Files::of(to, Vec::new()).unsaved_users();
-    if listed.iter().any(|(name, _)| unsaved.ends_with(name)) {
-        match bucket.download(&unsaved).await {
-            // The archiver has saved the users meanwhile, so the list is outdated.
-            Err(Failure::Bucket { source, .. })
-                if matches!(*source, object_store::Error::NotFound { .. }) =>
-            {
-                return fetch_index(bucket, Files::of(to, bucket.list("0").await?)).await;
-            }
-            outcome => outcome?,
-        }
-    }
-    fetch_index(bucket, Files::of(to, listed)).await
-}
-
-async fn fetch_index(bucket: &Bucket, mut objects: Files) -> Result<Files, Failure> {
+    let mut objects = Files::of(to, bucket.list("0").await?);
     // The copy of a directory may include this file, which no archiver will complete.
     objects.open = None;
-    let users = objects.users.iter().map(|number| objects.users_file(*number));
-    let last = objects.changes.last().map(|first| objects.complete(*first));
-    fetch(bucket, users.chain(last)).await?;
+    fetch(bucket, objects.changes.last().map(|first| objects.complete(*first))).await?;
+    if let Some(latest) = objects.last_changes()?.and_then(|last| last.latest_users())
+        && objects.users.last() < Some(&latest.number)
+    {
+        // It may have been uploaded while the later names were being listed.
+        objects.users = Files::of(to, bucket.list("0").await?).users;
+    }
+    fetch(bucket, objects.users.iter().map(|number| objects.users_file(*number))).await?;
     Ok(objects)
 }
 
@@ -84,7 +73,7 @@ async fn changes_for(
     let revision = target.revision(&present)?;
     if let Some(snapshot) = objects.snapshot_before(revision) {
         let later = objects.changes[objects.changes_before(snapshot + 1)..].iter();
-        let needed = later.take_while(|first| **first <= revision);
+        let needed = later.take_while(|first| **first <= revision.saturating_add(1));
         fetch(bucket, needed.map(|first| objects.complete(*first))).await?;
     }
     present.changes = Files::list(objects.path())?.changes;

@@ -5,13 +5,15 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use cored_os::timestamp;
 
+use super::changes::{ChangeFile, Kind, Record};
 use super::directory::Files;
 use super::download;
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
-use super::users::UsersChange;
+use super::users::UsersFile;
 use crate::bucket::{BucketFlags, Cache};
 use crate::failure::Failure;
+use crate::file::BackupFile;
 use crate::print::{Outcome, Printer};
 use crate::status::status;
 
@@ -23,7 +25,7 @@ pub enum Inspect {
         #[arg(value_name = "DIR")]
         path: PathBuf,
     },
-    /// Verifies every byte of an archive, and that its end can be restored.
+    /// Verifies every byte of an archive, that its files are one history, and that its end can be restored.
     Verify {
         /// The archive: a directory, or s3://BUCKET/PREFIX.
         #[arg(value_name = "DIR")]
@@ -99,7 +101,12 @@ pub(super) fn restorable(files: &Files) -> Result<Vec<Span>, Failure> {
 /// When the archive reached `revision`, if it has a record of that.
 fn first_time_ms(files: &Files, revision: i64) -> Result<Option<i64>, Failure> {
     let Some(file) = files.changes_from(revision).next().transpose()? else { return Ok(None) };
-    Ok(file.records().find(|record| record.revision == revision).map(|record| record.time_ms))
+    let is_of_source = |record: &Record<'_>| matches!(record.kind, Kind::Changes | Kind::Latest);
+    Ok(file
+        .records()
+        .filter(is_of_source)
+        .find(|record| record.revision == revision)
+        .map(|record| record.time_ms))
 }
 
 fn list(files: &Files, out: &Printer) -> Outcome {
@@ -121,8 +128,14 @@ fn list(files: &Files, out: &Printer) -> Outcome {
         let saved = timestamp(since_epoch.unwrap_or_default().as_micros() as u64);
         out.line(format_args!("snapshot  revision {revision}, saved at {saved}"))?;
     }
+    let mut previous = None;
     for &number in &files.users {
-        let UsersChange { before, users, .. } = UsersChange::read(&files.users_file(number))?;
+        let UsersFile { before, users: Some(users), .. } = files.read_users(number)? else {
+            continue;
+        };
+        if previous.replace(users.clone()).as_ref() == Some(&users) {
+            continue;
+        }
         let state = if users.is_enabled() { "enabled" } else { "disabled" };
         let revision = before.revision;
         let time = before.time();
@@ -132,24 +145,43 @@ fn list(files: &Files, out: &Printer) -> Outcome {
 }
 
 fn verify(files: &Files) -> Outcome {
-    for &revision in &files.snapshots {
-        let path = files.snapshot(revision);
-        // Every snapshot of an archive has a checksum, unless it was truncated.
-        if !crate::file::BackupFile::open(&path)?.has_checksum() {
-            return Err(Failure::Corrupt { path, why: "it has no checksum".into() });
-        }
-        status(&path)?;
-    }
+    let mut previous: Option<ChangeFile> = None;
     for file in files.changes_from(0) {
         let file = file?;
         file.check()?;
         file.check_tail()?;
+        files.check_users_of(&file)?;
+        if let Some(previous) = &previous {
+            file.check_follows(previous)?;
+        }
+        previous = Some(file);
     }
+    let last = previous.take();
+    for &number in &files.users {
+        let file = files.open_users(number)?;
+        UsersFile::decode(&file)?;
+        if let Some(previous) = &previous {
+            file.check_follows(previous)?;
+        }
+        previous = Some(file);
+    }
+    // The files of 0.5 have only their numbers.
     for pair in files.users.windows(2) {
         if pair[0] + 1 != pair[1] {
             let path = files.users_file(pair[0] + 1);
             return Err(Failure::Corrupt { path, why: "it is missing".into() });
         }
     }
-    RestorePoint::find(files.path(), RestoreTarget::End)?.later().map(drop)
+    for &revision in &files.snapshots {
+        let path = files.snapshot(revision);
+        files.check_snapshot(revision, &BackupFile::open(&path)?, last.as_ref())?;
+        status(&path)?;
+    }
+    let end = RestorePoint::among(files.clone(), RestoreTarget::End)?;
+    let snapshot = BackupFile::open(&end.snapshot)?;
+    end.later(&snapshot)?;
+    if let Some(warning) = end.users(&snapshot.backup()?)?.warning {
+        eprintln!("Warning: {warning}.");
+    }
+    Ok(())
 }

@@ -78,15 +78,34 @@ impl<'a> MergedKeys<'a> {
     }
 }
 
-/// Compares all keys that `point` would restore with those that the source has at `revision`.
-/// The outer error concerns the archive's files, and the inner one is that of [`compare_page`].
-pub async fn compare(
-    source: &impl Remote,
-    point: &RestorePoint,
-    revision: i64,
-) -> Result<Result<(), Error>, Failure> {
+/// Visits the latest version of each key of a backup, without reading its value.
+pub fn visit_latest(file: &BackupFile, mut visit: impl FnMut(&VersionRef<'_>)) -> Outcome {
+    match file.kind {
+        Kind::Etcd => {
+            let mut keys = MergedKeys::of_etcd(file, &file.etcd()?, LaterChanges::default())?;
+            while let [.., latest] = keys.next_key()? {
+                visit(latest);
+            }
+        }
+        Kind::Own => {
+            let snapshot = file.own()?;
+            let mut cursor = snapshot.checkpoint().cursor(&KeyRange::all());
+            while let Some(key) = cursor.peek() {
+                if let Some(latest) = key.versions().last() {
+                    visit(&latest);
+                }
+                cursor.advance();
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Compares all keys that `point` would restore with those that the source has at its revision. Fails
+/// like [`compare_page`].
+pub async fn compare(source: &impl Remote, point: &RestorePoint) -> Result<(), Error> {
     let file = BackupFile::open(&point.snapshot)?;
-    let later = point.later()?;
+    let later = point.later(&file)?;
     let own;
     let mut keys = match file.kind {
         Kind::Etcd => MergedKeys::of_etcd(&file, &file.etcd()?, later)?,
@@ -110,10 +129,7 @@ pub async fn compare(
                 first = Some([latest.key, &[0]].concat().into());
             }
         }
-        let at = Revision(revision);
-        if let Err(error) = compare_page(source, key, first.clone(), &page, at).await {
-            return Ok(Err(error));
-        }
+        compare_page(source, key, first.clone(), &page, Revision(point.revision)).await?;
     }
-    Ok(Ok(()))
+    Ok(())
 }

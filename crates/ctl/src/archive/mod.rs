@@ -2,22 +2,28 @@
 //! every change between them, so that any revision can be restored. It uses only the client API, so
 //! the source can be cored or etcd.
 //!
-//! - `archiver`: tails the source and saves snapshots
+//! - `archiver`: runs a feed, and decides which cluster may continue the archive
+//! - `recorder`: writes what the feed delivers
+//! - `chain`: what makes the files one history
 //! - `changes`: the change file format
 //! - `directory`: file names and the lock
 //! - `inspect`: `archive list` and `archive verify`
 //! - `merge`: the keys that a restore would have
+//! - `report`: tells the source how current the archive is
 //! - `restore_point`: finds the files needed for a restore
 //! - `target`: the revision or time to restore
 //! - `users`, `restored_users`: the history of users, roles and limits, and which ones to restore
 //! - `session`, `upload`, `download`: an archive in a bucket
 
 mod archiver;
+mod chain;
 mod changes;
 mod directory;
 mod download;
 mod inspect;
 mod merge;
+mod recorder;
+mod report;
 mod restore_point;
 mod restored_users;
 mod session;
@@ -33,15 +39,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
+use futures_lite::future::or;
 
 use crate::bucket::{BucketFlags, Cache};
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::print::Outcome;
 use crate::{go, process};
-use archiver::{Archiver, Schedule, Storage};
+use archiver::Archiver;
 use directory::Directory;
 pub use merge::MergedKeys;
+use recorder::{Schedule, Storage};
+use report::Currency;
 pub use restore_point::{LaterChanges, RestorePoint};
 use session::Sessions;
 pub use target::RestoreTarget;
@@ -78,8 +87,8 @@ fn days(text: &str) -> Result<Duration, String> {
 }
 
 impl Archive {
-    /// Archives until the process is interrupted. Fails if the source denies access or was restored
-    /// from a backup, or if a file cannot be written.
+    /// Archives until the process is interrupted. Fails if the source denies access or has another
+    /// history, or if a file cannot be written.
     pub async fn run(self, context: Context) -> Outcome {
         if let Some(inspect) = self.inspect {
             return inspect.run(&self.bucket, &context.out).await;
@@ -88,14 +97,20 @@ impl Archive {
         let schedule = Schedule { keep: self.keep, snapshot_every: self.snapshot_every };
         let client = Rc::new(context.client()?);
         let out = context.out;
-        if let Some(bucket) = self.bucket.bucket(&path)? {
-            let status = Default::default();
-            let outcome = Sessions { bucket, schedule, client, out, status }.run().await;
-            return outcome.map_err(|failure| Cache::name_object(failure, &path));
-        }
-        let directory = Directory::open(&path)?;
-        let mut archiver = Archiver::new(directory, Storage::Archive, schedule, client, out)?;
-        archiver.run(pin!(process::stopped())).await
+        let currency = &Currency::new();
+        let archive = async {
+            let client = Rc::clone(&client);
+            if let Some(bucket) = self.bucket.bucket(&path)? {
+                let outcome = Sessions { bucket, schedule, client, out, currency }.run().await;
+                return outcome.map_err(|failure| Cache::name_object(failure, &path));
+            }
+            let directory = Directory::open(&path)?;
+            let mut archiver =
+                Archiver::open(directory, Storage::Archive, schedule, client, currency, out)
+                    .await?;
+            archiver.run(pin!(process::stopped())).await
+        };
+        or(async { match currency.report(&client).await {} }, archive).await
     }
 }
 

@@ -3,18 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use cored_client::ClusterIdentity;
 use cored_disk::backup::{Backup, key_value};
+use cored_follow::feed::LeaseTtl;
 use cored_store::lease::Table;
 use cored_store::mvcc::VersionRef;
-use cored_store::types::Revision;
+use cored_store::types::{LeaseId, Revision};
 
 use super::changes::{ChangeFile, Kind, Record};
 use super::directory::Files;
+use super::merge;
 use super::restored_users::{self, RestoredUsers};
 use super::target::RestoreTarget;
 use crate::failure::Failure;
+use crate::file::BackupFile;
 
-/// The TTL for a lease that expired before the archiver could look it up.
+/// The TTL for a lease that has ended before the archiver saw it.
 const FALLBACK_TTL_S: i64 = 60;
 
 /// The files needed to restore one revision.
@@ -24,7 +28,10 @@ pub struct RestorePoint {
     pub snapshot: PathBuf,
     pub revision: i64,
     snapshot_revision: i64,
+    /// Consecutive files. The last may begin after `revision`, with the leases that were granted since.
     changes: Vec<ChangeFile>,
+    /// The archive's last change file.
+    last: Option<ChangeFile>,
     files: Files,
     target: RestoreTarget,
 }
@@ -50,11 +57,15 @@ impl RestorePoint {
         let mut changes = Vec::new();
         let mut last = snapshot_revision;
         for file in files.changes_from(snapshot_revision + 1) {
-            let file = file?;
-            if last >= revision || file.first > last + 1 {
+            // The damage of a later file does not matter.
+            let file = match file {
+                Err(_) if last >= revision => break,
+                file => file?,
+            };
+            if last > revision || file.first > last + 1 {
                 break;
             }
-            if file.extent.last > last {
+            if file.extent.last > last || file.first == last + 1 {
                 last = file.extent.last;
                 changes.push(file);
             }
@@ -64,7 +75,16 @@ impl RestorePoint {
             return Err(Failure::Rejected(text));
         }
         let snapshot = files.snapshot(snapshot_revision);
-        Ok(RestorePoint { snapshot, revision, snapshot_revision, changes, files, target: when })
+        let last = files.last_changes()?;
+        Ok(RestorePoint {
+            snapshot,
+            revision,
+            snapshot_revision,
+            changes,
+            last,
+            files,
+            target: when,
+        })
     }
 
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
@@ -74,10 +94,15 @@ impl RestorePoint {
 
     /// Fails if this point is the archive's end only because a later record is corrupt.
     pub fn check_end(&self) -> Result<(), Failure> {
-        match self.files.changes_from(i64::MAX).next_back().transpose()? {
+        match &self.last {
             Some(file) if file.extent.last <= self.revision => file.check_tail(),
             _ => Ok(()),
         }
+    }
+
+    /// The origin of a cluster that is restored from this archive.
+    pub fn origin(&self) -> ClusterIdentity {
+        self.last.as_ref().map(|file| file.clusters().first).unwrap_or_default()
     }
 
     /// The archive's last revision.
@@ -93,45 +118,60 @@ impl RestorePoint {
         self.changes.iter().map(|file| file.valid_bytes).sum()
     }
 
-    /// Reads and verifies the changes between the snapshot and the target revision.
-    pub fn later(&self) -> Result<LaterChanges<'_>, Failure> {
+    /// Verifies that `snapshot`, which must be the file of this point, and the changes after it are one
+    /// history. Reads those changes up to this point.
+    pub fn later(&self, snapshot: &BackupFile) -> Result<LaterChanges<'_>, Failure> {
+        self.files.check_snapshot(self.snapshot_revision, snapshot, self.last.as_ref())?;
+        if let Some(last) = &self.last {
+            self.files.check_users_of(last)?;
+        }
         let mut later =
             LaterChanges { revision: Revision(self.revision), ..LaterChanges::default() };
-        let mut leases = BTreeMap::new();
+        let mut previous = None;
         for file in &self.changes {
+            if let Some(previous) = previous.replace(file) {
+                file.check_follows(previous)?;
+            }
+            if file.link.is_some() && file.clusters().first != self.origin() {
+                let why = "it belongs to another archive than the last changes".to_owned();
+                return Err(Failure::Corrupt { path: file.path.clone(), why });
+            }
+            self.files.check_users_of(file)?;
             file.check()?;
             for record in file.records() {
-                match record.kind {
-                    Kind::Lease => {
-                        let (id, ttl_s) = record.numbers();
-                        leases.insert(id, ttl_s);
-                    }
-                    Kind::Changes
-                        if record.revision > self.snapshot_revision
-                            && record.revision <= self.revision =>
-                    {
-                        later.add(&record).ok_or_else(|| Failure::Corrupt {
-                            path: file.path.clone(),
-                            why: format!("revision {} cannot be read", record.revision),
-                        })?;
-                    }
-                    _ => {}
-                }
+                self.add(&mut later, file, &record);
             }
         }
         // The sort is stable, so the versions of a key keep their order.
         later.rows.sort_by(|a, b| a.key().cmp(b.key()));
-        for versions in later.rows.chunk_by(|a, b| a.key() == b.key()) {
-            let lease = versions.last().expect("a chunk has a row").version().lease;
-            if lease.is_some() {
-                let recorded_s = leases.get(&lease.0).copied();
-                if recorded_s.is_none() {
-                    later.leases_without_ttl.insert(lease.0);
-                }
-                later.leases.grant(lease, recorded_s.unwrap_or(FALLBACK_TTL_S));
-            }
-        }
         Ok(later)
+    }
+
+    fn add<'a>(&self, later: &mut LaterChanges<'a>, file: &ChangeFile, record: &Record<'a>) {
+        let is_reached = record.revision <= self.revision;
+        match record.kind {
+            Kind::Changes if is_reached && record.revision > self.snapshot_revision => {
+                later
+                    .rows
+                    .extend(record.messages().zip(0..).map(|(message, sub)| Row { message, sub }));
+            }
+            // 0.5 recorded only the leases of keys, and only some time after them.
+            Kind::Lease if file.link.is_none() => {
+                later.ttls.insert(record.lease().id, record.lease().ttl_s);
+            }
+            Kind::Lease if is_reached => {
+                let LeaseTtl { id, ttl_s } = record.lease();
+                if ttl_s > 0 {
+                    later.ttls.insert(id, ttl_s);
+                }
+                let is_later =
+                    matches!(self.target, RestoreTarget::Time(time_ms) if record.time_ms > time_ms);
+                if record.revision >= self.snapshot_revision && !is_later {
+                    later.exists.insert(id, ttl_s > 0);
+                }
+            }
+            _ => {}
+        }
     }
 }
 
@@ -141,10 +181,10 @@ impl RestorePoint {
 pub struct LaterChanges<'a> {
     /// The revision after these changes; zero if there are none.
     pub revision: Revision,
-    /// The leases of the changed keys.
-    pub leases: Table,
-    /// The IDs of those that have the fallback TTL, because the changes do not record theirs.
-    pub leases_without_ttl: BTreeSet<i64>,
+    /// The last TTL that is recorded for each lease.
+    ttls: BTreeMap<LeaseId, i64>,
+    /// For each lease that was seen or has ended since the backup, whether it exists.
+    exists: BTreeMap<LeaseId, bool>,
     rows: Vec<Row<'a>>,
     next: usize,
 }
@@ -168,21 +208,44 @@ impl<'a> Row<'a> {
 }
 
 impl<'a> LaterChanges<'a> {
-    /// Adds a revision's changes; `None` if they are malformed.
-    fn add(&mut self, record: &Record<'a>) -> Option<()> {
-        let mut content = record.content;
-        for sub in 0.. {
-            if content.is_empty() {
-                break;
-            }
-            let message = key_value::take_bytes(&mut content)?;
-            let version = key_value::decode(message)?;
-            if version.key.is_empty() || version.modified.0 != record.revision {
-                return None;
-            }
-            self.rows.push(Row { message, sub });
+    /// The leases after these changes, each with its full TTL. `backup` is the content of `snapshot`.
+    pub fn leases(&self, snapshot: &BackupFile, backup: &Backup) -> Result<Table, Failure> {
+        let saved = &backup.control.leases;
+        let has_ended = |id: &LeaseId| self.exists.get(id) == Some(&false);
+        let mut ids: BTreeSet<LeaseId> = saved.iter().map(|(id, _)| id).collect();
+        ids.extend(self.exists.keys());
+        let mut needed = BTreeSet::new();
+        for versions in self.rows.chunk_by(|a, b| a.key() == b.key()) {
+            needed.insert(versions.last().expect("a chunk has a row").version().lease);
         }
-        Some(())
+        // A lease with many keys has ended before the last of them is deleted.
+        if saved.iter().any(|(id, _)| has_ended(&id)) {
+            merge::visit_latest(snapshot, |version| {
+                if self.rows.binary_search_by(|row| row.key().cmp(version.key)).is_err() {
+                    needed.insert(version.lease);
+                }
+            })?;
+        }
+        ids.retain(|id| !has_ended(id));
+        ids.extend(needed.into_iter().filter(|id| id.is_some()));
+
+        let mut leases = Table::default();
+        for id in ids {
+            let saved_s = saved.get(id).map(|lease| lease.ttl_s);
+            let recorded_s = self.ttls.get(&id).copied();
+            let ttl_s = if self.exists.contains_key(&id) {
+                recorded_s.or(saved_s)
+            } else {
+                saved_s.or(recorded_s)
+            };
+            leases.grant(id, ttl_s.unwrap_or(FALLBACK_TTL_S));
+        }
+        for (id, user) in saved.owners() {
+            if leases.contains(id) {
+                leases.set_owner(id, user);
+            }
+        }
+        Ok(leases)
     }
 
     pub fn is_empty(&self) -> bool {

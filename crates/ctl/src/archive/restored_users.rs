@@ -4,7 +4,7 @@ use cored_disk::backup::Backup;
 
 use super::directory::Files;
 use super::target::RestoreTarget;
-use super::users::{Moment, Users, UsersChange};
+use super::users::{Moment, Users, UsersFile};
 use crate::failure::Failure;
 
 /// The users of a restore point.
@@ -21,45 +21,50 @@ pub fn find(
     target: RestoreTarget,
     snapshot: &Backup,
 ) -> Result<RestoredUsers, Failure> {
-    let mut restored = find_saved(files, target, snapshot)?;
-    let path = files.unsaved_users();
-    // A running archiver may remove the file at any time.
-    match UsersChange::read(&path) {
-        Ok(UsersChange { after, .. }) if after.is_reached_by(target) => {
-            let state = if restored.users.is_enabled() { "enabled" } else { "disabled" };
-            restored.warning = Some(format!(
-                "users, roles or limits changed after {}, but the archive has only the earlier \
-                 ones, with authentication {state}",
-                after.time()
-            ));
+    // The last two copies whose change may have happened by then, latest first.
+    let mut copies = Vec::new();
+    let mut has_later = false;
+    let mut unsaved_since = None;
+    for number in files.users.iter().rev() {
+        let file = files.read_users(*number)?;
+        let is_notice = file.is_notice();
+        let UsersFile { after, before, users, .. } = file;
+        if !after.is_reached_by(target) {
+            has_later |= users.is_some();
+        } else if let Some(users) = users {
+            copies.push(UsersCopy { after, before, users });
+        } else if is_notice && copies.is_empty() {
+            unsaved_since = Some(after);
         }
-        Err(failure) if path.exists() => return Err(failure),
-        _ => {}
+        if copies.len() == 2 {
+            break;
+        }
+    }
+    let mut restored = choose(copies, has_later, target, snapshot);
+    if let Some(after) = unsaved_since {
+        restored.warning = Some(format!(
+            "users, roles or limits changed after {}, but the archive has only the earlier ones",
+            after.time()
+        ));
     }
     Ok(restored)
 }
 
-fn find_saved(
-    files: &Files,
+struct UsersCopy {
+    after: Moment,
+    before: Moment,
+    users: Users,
+}
+
+fn choose(
+    copies: Vec<UsersCopy>,
+    has_later: bool,
     target: RestoreTarget,
     snapshot: &Backup,
-) -> Result<RestoredUsers, Failure> {
-    let mut changes = Vec::new();
-    let mut has_later = false;
-    for number in files.users.iter().rev() {
-        let change = UsersChange::read(&files.users_file(*number))?;
-        if !change.after.is_reached_by(target) {
-            has_later = true;
-            continue;
-        }
-        changes.push(change);
-        if changes.len() == 2 {
-            break;
-        }
-    }
-    let certain = |users| Ok(RestoredUsers { users, warning: None });
-    let mut changes = changes.into_iter();
-    let Some(UsersChange { after, before, users }) = changes.next() else {
+) -> RestoredUsers {
+    let certain = |users| RestoredUsers { users, warning: None };
+    let mut changes = copies.into_iter();
+    let Some(UsersCopy { after, before, users }) = changes.next() else {
         return certain(Users::of(snapshot));
     };
     // An archiver of 0.4 may have continued the archive, and saved only snapshots.
@@ -81,7 +86,7 @@ fn find_saved(
         after.time(),
         before.time()
     );
-    Ok(RestoredUsers { users, warning: Some(warning) })
+    RestoredUsers { users, warning: Some(warning) }
 }
 
 impl Moment {

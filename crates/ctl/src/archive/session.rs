@@ -7,7 +7,6 @@
 //!
 //! While the bucket is unreachable, the cache grows, so it does not matter what the source compacts.
 
-use std::convert::Infallible;
 use std::fs;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -16,21 +15,22 @@ use std::time::Duration;
 use cored_client::revisions::latest_revision;
 use futures_lite::future::or;
 use object_store::Error;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::archiver::{Archiver, REPORT_INTERVAL, Schedule, Storage};
+use super::archiver::Archiver;
 use super::directory::{Directory, Files, remove_all};
 use super::download;
+use super::recorder::{Schedule, Storage};
+use super::report::Currency;
 use super::target::RestoreTarget;
-use super::upload::{LIST_TIMEOUT, Stop, UploadStatus, Uploader, retry};
-use super::users::{Users, UsersChange};
+use super::upload::{LIST_TIMEOUT, Stop, Uploader, retry};
+use super::users::Users;
 use crate::bucket::{Bucket, Cache};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::file::BackupFile;
 use crate::print::{Outcome, Printer};
 use crate::process;
-use crate::save::report_backup;
 
 /// How long a stopping archiver keeps uploading. Kubernetes kills it after 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,18 +39,12 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// connection that died in an outage.
 const TAKEOVER_DELAY: Duration = LIST_TIMEOUT.saturating_mul(2);
 
-/// Uploads that have waited this long raise a condition.
-const DELAY_MAX: Duration = Duration::from_secs(10);
-
-/// A member keeps that condition for ten seconds.
-const STATUS_INTERVAL: Duration = Duration::from_secs(2);
-
-pub struct Sessions {
+pub struct Sessions<'a> {
     pub bucket: Bucket,
     pub schedule: Schedule,
     pub client: Rc<Client>,
     pub out: Printer,
-    pub status: UploadStatus,
+    pub currency: &'a Currency,
 }
 
 /// What an archiver that stands by has seen in the bucket.
@@ -68,13 +62,9 @@ struct ArchiveEnd {
     is_incomplete: bool,
 }
 
-impl Sessions {
+impl Sessions<'_> {
     /// Archives until the process is interrupted. Fails if it then cannot upload everything.
     pub async fn run(&self) -> Outcome {
-        or(async { match self.report().await {} }, self.run_sessions()).await
-    }
-
-    async fn run_sessions(&self) -> Outcome {
         let mut stopped = pin!(process::stopped());
         let mut overtaken_at = None;
         let url = &self.bucket.url;
@@ -83,16 +73,13 @@ impl Sessions {
                 Ok(()) => return Ok(()),
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Err(Stop::Overtaken) => {
-                    let restorable = self.status.restorable.get().unwrap_or(0);
-                    overtaken_at = Some(ArchiveEnd { restorable, ..ArchiveEnd::default() });
+                    overtaken_at = Some(ArchiveEnd::default());
                     eprintln!("Warning: another archiver is writing to {url}; standing by");
                 }
                 Err(Stop::Incomplete) => {
                     eprintln!("Warning: objects of {url} were deleted; reading it again");
                 }
             }
-            self.status.restorable.set(None);
-            self.status.failing_since.set(None);
         }
     }
 
@@ -102,22 +89,29 @@ impl Sessions {
         mut stopped: Pin<&mut impl Future<Output = Outcome>>,
     ) -> Result<(), Stop> {
         let prepared = async {
-            let since = &self.status.waiting_since;
             if let Some(mut end) = overtaken_at {
-                while retry(since, async || Ok(self.is_served(&mut end).await?)).await? {}
+                self.currency.is_standing_by.set(true);
+                while retry(async || Ok(self.is_served(&mut end).await?)).await? {}
+                self.currency.is_standing_by.set(false);
             } else {
-                since.set(Some(Instant::now()));
-                retry(since, async || Ok(self.check_bucket().await?)).await?;
+                retry(async || Ok(self.check_bucket().await?)).await?;
             }
-            retry(since, async || Ok(self.download_end().await?)).await.map(Some)
+            let (cache, objects, uploader) = retry(async || Ok(self.download_end().await?)).await?;
+            retry(async || Ok(self.check_is_not_a_copy(&objects).await?)).await?;
+            Ok::<_, Stop>(Some((cache, objects, uploader)))
         };
         let interrupted = async { Ok(stopped.as_mut().await.map(|()| None)?) };
-        let Some((cache, uploader)) = or(interrupted, prepared).await? else { return Ok(()) };
+        let Some((cache, objects, uploader)) = or(interrupted, prepared).await? else {
+            return Ok(());
+        };
 
-        let directory = Directory::open(cache.path())?;
+        let mut directory = Directory::open(cache.path())?;
+        directory.uploaded_snapshots = objects.snapshots;
         let client = Rc::clone(&self.client);
+        let out = self.out.clone();
         let mut archiver =
-            Archiver::new(directory, Storage::Cache, self.schedule, client, self.out.clone())?;
+            Archiver::open(directory, Storage::Cache, self.schedule, client, self.currency, out)
+                .await?;
         let mut uploads = pin!(uploader.run(self.schedule, &self.out));
         let archived = async { Ok::<_, Stop>(archiver.run(stopped).await) };
         // The uploads are polled first, because a busy source could starve them.
@@ -159,16 +153,34 @@ impl Sessions {
         })
     }
 
+    /// Fails if the archive's source is another cluster, and is still being archived. A cluster that was
+    /// restored from the archive continues it only in that one's place, and not beside it.
+    async fn check_is_not_a_copy(&self, objects: &Files) -> Outcome {
+        let Some(last) = objects.last_changes()? else { return Ok(()) };
+        let source = Client::new(self.client.settings().clone());
+        // The archiver reports a source that does not respond.
+        let _ = latest_revision(&source).await;
+        if !last.clusters().source.contradicts(source.pin().get()) {
+            return Ok(());
+        }
+        sleep(TAKEOVER_DELAY).await;
+        let next = last.extent.last + 1;
+        if self.next_name(next).await? == next {
+            return Ok(());
+        }
+        let text = "the archive needs a new prefix: another cluster is being archived there";
+        Err(Failure::Rejected(text.into()))
+    }
+
     /// Returns a cache with which the archiver can compare the archive's end with its source.
-    async fn download_end(&self) -> Result<(Cache, Uploader<'_>), Failure> {
+    async fn download_end(&self) -> Result<(Cache, Files, Uploader<'_>), Failure> {
         let cache = Cache::create()?;
         let objects = download::index(&self.bucket, cache.path()).await?;
         let checked = async {
             let end = download::restore_point(&self.bucket, &objects, RestoreTarget::End).await?;
-            end.later()?;
             let snapshot = BackupFile::open(&end.snapshot)?;
             snapshot.digest(true)?;
-            snapshot.backup().map(drop)
+            end.later(&snapshot).map(drop)
         };
         let can_restore = match checked.await {
             Ok(()) => true,
@@ -185,8 +197,8 @@ impl Sessions {
                 false
             }
         };
-        let uploader = Uploader::new(&self.bucket, &self.status, &objects, can_restore)?;
-        Ok((cache, uploader))
+        let uploader = Uploader::new(&self.bucket, self.currency, &objects, can_restore)?;
+        Ok((cache, objects, uploader))
     }
 
     /// Watches for [`TAKEOVER_DELAY`]. Returns false if there was something to archive, and nobody
@@ -221,8 +233,7 @@ impl Sessions {
     /// Whether the archive has a snapshot after its last gap, and the source's current users.
     /// Neither needs a new revision, so an idle source does not show that they are missing.
     async fn has_snapshot_and_users(&self, end: &mut ArchiveEnd) -> Result<bool, Failure> {
-        let are_current =
-            async |users: &Users| users.are_current(&self.client).await != Some(false);
+        let are_current = async |users: &Users| !users.are_outdated(&self.client).await;
         let cache = Cache::create()?;
         let names = Files::of(cache.path(), Vec::new());
         if end.snapshot > 0 && !self.bucket.has(&names.snapshot(end.snapshot)).await? {
@@ -235,7 +246,8 @@ impl Sessions {
             return Ok(true);
         }
         let objects = download::index(&self.bucket, cache.path()).await?;
-        let Some(last) = objects.users.last() else { return Ok(false) };
+        let Some(&last) = objects.users.last() else { return Ok(false) };
+        let Some(users) = objects.read_users(last)?.users else { return Ok(false) };
         let Some(&snapshot) = objects.snapshots.last() else { return Ok(false) };
         if !download::is_gapless_after(&self.bucket, &objects, snapshot.max(end.restorable)).await?
         {
@@ -243,7 +255,7 @@ impl Sessions {
         }
         end.snapshot = snapshot;
         end.restorable = objects.next_name()? - 1;
-        let users = end.users.insert(UsersChange::read(&objects.users_file(*last))?.users);
+        let users = end.users.insert(users);
         Ok(are_current(users).await)
     }
 
@@ -254,28 +266,5 @@ impl Sessions {
         let later = Files::of(cache.path(), listed);
         let Some(last) = later.changes.last() else { return Ok(known) };
         Ok(download::extent(&self.bucket, later.complete(*last)).await?.last + 1)
-    }
-
-    /// Tells the source what the bucket has, and not what the cache has.
-    async fn report(&self) -> Infallible {
-        let UploadStatus { restorable, waiting_since, failing_since } = &self.status;
-        let mut due = Instant::now();
-        let mut previous = None;
-        loop {
-            sleep(STATUS_INTERVAL).await;
-            let since = waiting_since.get().into_iter().chain(failing_since.get()).min();
-            let delay = since.map_or(Duration::ZERO, |since| since.elapsed());
-            let before = std::mem::replace(&mut previous, restorable.get());
-            if delay >= DELAY_MAX {
-                report_backup(&self.client, delay.as_secs()).await;
-            } else if let Some(last) = restorable.get()
-                && Instant::now() >= due
-                && (before.is_some_and(|before| before < last)
-                    || latest_revision(&self.client).await.is_ok_and(|it| it.revision == last))
-            {
-                due = Instant::now() + REPORT_INTERVAL;
-                report_backup(&self.client, 0).await;
-            }
-        }
     }
 }

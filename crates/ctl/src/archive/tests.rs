@@ -3,19 +3,24 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
+use cored_client::ClusterIdentity;
 use cored_client::revisions::Changes;
 use cored_disk::backup::Backup;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::redo::{Auth, Control};
 use tempfile::TempDir;
 
+use super::chain::{Clusters, NO_HASH, Reference};
 use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
 use super::inspect::restorable;
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
-use super::users::{Moment, Users, UsersChange};
+use super::users::{Moment, Users, UsersFile};
 use crate::failure::Failure;
+
+const SOURCE: ClusterIdentity = ClusterIdentity { cluster_id: 9, incarnation: 7 };
+const CLUSTERS: Clusters = Clusters { source: SOURCE, first: SOURCE };
 
 fn changes(revision: i64, key: &str) -> Changes {
     let (key, version) = (key.to_owned().into(), 1);
@@ -42,7 +47,7 @@ fn archive(revisions: &str) -> TempDir {
         let number = |text: &str| text.parse::<i64>().expect("a number");
         let (time_ms, revision) = (number(time) * 1000, number(revision));
         let writer =
-            writer.get_or_insert_with(|| files.begin(9, revision, time_ms).expect("a file"));
+            writer.get_or_insert_with(|| files.begin(CLUSTERS, revision, time_ms).expect("a file"));
         if word.contains('=') {
             writer.changes(&changes(revision, "a"), time_ms).expect("written");
         } else {
@@ -87,7 +92,7 @@ fn a_revision_needs_a_snapshot_and_all_changes_since() {
     let archive = archive("10=2 11=3 | 12=4 13=5 | 50=9 51=10");
     let find = |when| RestorePoint::find(archive.path(), when);
     let moment = find(RestoreTarget::Revision(4)).expect("no gap");
-    assert_eq!(moment.later().expect("valid changes").key(), Some(&b"a"[..]));
+    assert_eq!(moment.change_files(), 2);
     for (revision, missing) in [(0, "begins with revision 1"), (6, "6 to 6"), (10, "6 to 10")] {
         let failure = find(RestoreTarget::Revision(revision)).expect_err("rejected").to_string();
         assert!(failure.contains(missing), "{failure}");
@@ -104,8 +109,7 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     let files = Files::list(archive.path()).expect("a list");
     let found: Vec<_> = files.changes_from(0).collect::<Result<_, _>>().expect("files");
     let [complete, open] = &found[..] else { panic!("{files:?}") };
-    let last = open.last_changes().expect("a revision");
-    assert_eq!((open.extent.last, last), (5, changes(5, "a")));
+    assert_eq!(open.extent.last, 5);
     File::options()
         .write(true)
         .open(&open.path)
@@ -120,14 +124,13 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     assert_eq!(RestorePoint::find(archive.path(), RestoreTarget::End).expect("no gap").revision, 5);
 
     let mut bytes = fs::read(&complete.path).expect("a file");
-    bytes[90] ^= 1;
+    bytes[190] ^= 1;
     fs::write(&complete.path, bytes).expect("a file");
-    let moment = RestorePoint::find(archive.path(), RestoreTarget::Revision(3))
-        .expect("the end record is intact");
-    assert!(matches!(moment.later(), Err(Failure::Corrupt { .. })));
+    let damaged = ChangeFile::open(&complete.path, true).expect("the end record is intact");
+    assert!(matches!(damaged.check(), Err(Failure::Corrupt { .. })));
 
     let mut bytes = fs::read(&open.path).expect("a file");
-    bytes[70] ^= 1;
+    bytes[170] ^= 1;
     fs::write(&open.path, bytes).expect("a file");
     let end = RestorePoint::find(archive.path(), RestoreTarget::End).expect("an earlier end");
     assert!(matches!(end.check_end(), Err(Failure::Corrupt { .. })));
@@ -143,7 +146,13 @@ fn old_files_are_removed_with_their_snapshots() {
         let file = File::create(files().snapshot(revision)).expect("a file");
         file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)).expect("a time");
     }
-    let _archiver = directory(()).expect("not locked");
+    let archiver = directory(()).expect("not locked");
+    for number in [1, 3, 5, 7] {
+        let at = Moment { revision: number, time_ms: 0 };
+        let snapshots = vec![Reference { number, hash: NO_HASH }];
+        let file = UsersFile { after: at, before: at, users: None, snapshots };
+        archiver.add_users(&file, CLUSTERS).expect("written");
+    }
     assert!(matches!(directory(()), Err(Failure::Occupied(_))), "a second archiver");
     let kept = |keep_s| {
         let interval = Duration::from_secs(100);
@@ -155,6 +164,7 @@ fn old_files_are_removed_with_their_snapshots() {
     assert_eq!(kept(150), [3, 5, 7]);
     assert_eq!(kept(1), [5, 7]);
     assert_eq!((files().changes, files().open), (vec![6], Some(8)));
+    assert_eq!(files().users, [3, 4]);
 }
 
 #[test]
@@ -167,10 +177,13 @@ fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
         Users::of(&backup)
     };
     let moment = |second: i64| Moment { revision: 1 + second / 10, time_ms: second * 1000 };
+    let add = |after, before, users| {
+        let file = UsersFile { after, before, users, snapshots: Vec::new() };
+        directory.add_users(&file, CLUSTERS).expect("written");
+    };
     for (after, before, enabled) in [(1, 2, false), (19, 22, true), (39, 42, false)] {
         let (after, before) = (moment(after), moment(before));
-        let change = UsersChange { after, before, users: users(enabled) };
-        directory.add_users(&change, 9).expect("written");
+        add(after, before, Some(users(enabled)));
     }
     let at = |target| {
         let point = RestorePoint::find(archive.path(), target).expect("it is archived");
@@ -182,10 +195,35 @@ fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
     assert_eq!(at(RestoreTarget::Revision(3)), (true, false));
     assert_eq!(at(RestoreTarget::End), (false, false));
 
-    let change = UsersChange { after: moment(55), before: moment(56), users: users(false) };
-    directory.note_users_unsaved(&change, 9).expect("written");
+    add(moment(55), moment(56), None);
     assert_eq!(at(RestoreTarget::Time(54_000)), (false, false));
     assert_eq!(at(RestoreTarget::End), (false, true));
-    directory.note_users_saved().expect("removed");
-    assert_eq!(at(RestoreTarget::End), (false, false));
+    add(moment(55), moment(57), Some(users(true)));
+    assert_eq!(at(RestoreTarget::End), (true, false));
+}
+
+#[test]
+fn changes_that_no_cluster_could_have_had_are_corrupt_despite_their_checksums() {
+    let with = |change: fn(&mut KeyValue)| {
+        let mut changes = changes(3, "a");
+        change(changes.events[0].kv.as_mut().expect("a key"));
+        changes
+    };
+    for (what, second) in [
+        ("a repeated revision", changes(2, "a")),
+        ("a skipped revision", changes(4, "a")),
+        ("no change", Changes { revision: 3, events: Vec::new() }),
+        ("no key", changes(3, "")),
+        ("another revision", with(|kv| kv.mod_revision = 2)),
+        ("a later creation", with(|kv| kv.create_revision = 4)),
+        ("a negative version", with(|kv| kv.version = -1)),
+    ] {
+        let archive = archive("10=2");
+        let open = || Files::list(archive.path())?.last_changes().map(|it| it.expect("a file"));
+        let mut writer = Writer::resume(&open().expect("a file")).expect("an open file");
+        writer.changes(&second, 11_000).expect("written");
+        writer.sync().expect("written");
+        let checked = open().and_then(|file| file.check());
+        assert!(matches!(checked, Err(Failure::Corrupt { .. })), "{what}");
+    }
 }

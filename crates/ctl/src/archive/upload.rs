@@ -2,11 +2,11 @@
 //! a lock or a clock:
 //!
 //! - The name of a change file follows from the last revision of the one before it, also across a
-//!   gap ([`Directory::link`](super::directory::Directory::link)), and an object is created only if
+//!   gap (by a [bridge](super::directory::Directory::begin_after_gap)), and an object is created only if
 //!   its name is free. Each file thus has one successor, and its archiver has verified that its
 //!   source continues that file. The others are *overtaken*, and discard their caches.
 //! - A snapshot is uploaded only after its archiver's own changes up to it, so it belongs to that
-//!   history.
+//!   history, and after the users file that names it.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -17,9 +17,10 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::archiver::Schedule;
 use super::changes::ChangeFile;
 use super::directory::{Files, remove_all};
+use super::recorder::Schedule;
+use super::report::Currency;
 use crate::bucket::Bucket;
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
@@ -53,21 +54,10 @@ impl From<Failure> for Stop {
     }
 }
 
-/// What the source is told about the bucket.
-#[derive(Default)]
-pub struct UploadStatus {
-    /// The last revision that the bucket can restore, while this archiver uploads.
-    pub restorable: Cell<Option<i64>>,
-    /// Since when changes, or the start, have been waiting for the bucket.
-    pub waiting_since: Cell<Option<Instant>>,
-    /// Since when the upload of a snapshot has been failing.
-    pub failing_since: Cell<Option<Instant>>,
-}
-
 /// Several loops share this state, so that changes do not wait for a snapshot.
 pub struct Uploader<'a> {
     bucket: &'a Bucket,
-    status: &'a UploadStatus,
+    currency: &'a Currency,
     cache: PathBuf,
     /// The name of the next change file: the last uploaded revision plus one, or 0.
     next: Cell<i64>,
@@ -79,15 +69,13 @@ pub struct Uploader<'a> {
     /// The numbers of the last files in the bucket, or 0.
     snapshot: Cell<i64>,
     users: Cell<i64>,
-    /// Whether the bucket may have the note that the users have changed.
-    has_unsaved_users: Cell<bool>,
 }
 
 impl<'a> Uploader<'a> {
     /// Continues after `objects`, whose index is in the cache.
     pub fn new(
         bucket: &'a Bucket,
-        status: &'a UploadStatus,
+        currency: &'a Currency,
         objects: &Files,
         can_restore_end: bool,
     ) -> Result<Uploader<'a>, Failure> {
@@ -95,7 +83,7 @@ impl<'a> Uploader<'a> {
         let snapshot = if can_restore_end { objects.snapshots.last() } else { None };
         Ok(Uploader {
             bucket,
-            status,
+            currency,
             cache: objects.path().to_owned(),
             next: Cell::new(next),
             previous: Cell::new(objects.changes.last().copied()),
@@ -103,23 +91,23 @@ impl<'a> Uploader<'a> {
             chain_start: Cell::new(1),
             snapshot: Cell::new(snapshot.copied().unwrap_or(0)),
             users: Cell::new(objects.users.last().copied().unwrap_or(0)),
-            has_unsaved_users: Cell::new(objects.unsaved_users().exists()),
         })
     }
 
     pub async fn run(&self, schedule: Schedule, out: &Printer) -> Result<Infallible, Stop> {
         let changes = async {
             loop {
-                self.status.waiting_since.set(Some(Instant::now()));
-                retry(&self.status.waiting_since, async || self.upload_changes().await).await?;
-                self.status.restorable.set(self.restorable());
+                retry(async || self.upload_changes().await).await?;
+                if let Some(revision) = self.restorable() {
+                    self.currency.note_restorable(revision);
+                }
                 sleep(POLL_INTERVAL).await;
             }
         };
         let snapshots = async {
             loop {
                 let upload = async || Ok(self.upload_snapshot(schedule, out).await?);
-                retry(&self.status.failing_since, upload).await?;
+                retry(upload).await?;
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -164,7 +152,7 @@ impl<'a> Uploader<'a> {
                 return Ok(());
             }
             self.check_is_last().await?;
-            // The first link decides whose archive this is. After that, users go first, so that no
+            // The first bridge decides whose archive this is. After that, users go first, so that no
             // restore has later keys with earlier permissions.
             if self.next.get() > 0 {
                 self.upload_users(&names).await?;
@@ -200,21 +188,12 @@ impl<'a> Uploader<'a> {
 
     fn has_users_to_upload(&self, names: &Files) -> bool {
         names.users_file(self.users.get() + 1).exists()
-            || names.unsaved_users().exists() != self.has_unsaved_users.get()
     }
 
     async fn upload_users(&self, names: &Files) -> Result<(), Stop> {
         while names.users_file(self.users.get() + 1).exists() {
             self.create(&names.users_file(self.users.get() + 1)).await?;
             self.users.update(|number| number + 1);
-        }
-        let note = names.unsaved_users();
-        if note.exists() && !self.has_unsaved_users.get() {
-            self.bucket.create(&note).await?;
-            self.has_unsaved_users.set(true);
-        } else if !note.exists() && self.has_unsaved_users.get() {
-            self.bucket.delete(&[note]).await?;
-            self.has_unsaved_users.set(false);
         }
         Ok(())
     }
@@ -244,6 +223,9 @@ impl<'a> Uploader<'a> {
     }
 
     fn due_snapshot(&self, files: &Files) -> Option<i64> {
+        if self.has_users_to_upload(files) {
+            return None;
+        }
         let due = self.snapshot.get() + 1..self.next.get();
         files.snapshots.iter().copied().find(|revision| due.contains(revision))
     }
@@ -265,23 +247,14 @@ impl<'a> Uploader<'a> {
     }
 }
 
-/// Runs `attempt` until it has no error of the object store. Meanwhile, `since` has the time at
-/// which the first attempt began.
-pub async fn retry<T>(
-    since: &Cell<Option<Instant>>,
-    mut attempt: impl AsyncFnMut() -> Result<T, Stop>,
-) -> Result<T, Stop> {
-    let began = Instant::now();
-    let mut warning_due = began;
+/// Runs `attempt` until it has no error of the object store.
+pub async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T, Stop>) -> Result<T, Stop> {
+    let mut warning_due = Instant::now();
     loop {
         let failure = match attempt().await {
             Err(Stop::Failed(failure @ Failure::Bucket { .. })) => failure,
-            outcome => {
-                since.set(None);
-                return outcome;
-            }
+            outcome => return outcome,
         };
-        since.set(Some(began));
         if Instant::now() >= warning_due {
             warning_due = Instant::now() + WARNING_INTERVAL;
             eprintln!("Warning: {failure}; retrying");

@@ -3,20 +3,24 @@
 //! They have no revisions, and a watch does not report them. The archiver therefore polls for a
 //! change, and then copies them from a snapshot, the only place that has the password hashes. Each
 //! copy is a file in the format of [`changes`](super::changes). Its header has the last moment at
-//! which the previous copy was current, and its one record the moment at which the change was seen.
+//! which the previous copy was current, and its record the moment at which the change was seen.
+//! The file also names the snapshot from which it was copied, if that is kept.
 
 use std::path::Path;
 
 use cored_disk::backup::Backup;
 use cored_engine::control_state::ControlState;
+use cored_follow::feed::has_users;
 use cored_os::timestamp;
 use cored_proto::coredpb::{Limit, LimitListRequest};
-use cored_proto::etcdserverpb::AuthStatusRequest;
+use cored_store::auth::Store;
 use cored_store::types::Revision;
 
+use super::chain::{Link, Reference};
 use super::changes::{ChangeFile, Kind, Writer};
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::source::Remote;
 
 /// A point in the archive's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,55 +61,73 @@ impl Users {
         self.0.auth.is_enabled()
     }
 
-    /// Whether the source has these now. `None` if it does not respond, or is etcd 3.4.
-    pub async fn are_current(&self, source: &Client) -> Option<bool> {
-        let status = match source.call(&AuthStatusRequest {}).await {
-            // Authentication was enabled, or the archiver's user has lost its role.
-            Err(error) if error.is_rejection() && !error.is_unimplemented() => return Some(false),
-            status => status.ok()?,
-        };
-        if status.enabled != self.is_enabled() || status.auth_revision != self.0.auth.revision() {
-            return Some(false);
-        }
-        let limits = match source.call(&LimitListRequest {}).await {
-            // etcd has no limits, but keeps those of a backup.
-            Err(error) if error.is_unimplemented() => return Some(true),
-            listed => listed.ok()?.limits,
-        };
+    pub fn auth(&self) -> &Store {
+        &self.0.auth
+    }
+
+    /// Whether these are the limits that a source has listed.
+    pub fn has_limits(&self, listed: Vec<Limit>) -> bool {
         let without_use = |limit| Limit { used: 0, rejected: 0, ..limit };
-        Some(limits.into_iter().map(without_use).eq(self.0.limits.limits()))
+        listed.into_iter().map(without_use).eq(self.0.limits.limits())
+    }
+
+    /// Whether the source is known to have others now.
+    pub async fn are_outdated(&self, source: &Client) -> bool {
+        if let Ok(Some(false)) = has_users(&Remote::Once(source), self.auth()).await {
+            return true;
+        }
+        // etcd has no limits, but keeps those of a backup.
+        source.call(&LimitListRequest {}).await.is_ok_and(|listed| !self.has_limits(listed.limits))
     }
 }
 
-/// A change to the users, which happened between two moments.
+/// The content of a users file.
 #[derive(Clone, Debug)]
-pub struct UsersChange {
+pub struct UsersFile {
+    /// If the users have changed, that happened between these two moments.
     pub after: Moment,
     pub before: Moment,
-    pub users: Users,
+    pub users: Option<Users>,
+    pub snapshots: Vec<Reference>,
 }
 
-impl UsersChange {
-    pub fn read(path: &Path) -> Result<UsersChange, Failure> {
-        let file = ChangeFile::open(path, true)?;
-        file.check()?;
-        let corrupt = |why| Failure::Corrupt { path: path.to_owned(), why };
+impl UsersFile {
+    /// Whether it only says that the users have changed. A later file has the new ones.
+    pub fn is_notice(&self) -> bool {
+        self.users.is_none() && self.snapshots.is_empty()
+    }
+
+    pub fn decode(file: &ChangeFile) -> Result<UsersFile, Failure> {
+        let corrupt = |why| Failure::Corrupt { path: file.path.clone(), why };
         let record = file.records().find(|record| record.kind == Kind::Users);
         let record = record.ok_or_else(|| corrupt("it has no users".to_owned()))?;
-        let backup = Backup::of_control(record.content, Revision::FIRST, Revision::NEVER);
-        Ok(UsersChange {
+        let mut users = None;
+        if !record.content.is_empty() {
+            let backup = Backup::of_control(record.content, Revision::FIRST, Revision::NEVER);
+            let backup = backup.map_err(|error| corrupt(error.to_string()))?;
+            backup.check().map_err(|why| corrupt(why.to_owned()))?;
+            users = Some(Users::of(&backup));
+        }
+        Ok(UsersFile {
             after: Moment { revision: file.first - 1, time_ms: file.extent.earliest_ms },
             before: Moment { revision: record.revision, time_ms: record.time_ms },
-            users: Users::of(&backup.map_err(|error| corrupt(error.to_string()))?),
+            users,
+            snapshots: file.snapshots().collect(),
         })
     }
 
     /// Writes a complete and durable file.
-    pub fn write(&self, path: &Path, cluster: u64) -> Result<(), Failure> {
-        let UsersChange { after, before, users } = self;
-        let records = Backup { revision: Revision::FIRST, control: users.0.clone() }.records();
-        let mut file = Writer::create(path.to_owned(), cluster, after.revision + 1, after.time_ms)?;
+    pub fn write(&self, path: &Path, link: &Link) -> Result<(), Failure> {
+        let UsersFile { after, before, users, snapshots } = self;
+        let records = match users {
+            Some(users) => Backup { revision: Revision::FIRST, control: users.0.clone() }.records(),
+            None => Vec::new(),
+        };
+        let mut file = Writer::create(path.to_owned(), link, after.revision + 1, after.time_ms)?;
         file.users(&records, before.revision, before.time_ms)?;
+        for snapshot in snapshots {
+            file.reference(Kind::Snapshot, *snapshot)?;
+        }
         file.end().map(drop)
     }
 }

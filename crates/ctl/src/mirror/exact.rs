@@ -20,33 +20,32 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cored_client::revisions::{
-    ALL, Changes, Error, KnownRevision, Revisions, Step, compacted, latest_revision,
-};
+use cored_client::revisions::{ALL, Changes, latest_revision};
+use cored_follow::feed::{self, Feed, LeaseTtl, RECHECKED_AT_TAKEOVER, Sink, Snapshot};
 use cored_follow::verify::{Replica, verify};
-use cored_follow::{Error as FollowError, RECHECKED_AT_TAKEOVER, Remote as _, fence};
+use cored_follow::{Error as FollowError, Remote as _, fence};
+use cored_proto::coredpb::Limit;
 use cored_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cored_proto::etcdserverpb::request_op::Request;
 use cored_proto::etcdserverpb::{
-    AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    RequestOp, StatusRequest, TxnRequest,
+    AuthStatusRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
+    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+    RangeRequest, RequestOp, StatusRequest, TxnRequest,
 };
 use cored_proto::mvccpb::{Event, KeyValue};
-use cored_store::types::Revision;
+use cored_store::auth::Store;
+use cored_store::types::{LeaseId, Revision};
 use futures_lite::future::or;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::leases::Leases;
-use super::remote::{RETRY_DELAY, Remote, retry};
 use crate::client::{Call, Client};
 use crate::event::is_delete;
 use crate::failure::{Code, Failure};
 use crate::print::{Outcome, Printer};
 use crate::process;
+use crate::source::{RETRY_DELAY, Remote, SavedSnapshot, Session, Source, is_transient, retry};
 
-/// Interval for syncing leases and compactions.
-const TICK: Duration = Duration::from_secs(10);
 /// Maximum time the source stays fenced during a takeover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The page size when keys are compared.
@@ -68,6 +67,9 @@ pub struct ExactMirror {
 
 struct Mirror {
     options: ExactMirror,
+    source: Source,
+    /// `None` while it is in use, and after it has failed.
+    feed: Option<Feed<Session>>,
     leases: Rc<Leases>,
     revision: i64,
     /// The member ID of the alarm with which it would fence the source.
@@ -146,6 +148,8 @@ impl Mirror {
         let attempt = getrandom::u32().expect("the operating system has random numbers") as u16;
         let revision = header.revision;
         let mut mirror = Mirror {
+            source: Source::new(Rc::clone(&options.source), None),
+            feed: None,
             options,
             leases,
             revision,
@@ -160,7 +164,7 @@ impl Mirror {
                  copy"
             )));
         }
-        mirror.verify().await?;
+        mirror.with_feed(async |_, _| Ok(())).await?;
         mirror.compare_users().await?;
         mirror.is_copy = true;
         if !fences.is_empty() {
@@ -175,9 +179,10 @@ impl Mirror {
             mirror.leases.start().await?;
         }
         if mirror.compacted > 0 {
-            mirror.compact(mirror.compacted).await?;
+            let compacted = mirror.compacted;
+            Replica::compact(&mut mirror, compacted).await?;
         }
-        mirror.copy_leases().await?;
+        mirror.with_feed(async |feed, mirror| feed.poll_state(mirror, 0).await).await?;
         mirror
             .options
             .out
@@ -185,27 +190,40 @@ impl Mirror {
         Ok(mirror)
     }
 
-    /// Replays revisions. Returns once the copy has caught up, if it is to take over.
-    async fn follow(&mut self) -> Outcome {
-        let source = Rc::clone(&self.options.source);
-        let mut revisions = Revisions::after(source, KnownRevision::number(self.revision));
-        let mut tick = Instant::now() + TICK;
-        let mut latest = i64::MAX;
-        while !self.options.takes_over || self.revision < latest {
-            match revisions.next_ticking(&mut tick, TICK, async || self.tick().await).await? {
-                Ok(Step::Opened { latest: now }) => {
-                    // After a reconnection, the source may be a restored one.
-                    if std::mem::replace(&mut latest, now) != i64::MAX {
-                        self.verify().await?;
-                    }
-                }
-                Ok(Step::Changes(changes)) => self.apply(&changes).await?,
-                Err(Error::Call(error)) if !error.is_rejection() => sleep(RETRY_DELAY).await,
-                Err(Error::Call(error)) => return Err(error.into()),
-                Err(error) => return Err(Failure::Rejected(error.to_string())),
+    /// Runs `work` with a feed, and again with a new one whenever the source was unreachable.
+    async fn with_feed(
+        &mut self,
+        mut work: impl AsyncFnMut(&mut Feed<Session>, &mut Mirror) -> Result<(), FollowError>,
+    ) -> Outcome {
+        loop {
+            let attempt = async {
+                let mut feed = match self.feed.take() {
+                    Some(feed) => feed,
+                    None => Feed::open(self.source.connect().await?, Rc::default(), self).await?,
+                };
+                work(&mut feed, self).await?;
+                self.feed = Some(feed);
+                Ok(())
+            };
+            match attempt.await {
+                Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
+                outcome => return Ok(outcome?),
             }
         }
-        Ok(())
+    }
+
+    /// Replays revisions. Returns once the copy has caught up, if it is to take over.
+    async fn follow(&mut self) -> Outcome {
+        self.with_feed(async |feed, mirror| {
+            loop {
+                let work = feed.wait().await?;
+                feed.perform(work, mirror).await?;
+                if mirror.options.takes_over && mirror.revision >= feed.opened_at.0 {
+                    return Ok(());
+                }
+            }
+        })
+        .await
     }
 
     /// Fences the source, and lifts the fence if the takeover fails.
@@ -228,29 +246,22 @@ impl Mirror {
     }
 
     async fn complete(&mut self) -> Outcome {
-        let source = Rc::clone(&self.options.source);
-        fence::raise(&Remote::Retrying(&source), self.fence).await?;
-        // Get the final revision. Counting all keys waits for writes accepted before the fence.
-        let count = RangeRequest {
-            key: ALL.into(),
-            range_end: ALL.into(),
-            count_only: true,
-            ..<_>::default()
-        };
-        let last = retry(&source, &count).await?.header.unwrap_or_default().revision;
-        let mut revisions = Revisions::after(source, KnownRevision::number(self.revision));
-        while self.revision < last {
-            match revisions.next().await {
-                Ok(Step::Changes(changes)) => self.apply(&changes).await?,
-                Ok(Step::Opened { .. }) => {}
-                Err(error) => return Err(Failure::Rejected(error.to_string())),
-            }
-        }
-        self.copy_leases().await?;
-        for id in self.leases.ids().into_iter().take(RECHECKED_AT_TAKEOVER) {
-            self.copy_lease(id).await?;
-        }
-        self.verify().await?;
+        self.with_feed(async |feed, mirror| {
+            fence::raise(feed.source(), mirror.fence).await?;
+            // Counting all keys waits for the writes that were accepted before the fence.
+            let count = RangeRequest {
+                key: ALL.into(),
+                range_end: ALL.into(),
+                count_only: true,
+                ..<_>::default()
+            };
+            feed.source().call(&count).await?;
+            feed.catch_up(mirror, 0).await?;
+            feed.poll_state(mirror, RECHECKED_AT_TAKEOVER).await?;
+            mirror.verify(feed.source()).await
+        })
+        .await?;
+        let last = self.revision;
         let (hash, _) = self.hash().await?;
         self.leases.renew_all().await?;
         self.options.out.line_now(format_args!(
@@ -259,12 +270,7 @@ impl Mirror {
         ))
     }
 
-    async fn apply(&mut self, changes: &Changes) -> Outcome {
-        let leases: BTreeSet<i64> =
-            changes.events.iter().flat_map(|it| &it.kv).map(|kv| kv.lease).collect();
-        for lease in leases.into_iter().filter(|lease| *lease != 0) {
-            self.copy_lease(lease).await?;
-        }
+    async fn replay(&mut self, changes: &Changes) -> Outcome {
         let write = if changes.events.len() <= self.options.max_txn_ops {
             Write::Txn(changes.events.iter().map(operation).collect())
         } else {
@@ -397,62 +403,24 @@ impl Mirror {
         Ok(low)
     }
 
-    /// Copies what watches do not report: leases and compactions.
-    async fn tick(&mut self) -> Outcome {
-        self.copy_leases().await?;
-        match compacted(&self.options.source).await {
-            Ok(revision) if revision > self.compacted && revision <= self.revision => {
-                Ok(self.compact(revision).await?)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Grants leases missing on the copy, and revokes those gone from the source. A lease that
-    /// still has keys is kept until their deletion is replayed.
-    async fn copy_leases(&mut self) -> Outcome {
-        let response = retry(&self.options.source, &LeaseLeasesRequest {}).await?;
-        let source_leases: HashSet<i64> = response.leases.iter().map(|lease| lease.id).collect();
-        for id in source_leases.iter().filter(|id| !self.leases.has(**id)) {
-            self.copy_lease(*id).await?;
-        }
-        let copy = &self.options.copy;
-        for id in self.leases.ids().into_iter().filter(|id| !source_leases.contains(id)) {
-            if retry(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty() {
-                self.leases.forget(id);
-                call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Grants a lease on the copy. One that the source has granted again with another TTL is replaced,
     /// which takes no revision while it has no keys.
-    async fn copy_lease(&self, id: i64) -> Outcome {
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        let response = retry(&self.options.source, &request).await?;
+    async fn copy_lease(&self, LeaseTtl { id: LeaseId(id), ttl_s }: LeaseTtl) -> Outcome {
         if self.leases.has(id) {
             let copy = &self.options.copy;
             let with_keys = LeaseTimeToLiveRequest { id, keys: true };
-            let is_current =
-                [0, retry(copy, &request).await?.granted_ttl].contains(&response.granted_ttl);
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            let is_current = ttl_s == 0 || ttl_s == retry(copy, &request).await?.granted_ttl;
             if is_current || !retry(copy, &with_keys).await?.keys.is_empty() {
                 return Ok(());
             }
             call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
         }
-        let ttl = if response.granted_ttl > 0 { response.granted_ttl } else { FALLBACK_TTL_S };
+        let ttl = if ttl_s > 0 { ttl_s } else { FALLBACK_TTL_S };
         let request = LeaseGrantRequest { id, ttl };
         call_unless_done(&self.options.copy, &request, "already exists").await?;
         self.leases.add(id);
         Ok(())
-    }
-
-    /// Fails unless both clusters have the same data at the copy's revision.
-    async fn verify(&mut self) -> Outcome {
-        let source = Rc::clone(&self.options.source);
-        let revision = Revision(self.revision);
-        Ok(verify(&Remote::Retrying(&source), self, revision).await?)
     }
 
     /// Checks that users and roles are unchanged since the copy was made. They are not mirrored.
@@ -465,6 +433,79 @@ impl Mirror {
         let text =
             "users or roles have changed since the copy was made; make the same changes there";
         Err(Failure::Rejected(text.into()))
+    }
+}
+
+impl Sink<SavedSnapshot> for Mirror {
+    fn revision(&self) -> Revision {
+        Revision(self.revision)
+    }
+
+    async fn verify(&mut self, source: &impl feed::Session) -> Result<(), FollowError> {
+        let revision = Revision(self.revision);
+        verify(source, self, revision).await
+    }
+
+    async fn lease_ids(&mut self) -> Result<Vec<LeaseId>, FollowError> {
+        let leases = retry(&self.options.copy, &LeaseLeasesRequest {}).await?.leases;
+        Ok(leases.iter().map(|lease| LeaseId(lease.id)).collect())
+    }
+
+    async fn apply(
+        &mut self,
+        revisions: Vec<Changes>,
+        leases: Vec<LeaseTtl>,
+    ) -> Result<(), FollowError> {
+        for changes in &revisions {
+            // Not before, because an earlier revision may revoke a lease with the same ID.
+            for lease in feed::leases_in(changes, &leases) {
+                self.copy_lease(lease).await?;
+            }
+            self.replay(changes).await?;
+        }
+        Ok(())
+    }
+
+    async fn set_leases(
+        &mut self,
+        leases: Vec<LeaseTtl>,
+        _: Revision,
+    ) -> Result<Vec<LeaseId>, FollowError> {
+        let copy = &self.options.copy;
+        let mut revoked = Vec::new();
+        for lease in leases {
+            let id = lease.id.0;
+            if lease.ttl_s > 0 {
+                self.copy_lease(lease).await?;
+            } else if retry(copy, &LeaseTimeToLiveRequest { id, keys: true }).await?.keys.is_empty()
+            {
+                self.leases.forget(id);
+                call_unless_done(copy, &LeaseRevokeRequest { id }, "not found").await?;
+                revoked.push(lease.id);
+            }
+        }
+        Ok(revoked)
+    }
+
+    async fn compact(&mut self, revision: i64) -> Result<(), FollowError> {
+        Replica::compact(self, revision).await
+    }
+
+    /// The API cannot set a password hash, so users are only [compared](Mirror::compare_users).
+    fn users(&self) -> Option<&Store> {
+        None
+    }
+
+    async fn set_limits(&mut self, _: Vec<Limit>) -> Result<(), FollowError> {
+        unreachable!("a sink without users gets no limits")
+    }
+
+    async fn take_snapshot(
+        &mut self,
+        _: Snapshot<SavedSnapshot>,
+        _: u64,
+    ) -> Result<(), FollowError> {
+        unreachable!("a sink without users gets no snapshots")
     }
 }
 
@@ -485,7 +526,7 @@ impl Replica for Mirror {
     }
 
     async fn hash(&mut self) -> Result<(u32, i64), FollowError> {
-        let response = Remote::Retrying(&self.options.copy).hash(Revision::ZERO).await?;
+        let response = self.options.copy.call_without_deadline(&HashKvRequest::default()).await?;
         Ok((response.hash, response.compact_revision))
     }
 

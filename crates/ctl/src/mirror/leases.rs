@@ -10,9 +10,9 @@ use cored_proto::etcdserverpb::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::remote::retry;
 use crate::client::{Call as _, Client, Error};
 use crate::failure::Failure;
+use crate::source::retry;
 
 /// How often to check for due renewals. etcd's minimum TTL is two seconds.
 const TICK: Duration = Duration::from_millis(300);
@@ -90,10 +90,6 @@ impl Leases {
 
     pub fn has(&self, id: i64) -> bool {
         self.due.borrow().contains_key(&id)
-    }
-
-    pub fn ids(&self) -> Vec<i64> {
-        self.due.borrow().keys().copied().collect()
     }
 
     pub fn add(&self, id: i64) {

@@ -3,7 +3,6 @@
 
 mod exact;
 mod leases;
-mod remote;
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -23,7 +22,6 @@ use crate::print::Outcome;
 use crate::watch::Feed;
 use crate::{go, kv};
 use exact::ExactMirror;
-pub use remote::Remote;
 
 /// Copies keys and all later changes to another cluster.
 ///

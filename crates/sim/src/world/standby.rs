@@ -16,7 +16,7 @@ use futures_channel::oneshot;
 use super::World;
 use super::finish::EarlyStop;
 use crate::model::Takeover;
-use crate::replicator::Replicator;
+use crate::replicator::{Replicator, STRANGER};
 use crate::source::{Break, MemberState, Source};
 use crate::states::States;
 use crate::trace::Actor;
@@ -47,6 +47,7 @@ pub(super) struct Standby {
     may_break: bool,
     /// Whether the standby has said that it has diverged without a reason.
     has_false_divergence: bool,
+    has_strangers_users: bool,
 }
 
 impl Standby {
@@ -67,6 +68,9 @@ impl Standby {
     pub(super) fn finish(&mut self, here: &States, takeover: &Takeover) -> Result<(), Violation> {
         if self.has_false_divergence {
             return Err(Violation::new("the standby has diverged from an intact source"));
+        }
+        if self.has_strangers_users {
+            return Err(Violation::new("the standby has copied the users of another server"));
         }
         while !self.source.borrow().alarm_calls.is_empty() {
             self.source.borrow_mut().deliver(0);
@@ -142,7 +146,9 @@ impl World {
                 // The operator gives the source up, and takes over without it.
                 following.source.borrow_mut().apply_break(Break::Lost);
             }
-            running.follower.on_reply(EngineReply { reply, follows, epoch, users, source });
+            following.has_strangers_users |= core.engine.control().auth.role(STRANGER).is_some();
+            let origin = core.engine.control().origin;
+            running.follower.on_reply(EngineReply { reply, follows, epoch, users, source, origin });
         }
         following.command.take_if(|(_, report)| !matches!(report.try_recv(), Ok(None)));
         if following.command.is_none() && self.random.one_in(100) {

@@ -1,0 +1,223 @@
+//! What makes an archive's files one history. Their names prove nothing: whoever can write to a bucket
+//! can copy, rename and delete objects, even encrypted ones.
+//!
+//! ```text
+//! 0.changes ◀── 8.changes ◀── 20.changes      each has a link: its clusters, its own name, and the
+//!                  │              │           SHA-256 of its predecessor
+//!                  ▼              ▼
+//!               1.users ◀───── 2.users        likewise. A change file names the latest one so far
+//!                  │
+//!                  ▼
+//!              7.snapshot                     an ordinary backup, so a users file names its SHA-256
+//! ```
+//!
+//! Only the removal of the latest or the oldest files cannot be noticed. What is left is then an
+//! archive that ends earlier or begins later. The files of 0.5 have no links, and are accepted only
+//! before those that have one.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use cored_client::ClusterIdentity;
+use sha2::{Digest as _, Sha256};
+
+use super::changes::{ChangeFile, Kind, number};
+use super::directory::Files;
+use crate::failure::Failure;
+use crate::file::BackupFile;
+use crate::print::Outcome;
+
+/// A SHA-256.
+pub type Hash = [u8; 32];
+
+/// The hash of a predecessor that does not exist, and of a snapshot that 0.5 has saved.
+pub const NO_HASH: Hash = [0; 32];
+
+pub fn hash(bytes: &[u8]) -> Hash {
+    Sha256::digest(bytes).into()
+}
+
+/// The name of a file, with its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Name {
+    Changes(i64),
+    Users(i64),
+}
+
+/// Whose history a file has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Clusters {
+    /// The cluster from which it was read.
+    pub source: ClusterIdentity,
+    /// The source of the archive's first file. It names the archive, and is the origin of every cluster
+    /// that is restored from it.
+    pub first: ClusterIdentity,
+}
+
+/// The first record of a file.
+///
+/// ```text
+/// offset  size  field, little-endian
+///      0     8  the source's incarnation ID; the file's header has its cluster ID
+///      8    16  the cluster ID and the incarnation ID of the archive's first source
+///     24     8  1 for a change file, 2 for a users file
+///     32     8  the number in the file's name
+///     40    32  the SHA-256 of the previous file of that kind
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Link {
+    pub clusters: Clusters,
+    pub name: Name,
+    pub previous: Hash,
+}
+
+impl Link {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let Clusters { source, first } = self.clusters;
+        let (kind, number) = match self.name {
+            Name::Changes(number) => (1, number.cast_unsigned()),
+            Name::Users(number) => (2, number.cast_unsigned()),
+        };
+        for field in [source.incarnation, first.cluster_id, first.incarnation, kind, number] {
+            out.extend(field.to_le_bytes());
+        }
+        out.extend(self.previous);
+    }
+
+    pub fn decode(cluster_id: u64, content: &[u8]) -> Option<Link> {
+        let id = |at| number(content, at).cast_unsigned();
+        let name = match number(content, 24) {
+            1 => Name::Changes(number(content, 32)),
+            2 => Name::Users(number(content, 32)),
+            _ => return None,
+        };
+        let clusters = Clusters {
+            source: ClusterIdentity { cluster_id, incarnation: id(0) },
+            first: ClusterIdentity { cluster_id: id(8), incarnation: id(16) },
+        };
+        Some(Link { clusters, name, previous: content.get(40..)?.try_into().ok()? })
+    }
+}
+
+/// Names another file by its number and its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reference {
+    pub number: i64,
+    pub hash: Hash,
+}
+
+impl Reference {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.number.to_le_bytes());
+        out.extend(self.hash);
+    }
+
+    pub fn decode(content: &[u8]) -> Option<Reference> {
+        Some(Reference { number: number(content, 0), hash: content.get(8..)?.try_into().ok()? })
+    }
+}
+
+fn corrupt(path: &Path, why: impl Into<String>) -> Failure {
+    Failure::Corrupt { path: path.to_owned(), why: why.into() }
+}
+
+impl ChangeFile {
+    /// Fails unless this file was written under `name`.
+    pub fn check_name(&self, name: Name) -> Outcome {
+        let is_own = match (self.link, name) {
+            (Some(link), _) => link.name == name,
+            // The file that bridges a gap has the name of the revision that was expected.
+            (None, Name::Changes(number)) => {
+                number == self.first || number < self.first && self.extent.last < self.first
+            }
+            (None, Name::Users(_)) => true,
+        };
+        if is_own { Ok(()) } else { Err(corrupt(&self.path, "it was written under another name")) }
+    }
+
+    /// Fails unless this file was written directly after `previous`.
+    pub fn check_follows(&self, previous: &ChangeFile) -> Outcome {
+        let follows = match self.link {
+            Some(link) => link.previous == previous.hash(),
+            None => previous.link.is_none(),
+        };
+        if follows {
+            return Ok(());
+        }
+        let name = previous.path.file_name().unwrap_or_default().display();
+        Err(corrupt(
+            &self.path,
+            format!("it does not follow {name}: a file is missing or replaced"),
+        ))
+    }
+
+    /// The latest users file that existed when this change file was written, if any did.
+    pub fn latest_users(&self) -> Option<Reference> {
+        let last = self.records().filter(|record| record.kind == Kind::LatestUsers).last()?;
+        Reference::decode(last.content)
+    }
+}
+
+impl Files {
+    /// Fails unless the users that `changes` has seen are still there, or have expired.
+    pub fn check_users_of(&self, changes: &ChangeFile) -> Outcome {
+        let Some(Reference { number, hash: expected }) = changes.latest_users() else {
+            return Ok(());
+        };
+        let path = self.users_file(number);
+        match std::fs::read(&path) {
+            Ok(bytes) if hash(&bytes) == expected => Ok(()),
+            Ok(_) => Err(corrupt(&path, "it is not the file that the changes refer to")),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::file(&path)(error)),
+            Err(_) if self.users.first().is_some_and(|oldest| number < *oldest) => Ok(()),
+            Err(_) => Err(corrupt(&path, "it is missing")),
+        }
+    }
+
+    /// Fails unless this archive has saved `snapshot` at `revision`, and has all users files since. The
+    /// caller must verify the snapshot's checksum. `last` is the archive's last change file.
+    pub fn check_snapshot(
+        &self,
+        revision: i64,
+        snapshot: &BackupFile,
+        last: Option<&ChangeFile>,
+    ) -> Outcome {
+        // Every snapshot of an archive has a checksum, unless it was truncated.
+        let checksum =
+            snapshot.checksum().ok_or_else(|| corrupt(&snapshot.path, "it has no checksum"))?;
+        let found = snapshot.backup()?.revision;
+        if found.0 != revision {
+            return Err(corrupt(&snapshot.path, format!("it has the revision {found}")));
+        }
+        let names_it =
+            |it: &Reference| it.number == revision && [checksum, NO_HASH].contains(&it.hash);
+        let mut has_links = last.is_some_and(|file| file.link.is_some());
+        let mut later: Option<ChangeFile> = None;
+        for number in self.users.iter().rev() {
+            let file = self.open_users(*number)?;
+            if let Some(later) = &later {
+                later.check_follows(&file)?;
+            }
+            if let Some(link) = file.link {
+                has_links = true;
+                if let Some(last) = last
+                    && last.clusters().first != link.clusters.first
+                {
+                    return Err(corrupt(
+                        &file.path,
+                        "it belongs to another archive than the changes",
+                    ));
+                }
+            }
+            if file.snapshots().any(|it| names_it(&it)) {
+                return Ok(());
+            }
+            later = Some(file);
+        }
+        if has_links {
+            Err(corrupt(&snapshot.path, "this archive has not saved it"))
+        } else {
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Connects [`cored_follow`] to a cluster, for an exact mirror and an archiver.
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use cored_client::ClusterIdentity;
+use cored_client::revisions::{self, Changes, Revisions};
+use cored_client::snapshot::Format;
+use cored_follow::feed::{self, Download, Snapshot};
+use cored_follow::{Clock, Error as FollowError, Remote as _, Sleep};
+use cored_proto::etcdserverpb::{HashKvRequest, HashKvResponse};
+use cored_store::types::Revision;
+use futures_lite::future::or;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::client::{Call, Client};
+use crate::failure::Failure;
+use crate::file::BackupFile;
+use crate::save;
+
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Calls to a cluster, with or without retries.
+pub enum Remote<'a> {
+    Once(&'a Client),
+    /// Retries a call until it succeeds or is rejected, so only for idempotent ones.
+    Retrying(&'a Client),
+}
+
+impl cored_follow::Remote for Remote<'_> {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, FollowError> {
+        let (Remote::Once(client) | Remote::Retrying(client)) = self;
+        loop {
+            match client.call(request).await {
+                Err(error) if matches!(self, Remote::Retrying(_)) && !error.is_rejection() => {
+                    sleep(RETRY_DELAY).await
+                }
+                response => return Ok(response?),
+            }
+        }
+    }
+}
+
+/// Retries an idempotent request until it succeeds or is rejected.
+pub async fn retry<C: Call>(client: &Client, request: &C) -> Result<C::Response, Failure> {
+    Ok(Remote::Retrying(client).call(request).await?)
+}
+
+/// Whether a new feed may succeed after this error.
+pub fn is_transient(error: &FollowError) -> bool {
+    matches!(error, FollowError::Source(error) if !error.is_rejection())
+}
+
+/// A cluster from which feeds are opened, one after the other.
+#[derive(Clone)]
+pub struct Source {
+    pub client: Rc<Client>,
+    began: Instant,
+    /// Where a snapshot is saved, if the sink asks for any.
+    snapshot: Option<PathBuf>,
+}
+
+impl Source {
+    pub fn new(client: Rc<Client>, snapshot: Option<PathBuf>) -> Source {
+        Source { client, began: Instant::now(), snapshot }
+    }
+
+    pub async fn connect(&self) -> Result<Session, FollowError> {
+        let client = Rc::new(self.client.session().await?);
+        Ok(Session { source: Source { client, ..self.clone() }, revisions: None })
+    }
+}
+
+pub struct Session {
+    source: Source,
+    revisions: Option<Revisions>,
+}
+
+impl cored_follow::Remote for Session {
+    async fn call<C: Call>(&self, request: &C) -> Result<C::Response, FollowError> {
+        Ok(self.source.client.call(request).await?)
+    }
+}
+
+impl Clock for Session {
+    fn now(&self) -> Duration {
+        self.source.began.elapsed()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        cored_os::unix_ms()
+    }
+
+    fn sleep_until(&self, time: Duration) -> Sleep {
+        Box::pin(sleep_until(self.source.began + time))
+    }
+}
+
+/// A snapshot whose checksum is verified.
+pub struct SavedSnapshot {
+    pub file: BackupFile,
+    pub backup: cored_disk::backup::Backup,
+}
+
+impl feed::Session for Session {
+    type File = SavedSnapshot;
+
+    fn identity(&self) -> ClusterIdentity {
+        self.source.client.pin().get()
+    }
+
+    async fn hash(&self, at: Revision) -> Result<HashKvResponse, FollowError> {
+        let request = HashKvRequest { revision: at.0 };
+        Ok(self.source.client.call_without_deadline(&request).await?)
+    }
+
+    async fn watch(&mut self, last: Revision) -> Result<(), FollowError> {
+        self.revisions = Some(Revisions::after(Rc::clone(&self.source.client), last.0).await?);
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Changes, revisions::Error> {
+        self.revisions.as_mut().expect("a feed starts with the watch").next().await
+    }
+
+    async fn compacted(&self) -> Result<i64, FollowError> {
+        Ok(revisions::compacted(&self.source.client).await?)
+    }
+
+    fn download(&self) -> Download<SavedSnapshot> {
+        let path = self.source.snapshot.clone().expect("a sink with users has a place for them");
+        let client = self.source.client.another();
+        let (mut sender, download) = futures_channel::oneshot::channel();
+        let saved = async move {
+            match save::save(&client, Format::Native, &path).await {
+                Err(Failure::Server { source, .. }) => return Err(source.into()),
+                saved => saved?,
+            };
+            let file = BackupFile::open(&path)?;
+            let backup = file.backup()?;
+            let users = backup.control.auth.clone();
+            Ok(Snapshot { revision: backup.revision, users, file: SavedSnapshot { file, backup } })
+        };
+        tokio::task::spawn_local(async move {
+            let canceled = async {
+                sender.cancellation().await;
+                None
+            };
+            if let Some(result) = or(canceled, async { Some(saved.await) }).await {
+                // The feed may have been dropped just now.
+                let _ = sender.send(result);
+            }
+        });
+        download
+    }
+}

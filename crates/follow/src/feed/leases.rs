@@ -1,0 +1,100 @@
+//! The source's leases, which a watch does not report.
+//!
+//! A revision is held back until the TTLs of its leases are known, so no key lacks its lease.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use cored_proto::history::Changes;
+use cored_proto::{call, etcdserverpb as pb};
+use cored_store::types::LeaseId;
+
+use super::{Feed, Session, Sink, latest};
+use crate::{Error, Remote, all};
+
+/// A lease without keys can be revoked and granted again under its ID without a trace. Each poll
+/// therefore checks this many of the known leases in turn, and a takeover the second number.
+pub(crate) const RECHECKED_PER_POLL: usize = 64;
+pub const RECHECKED_AT_TAKEOVER: usize = 4096;
+
+/// How many TTLs are requested concurrently.
+pub(crate) const LOOKUPS_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTtl {
+    pub id: LeaseId,
+    /// The TTL that the source has granted, or 0 if the lease has ended there.
+    pub ttl_s: i64,
+}
+
+impl<S: Session> Feed<S> {
+    pub(super) async fn poll_leases(
+        &mut self,
+        sink: &mut impl Sink<S::File>,
+        rechecked: usize,
+    ) -> Result<(), Error> {
+        let listed = self.session.call(&pb::LeaseLeasesRequest {}).await?.leases;
+        let there: BTreeSet<LeaseId> = listed.iter().map(|it| LeaseId(it.id)).collect();
+        let earlier = ..=self.rechecked;
+        let later = (Excluded(self.rechecked), Unbounded);
+        let in_turn = self.leases.range(later).chain(self.leases.range(earlier));
+        let mut ids: Vec<LeaseId> = in_turn.take(rechecked).copied().collect();
+        self.rechecked = ids.last().copied().unwrap_or(self.rechecked);
+        ids.extend(there.symmetric_difference(&self.leases));
+        ids.sort_unstable();
+        ids.dedup();
+        for ids in ids.chunks(RECHECKED_AT_TAKEOVER) {
+            let mut leases = self.granted_ttls(ids).await?;
+            leases.retain(|lease| lease.ttl_s > 0 || self.leases.contains(&lease.id));
+            self.leases.extend(leases.iter().map(|lease| lease.id));
+            let at = latest(&self.session, sink.revision()).await?;
+            for revoked in sink.set_leases(leases, at).await? {
+                self.leases.remove(&revoked);
+            }
+        }
+        Ok(())
+    }
+
+    /// The leases to which these revisions attach keys. Known ones are included, because they may have
+    /// been granted again.
+    pub(super) async fn leases_of(&self, revisions: &[Changes]) -> Result<Vec<LeaseTtl>, Error> {
+        let keys = revisions.iter().flat_map(|it| &it.events).flat_map(|it| &it.kv);
+        let ids: BTreeSet<LeaseId> =
+            keys.map(|kv| LeaseId(kv.lease)).filter(|id| id.is_some()).collect();
+        self.granted_ttls(&Vec::from_iter(ids)).await
+    }
+
+    async fn granted_ttls(&self, ids: &[LeaseId]) -> Result<Vec<LeaseTtl>, Error> {
+        let mut found = Vec::new();
+        for ids in ids.chunks(LOOKUPS_MAX) {
+            let responses = all(ids.iter().map(|id| times(&self.session, *id))).await;
+            for (id, times) in ids.iter().zip(responses) {
+                found.push(LeaseTtl { id: *id, ttl_s: times?.granted_ttl.max(0) });
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Those of a batch's `leases` to which one of its revisions attaches keys.
+pub fn leases_in(changes: &Changes, leases: &[LeaseTtl]) -> Vec<LeaseTtl> {
+    let ids: BTreeSet<i64> =
+        changes.events.iter().flat_map(|it| &it.kv).map(|kv| kv.lease).collect();
+    let find = |id| leases.binary_search_by_key(&LeaseId(id), |lease| lease.id).ok();
+    ids.into_iter().filter_map(find).map(|index| leases[index]).collect()
+}
+
+/// A lease's granted and remaining TTL at the source. The first is 0 if it is gone or being revoked.
+pub(crate) async fn times(
+    source: &impl Remote,
+    LeaseId(id): LeaseId,
+) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    match source.call(&pb::LeaseTimeToLiveRequest { id, keys: false }).await {
+        Err(Error::Source(call::Error::Status { message, .. }))
+            if message.contains("lease not found") =>
+        {
+            Ok(pb::LeaseTimeToLiveResponse::default())
+        }
+        response => response,
+    }
+}

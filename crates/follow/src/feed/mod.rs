@@ -1,0 +1,319 @@
+//! The *feed*: everything that happens in a source, for whatever keeps a copy of it. Its *sinks* are a
+//! standby, an exact mirror and an archive.
+//!
+//! ```text
+//! open    watch from the sink's revision ─▶ the sink verifies that the source has its history
+//! apply   revisions, each with the TTLs of its leases
+//! poll    every second, what a watch does not report: leases, compactions, users and limits
+//! ```
+//!
+//! **Invariants.** A feed has one connection, so all that a sink gets comes from the server that it
+//! has verified. After any error, the caller opens a new feed. A feed drops nothing: it waits for the
+//! source and for its sink.
+//!
+//! Two errors are verdicts, which a new feed would repeat: [`Error::Compacted`] and
+//! [`Error::Diverged`].
+
+mod leases;
+mod users;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use cored_proto::call::ClusterIdentity;
+use cored_proto::coredpb::Limit;
+use cored_proto::etcdserverpb::HashKvResponse;
+use cored_proto::history::{self, Changes};
+use cored_store::auth::Store;
+use cored_store::types::{LeaseId, Revision};
+use futures_lite::future::{or, poll_once};
+use prost::Message as _;
+
+use super::{Clock, Error, Remote};
+pub(crate) use leases::{LOOKUPS_MAX, RECHECKED_PER_POLL, times};
+pub use leases::{LeaseTtl, RECHECKED_AT_TAKEOVER, leases_in};
+pub use users::{Download, Downloads, Snapshot, has_users};
+
+/// Limits on one batch of revisions. The byte limit is soft.
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_REVISIONS: usize = 1000;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// One connection to the source. Once it is lost, all calls fail.
+#[expect(async_fn_in_trait, reason = "everything runs in one task")]
+pub trait Session: Remote + Clock {
+    /// What a sink can keep of a snapshot.
+    type File;
+
+    fn identity(&self) -> ClusterIdentity;
+
+    /// Calls `HashKV`, which may take minutes.
+    async fn hash(&self, at: Revision) -> Result<HashKvResponse, Error>;
+
+    /// Starts watching the revisions after `last`.
+    async fn watch(&mut self, last: Revision) -> Result<(), Error>;
+
+    /// The next revision of that watch. Must be cancel safe.
+    async fn next(&mut self) -> Result<Changes, history::Error>;
+
+    /// The source's compaction revision, or 0 if that is unknown.
+    async fn compacted(&self) -> Result<i64, Error>;
+
+    /// Starts downloading a snapshot. It takes another connection, so that it delays no revision.
+    fn download(&self) -> Download<Self::File>;
+}
+
+/// A copy of the source. Its own failures are [`Error::Own`] or [`Error::Sink`].
+#[expect(async_fn_in_trait, reason = "everything runs in one task")]
+pub trait Sink<File> {
+    /// The last revision that it has.
+    fn revision(&self) -> Revision;
+
+    /// Fails with [`Error::Diverged`] unless `source` has the same data at that revision, and with
+    /// [`Error::Overtaken`] if it has compacted the revision.
+    async fn verify(&mut self, source: &impl Session) -> Result<(), Error>;
+
+    async fn lease_ids(&mut self) -> Result<Vec<LeaseId>, Error>;
+
+    /// Adds the next revisions. `leases` has all those to which they attach keys, sorted by ID.
+    async fn apply(&mut self, revisions: Vec<Changes>, leases: Vec<LeaseTtl>) -> Result<(), Error>;
+
+    /// Grants or updates leases, as the source had them by its revision `at`. Returns those that it has
+    /// revoked, which it does with one that has ended, unless that would delete keys.
+    async fn set_leases(
+        &mut self,
+        leases: Vec<LeaseTtl>,
+        at: Revision,
+    ) -> Result<Vec<LeaseId>, Error>;
+
+    /// The source has compacted `revision`, which the sink has.
+    async fn compact(&mut self, revision: i64) -> Result<(), Error>;
+
+    /// Its users and roles. Without them, it gets no limits and no snapshots either.
+    fn users(&self) -> Option<&Store>;
+
+    /// All limits of a cored. It is not called for an etcd.
+    async fn set_limits(&mut self, limits: Vec<Limit>) -> Result<(), Error>;
+
+    /// Whether to download a snapshot, which is the only place that has the password hashes. Each poll
+    /// asks, with the result of [`has_users`].
+    fn wants_snapshot(&mut self, has_users: Option<bool>) -> Result<bool, Error> {
+        Ok(has_users == Some(false))
+    }
+
+    /// `began_ms` is the Unix time at which its download began.
+    async fn take_snapshot(&mut self, snapshot: Snapshot<File>, began_ms: u64)
+    -> Result<(), Error>;
+}
+
+/// What a feed does next; see [`Feed::wait`].
+#[derive(Debug)]
+pub enum Work {
+    Apply(Changes),
+    Poll,
+}
+
+/// What a poll has found.
+#[derive(Clone, Copy, Debug)]
+pub struct Polled {
+    /// The source's revision at the Unix time `began_ms`, or later.
+    pub latest: Revision,
+    pub began_ms: u64,
+    /// The latest Unix time at which the source had no revision that the sink lacks, if this poll has
+    /// found one.
+    pub caught_up_ms: Option<u64>,
+}
+
+pub struct Feed<S: Session> {
+    session: S,
+    downloads: Rc<Downloads<S::File>>,
+    /// The source's revision when this feed was opened.
+    pub opened_at: Revision,
+    next_poll: Duration,
+    /// A revision that the source had at a Unix time, and that the sink lacked then.
+    awaited: Option<(Revision, u64)>,
+    /// The sink's leases.
+    leases: BTreeSet<LeaseId>,
+    /// The lease whose TTL was last checked in turn.
+    rechecked: LeaseId,
+    /// The last compaction that the sink was told about.
+    compacted: i64,
+}
+
+impl<S: Session> Feed<S> {
+    /// Fails unless the source continues the history of `sink`.
+    pub async fn open(
+        mut session: S,
+        downloads: Rc<Downloads<S::File>>,
+        sink: &mut impl Sink<S::File>,
+    ) -> Result<Feed<S>, Error> {
+        let opened_at = latest(&session, sink.revision()).await?;
+        // The watch comes first, because the source may compact during a long verification.
+        session.watch(sink.revision()).await?;
+        match sink.verify(&session).await {
+            // Nothing unverified may be applied, so there is no later revision to compare.
+            Err(Error::Overtaken(at)) => {
+                return Err(Error::Compacted(format!(
+                    "the source has compacted past revision {at}"
+                )));
+            }
+            verified => verified?,
+        }
+        Ok(Feed {
+            next_poll: session.now(),
+            session,
+            downloads,
+            opened_at,
+            awaited: None,
+            leases: sink.lease_ids().await?.into_iter().collect(),
+            rechecked: LeaseId::NONE,
+            compacted: 0,
+        })
+    }
+
+    /// The verified connection.
+    pub fn source(&self) -> &S {
+        &self.session
+    }
+
+    pub fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// Waits until there is something to pass to [`Feed::perform`]. Cancel safe.
+    pub async fn wait(&mut self) -> Result<Work, Error> {
+        // A source that is never idle must not starve the polls.
+        if self.session.now() >= self.next_poll {
+            return Ok(Work::Poll);
+        }
+        let due = self.session.sleep_until(self.next_poll);
+        let poll = async {
+            due.await;
+            Ok(Work::Poll)
+        };
+        or(poll, async { Ok(Work::Apply(self.session.next().await?)) }).await
+    }
+
+    pub async fn perform(
+        &mut self,
+        work: Work,
+        sink: &mut impl Sink<S::File>,
+    ) -> Result<Option<Polled>, Error> {
+        match work {
+            Work::Apply(first) => self.apply(first, sink).await.map(|()| None),
+            Work::Poll => self.poll(sink).await.map(Some),
+        }
+    }
+
+    /// Polls now if the sink has just caught up, so that this need not wait for the next poll.
+    pub fn hurry_poll(&mut self, applied: Revision) {
+        if self.awaited.is_some_and(|(revision, _)| applied >= revision) {
+            self.next_poll = self.session.now();
+        }
+    }
+
+    /// Applies revisions until the sink is at most `lag_max` revisions behind. Returns the source's
+    /// revision.
+    pub async fn catch_up(
+        &mut self,
+        sink: &mut impl Sink<S::File>,
+        lag_max: i64,
+    ) -> Result<Revision, Error> {
+        loop {
+            let latest = latest(&self.session, sink.revision()).await?;
+            if latest.0 <= sink.revision().0 + lag_max {
+                return Ok(latest);
+            }
+            self.catch_up_to(sink, latest).await?;
+        }
+    }
+
+    pub async fn catch_up_to(
+        &mut self,
+        sink: &mut impl Sink<S::File>,
+        revision: Revision,
+    ) -> Result<(), Error> {
+        while sink.revision() < revision {
+            let first = self.session.next().await?;
+            self.apply(first, sink).await?;
+        }
+        Ok(())
+    }
+
+    /// Passes on leases, limits and the compaction. `rechecked` is the number of known leases whose
+    /// TTL is checked too.
+    pub async fn poll_state(
+        &mut self,
+        sink: &mut impl Sink<S::File>,
+        rechecked: usize,
+    ) -> Result<(), Error> {
+        self.poll_leases(sink, rechecked).await?;
+        self.poll_limits(sink).await?;
+        match self.session.call(&history::read_at(self.compacted.max(1))).await {
+            Err(Error::Source(error)) if error.is_compacted() => {}
+            response => return response.map(drop),
+        }
+        // The source may have compacted revisions that are received but not yet applied.
+        let revision = self.session.compacted().await?.min(sink.revision().0);
+        if revision > self.compacted {
+            sink.compact(revision).await?;
+            self.compacted = revision;
+        }
+        Ok(())
+    }
+
+    /// Applies `first` in one batch with any revisions that have already arrived after it.
+    async fn apply(&mut self, first: Changes, sink: &mut impl Sink<S::File>) -> Result<(), Error> {
+        let mut revisions = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(Ok(first));
+        let mut outcome = Ok(());
+        while let Some(changes) = next.take() {
+            match changes {
+                Ok(changes) => {
+                    bytes += changes.events.iter().map(|it| it.encoded_len()).sum::<usize>();
+                    revisions.push(changes);
+                    if bytes < BATCH_BYTES && revisions.len() < BATCH_REVISIONS {
+                        next = poll_once(self.session.next()).await;
+                    }
+                }
+                // The source may be gone, so what has arrived is applied first.
+                Err(error) => outcome = Err(Error::from(error)),
+            }
+        }
+        let leases = self.leases_of(&revisions).await?;
+        self.leases.extend(leases.iter().map(|lease| lease.id));
+        sink.apply(revisions, leases).await?;
+        outcome
+    }
+
+    async fn poll(&mut self, sink: &mut impl Sink<S::File>) -> Result<Polled, Error> {
+        let began_ms = self.session.unix_ms();
+        let latest = latest(&self.session, sink.revision()).await?;
+        self.poll_state(sink, RECHECKED_PER_POLL).await?;
+        self.poll_users(sink).await?;
+        let mut caught_up_ms = None;
+        for (revision, at_ms) in self.awaited.take().into_iter().chain([(latest, began_ms)]) {
+            if sink.revision() >= revision {
+                caught_up_ms = Some(at_ms);
+            } else if self.awaited.is_none() {
+                self.awaited = Some((revision, at_ms));
+            }
+        }
+        self.next_poll = self.session.now() + POLL_INTERVAL;
+        Ok(Polled { latest, began_ms, caught_up_ms })
+    }
+}
+
+/// Reads the source's latest revision, which cannot be below the `last` one that it has sent.
+pub async fn latest(source: &impl Remote, last: Revision) -> Result<Revision, Error> {
+    let latest = source.call(&history::read_at(0)).await?.header.unwrap_or_default().revision;
+    if latest < last.0 {
+        return Err(Error::Diverged(format!(
+            "the source's latest revision is {latest}, but it had revision {last} before; was it restored?"
+        )));
+    }
+    Ok(Revision(latest))
+}

@@ -1,0 +1,153 @@
+//! The standby as the sink of a feed: it imports into its engine.
+//!
+//! A lease that has already ended at the source is imported with a TTL of 0. Nobody can renew it, and
+//! after a takeover it expires within a second.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cored_engine::request::{
+    self, HashReply, Import, ReplyBody, Request, Slice, SliceOutput, SliceReply, TimeToLiveReply,
+};
+use cored_proto::coredpb::Limit;
+use cored_proto::etcdserverpb as pb;
+use cored_proto::history::Changes;
+use cored_proto::mvccpb::event::EventType;
+use cored_proto::mvccpb::{Event, KeyValue};
+use cored_store::auth::Store;
+use cored_store::redo::{Change, Chunks, Write};
+use cored_store::txn::TxnError;
+use cored_store::types::{KeyRange, LeaseId, Revision};
+use prost::Message as _;
+
+use super::feed::{LeaseTtl, Session, Sink, Snapshot};
+use super::replicator::Replicator;
+use super::verify::{Replica, verify};
+use super::{Environment, Error};
+
+impl<E: Environment> Sink<()> for Replicator<'_, E> {
+    fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    async fn verify(&mut self, source: &impl Session) -> Result<(), Error> {
+        let revision = self.revision;
+        let began = self.environment.now();
+        let verified = verify(source, self, revision).await;
+        if let Ok(()) | Err(Error::Diverged(_)) = verified {
+            let took = self.environment.now() - began;
+            self.last_comparison = Some((revision, verified.is_ok(), took));
+        }
+        verified
+    }
+
+    /// In the order of their expiry.
+    async fn lease_ids(&mut self) -> Result<Vec<LeaseId>, Error> {
+        let ids: Vec<LeaseId> = self.request_engine(Request::LeaseLeases).await?.typed().body;
+        self.lease_count = ids.len();
+        Ok(ids)
+    }
+
+    async fn apply(&mut self, revisions: Vec<Changes>, leases: Vec<LeaseTtl>) -> Result<(), Error> {
+        let limits = &self.options.limits;
+        let chunks =
+            |changes: Changes| Chunks::of(changes.events.into_iter().filter_map(write), limits);
+        let revisions: Vec<Chunks> = revisions.into_iter().map(chunks).collect();
+        let count = revisions.len() as i64;
+        self.send(Import { revisions, leases: pairs(&leases), ..self.next_import() }).await?;
+        self.revision = Revision(self.revision.0 + count);
+        Ok(())
+    }
+
+    async fn set_leases(
+        &mut self,
+        leases: Vec<LeaseTtl>,
+        _: Revision,
+    ) -> Result<Vec<LeaseId>, Error> {
+        self.send(Import { leases: pairs(&leases), ..self.next_import() }).await?;
+        let mut revoked = Vec::new();
+        for LeaseTtl { id, .. } in leases.into_iter().filter(|lease| lease.ttl_s == 0) {
+            // Its keys are deleted by imported revisions, so the revocation must not take one itself.
+            let found =
+                self.request_engine(Request::LeaseTimeToLive { id, keys: true }).await?.body;
+            if matches!(&found, ReplyBody::TimeToLive(TimeToLiveReply { keys, .. }) if keys.is_empty())
+            {
+                self.request_engine(Request::LeaseRevoke { id, forbidden: Default::default() })
+                    .await?;
+                revoked.push(id);
+            }
+        }
+        Ok(revoked)
+    }
+
+    async fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        Replica::compact(self, revision).await
+    }
+
+    fn users(&self) -> Option<&Store> {
+        Some(&self.users)
+    }
+
+    async fn set_limits(&mut self, limits: Vec<Limit>) -> Result<(), Error> {
+        self.send(Import { limits: Some(limits), ..self.next_import() }).await
+    }
+
+    async fn take_snapshot(&mut self, snapshot: Snapshot<()>, _: u64) -> Result<(), Error> {
+        self.send(Import { users: Some(snapshot.users), ..self.next_import() }).await?;
+        tracing::info!("users or roles of the source have changed, and were copied again");
+        Ok(())
+    }
+}
+
+impl<E: Environment> Replica for Replicator<'_, E> {
+    async fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        match self.request_engine(Request::Compact { revision, physical: false }).await {
+            Ok(_) | Err(Error::Own(request::Error::Rejected(TxnError::Compacted))) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn hash(&mut self) -> Result<(u32, i64), Error> {
+        let reply = self.request_engine(Request::HashKv { revision: 0 }).await?;
+        let HashReply { hash, compact_revision, hash_revision } = reply.typed().body;
+        // Another leader may have imported more in the meantime.
+        if hash_revision != self.revision.0 {
+            return Err(request::Error::NoLeader.into());
+        }
+        Ok((hash, compact_revision))
+    }
+
+    async fn is_etcd(&mut self) -> Result<bool, Error> {
+        Ok(false)
+    }
+
+    async fn page(&mut self, first: Bytes) -> Result<(Vec<KeyValue>, Option<Bytes>), Error> {
+        let request = Request::Slice(Box::new(Slice {
+            request: Arc::default(),
+            at: self.revision,
+            keys: KeyRange { start: first.into(), end: None },
+            rows_max: usize::MAX,
+            output: SliceOutput::Encoded,
+            allows_large_rows: true,
+        }));
+        let slice: SliceReply = self.request_engine(request).await?.typed().body;
+        let rows = pb::RangeResponse::decode(slice.kvs).expect("the engine has encoded them");
+        Ok((rows.kvs, slice.next.map(Bytes::from)))
+    }
+}
+
+fn pairs(leases: &[LeaseTtl]) -> Vec<(LeaseId, i64)> {
+    leases.iter().map(|lease| (lease.id, lease.ttl_s)).collect()
+}
+
+fn write(event: Event) -> Option<Write> {
+    let is_delete = event.r#type == EventType::Delete as i32;
+    let KeyValue { key, create_revision, version, value, lease, .. } = event.kv?;
+    let create = Revision(create_revision);
+    let change = if is_delete {
+        Change::Delete
+    } else {
+        Change::Put { value, create, version, lease: LeaseId(lease) }
+    };
+    Some(Write { key, change })
+}
