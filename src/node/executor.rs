@@ -114,9 +114,8 @@ async fn live(
             shutdown.note_front_closed(usize::from(core.0));
         });
     };
-    // A single member starts accepting clients once it serves, which is soon. A cluster member
-    // accepts them right away: it may have to wait for its peers, and clients should get an error
-    // in the meantime.
+    // A single member starts accepting clients once it serves, which is soon. A cluster member may have
+    // to wait for its peers, so it accepts them right away, and they get an error in the meantime.
     let is_alone = links.is_alone();
     let open_later = if is_alone {
         Some(open)

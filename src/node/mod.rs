@@ -74,7 +74,7 @@ use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::CheckpointSender;
 use cored_disk::convert::convert;
 use cored_disk::data_dir::{DataDirectory, Identity};
-use cored_disk::disk_reserve::DiskReserve;
+use cored_disk::disk_reserve::{DiskReserve, ReserveThread};
 use cored_disk::logs::{self, Logs};
 use cored_engine::order::Order;
 use cored_engine::{CoreMessage, STOP_MS};
@@ -158,9 +158,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let peer_tls = Arc::new(listen::peer_tls(&config)?);
     let first_members = data_dir.identity().configuration.members.len();
     let peer_listeners = listen::listen_for_members(&config, &peer_tls, first_members)?;
-    let wal_bytes = config.checkpoint_wal_bytes;
-    let (reserve, reserve_thread) =
-        DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, wal_bytes);
+    let (reserve, reserve_thread) = open_reserve(&config, &data_dir);
 
     let StoredState { data_dir, checkpoints, logs, members, took } =
         StoredState::read(data_dir, &config, io, &peer_tls, &reserve)?;
@@ -275,6 +273,10 @@ fn receive_signals(events: &Sender<Event>) -> Result<Arc<AtomicBool>, Failure> {
 
 fn system(what: &str) -> impl FnOnce(io::Error) -> Failure {
     move |source| Failure::System { what: what.to_owned(), source }
+}
+
+fn open_reserve(config: &Config, data_dir: &DataDirectory) -> (DiskReserve, ReserveThread) {
+    DiskReserve::open(data_dir.path(), &config.wal_dir, config.cores, config.checkpoint_wal_bytes)
 }
 
 fn reseeder(events: &Sender<Event>) -> impl Fn() + Send + Sync + 'static {

@@ -3,7 +3,7 @@
 //! the client's cluster, and has accepted its credentials.
 //!
 //! The endpoints are tried in order, but an attempt does not end when the next one begins, so a slow
-//! link is never given up for good (as in RFC 8305):
+//! link is never abandoned (as in RFC 8305):
 //!
 //! ```text
 //! a   dial ─▶ greet ───────────── no response ─────────────▶

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use cored_client::snapshot::{SHA256_BYTES, has_checksum};
 use cored_engine::checkpoint_format::Snapshot;
+use cored_store::mvcc::VersionRef;
+use cored_store::types::KeyRange;
 use memmap2::Mmap;
 use sha2::{Digest as _, Sha256};
 
@@ -98,6 +100,28 @@ impl BackupFile {
             Kind::Own => self.own()?.backup,
             Kind::Etcd => self.etcd()?.backup,
         })
+    }
+
+    /// Visits the latest version of each key, whose value may not be loaded.
+    pub fn visit_latest(&self, mut visit: impl FnMut(&VersionRef<'_>)) -> Result<(), Failure> {
+        match self.kind {
+            Kind::Etcd => {
+                let mut keys = self.etcd()?.by_key().map_err(Failure::etcd(&self.path))?;
+                let mut versions = Vec::new();
+                while keys.next_into(&mut versions).is_some() {
+                    visit(versions.last().expect("a key has a version"));
+                }
+            }
+            Kind::Own => {
+                let snapshot = self.own()?;
+                let mut cursor = snapshot.checkpoint().cursor(&KeyRange::all());
+                while let Some(key) = cursor.peek() {
+                    visit(&key.versions().last().expect("a key has a version"));
+                    cursor.advance();
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the first eight bytes of the file's SHA-256. With `check`, also verifies the

@@ -20,7 +20,7 @@ pub struct EngineView {
     pub version: ClusterVersion,
     /// This member's directory ID, which never changes.
     pub directory_id: u64,
-    /// See [`Engine::incarnation`].
+    /// The cluster's incarnation ID, or 0 while it is unknown.
     pub incarnation: u64,
     /// The history from which this cluster's data was copied, if any.
     pub origin: ClusterIdentity,
@@ -72,7 +72,10 @@ impl EngineView {
         share(&mut self.tenants, engine.tenants());
         share(&mut self.source_record, &engine.control().standby.source);
         self.version = engine.version();
-        self.incarnation = engine.incarnation(self.directory_id);
+        // Until the log is replayed, a founder may not know that it has peers.
+        if self.auth.is_some() {
+            self.incarnation = engine.membership().incarnation_at(self.directory_id);
+        }
         self.origin = engine.control().origin;
         self.term = engine.term();
         self.leader_id = engine.leader_id();

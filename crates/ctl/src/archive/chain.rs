@@ -18,123 +18,18 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use cored_client::ClusterIdentity;
-use sha2::{Digest as _, Sha256};
-
-use super::changes::{ChangeFile, Kind, number};
+use super::changes::{ChangeFile, Kind};
 use super::directory::Files;
+use super::link::{NO_HASH, Reference, hash};
 use crate::failure::Failure;
 use crate::file::BackupFile;
 use crate::print::Outcome;
-
-/// A SHA-256.
-pub type Hash = [u8; 32];
-
-/// The hash of a predecessor that does not exist, and of a snapshot that 0.5 has saved.
-pub const NO_HASH: Hash = [0; 32];
-
-pub fn hash(bytes: &[u8]) -> Hash {
-    Sha256::digest(bytes).into()
-}
-
-/// The name of a file, with its number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Name {
-    Changes(i64),
-    Users(i64),
-}
-
-/// Whose history a file has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Clusters {
-    /// The cluster from which it was read.
-    pub source: ClusterIdentity,
-    /// The source of the archive's first file. It names the archive, and is the origin of every cluster
-    /// that is restored from it.
-    pub first: ClusterIdentity,
-}
-
-/// The first record of a file.
-///
-/// ```text
-/// offset  size  field, little-endian
-///      0     8  the source's incarnation ID; the file's header has its cluster ID
-///      8    16  the cluster ID and the incarnation ID of the archive's first source
-///     24     8  1 for a change file, 2 for a users file
-///     32     8  the number in the file's name
-///     40    32  the SHA-256 of the previous file of that kind
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Link {
-    pub clusters: Clusters,
-    pub name: Name,
-    pub previous: Hash,
-}
-
-impl Link {
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        let Clusters { source, first } = self.clusters;
-        let (kind, number) = match self.name {
-            Name::Changes(number) => (1, number.cast_unsigned()),
-            Name::Users(number) => (2, number.cast_unsigned()),
-        };
-        for field in [source.incarnation, first.cluster_id, first.incarnation, kind, number] {
-            out.extend(field.to_le_bytes());
-        }
-        out.extend(self.previous);
-    }
-
-    pub fn decode(cluster_id: u64, content: &[u8]) -> Option<Link> {
-        let id = |at| number(content, at).cast_unsigned();
-        let name = match number(content, 24) {
-            1 => Name::Changes(number(content, 32)),
-            2 => Name::Users(number(content, 32)),
-            _ => return None,
-        };
-        let clusters = Clusters {
-            source: ClusterIdentity { cluster_id, incarnation: id(0) },
-            first: ClusterIdentity { cluster_id: id(8), incarnation: id(16) },
-        };
-        Some(Link { clusters, name, previous: content.get(40..)?.try_into().ok()? })
-    }
-}
-
-/// Names another file by its number and its content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reference {
-    pub number: i64,
-    pub hash: Hash,
-}
-
-impl Reference {
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(self.number.to_le_bytes());
-        out.extend(self.hash);
-    }
-
-    pub fn decode(content: &[u8]) -> Option<Reference> {
-        Some(Reference { number: number(content, 0), hash: content.get(8..)?.try_into().ok()? })
-    }
-}
 
 fn corrupt(path: &Path, why: impl Into<String>) -> Failure {
     Failure::Corrupt { path: path.to_owned(), why: why.into() }
 }
 
 impl ChangeFile {
-    /// Fails unless this file was written under `name`.
-    pub fn check_name(&self, name: Name) -> Outcome {
-        let is_own = match (self.link, name) {
-            (Some(link), _) => link.name == name,
-            // The file that bridges a gap has the name of the revision that was expected.
-            (None, Name::Changes(number)) => {
-                number == self.first || number < self.first && self.extent.last < self.first
-            }
-            (None, Name::Users(_)) => true,
-        };
-        if is_own { Ok(()) } else { Err(corrupt(&self.path, "it was written under another name")) }
-    }
-
     /// Fails unless this file was written directly after `previous`.
     pub fn check_follows(&self, previous: &ChangeFile) -> Outcome {
         let follows = match self.link {

@@ -47,7 +47,7 @@ use cored_store::types::{LeaseId, Revision};
 use memmap2::Mmap;
 use prost::Message as _;
 
-use super::chain::{self, Clusters, Hash, Link, Reference};
+use super::link::{self, Clusters, Hash, Link, Name, Reference, number};
 use crate::failure::Failure;
 
 const MAGIC: &[u8; 8] = b"coredchg";
@@ -116,12 +116,6 @@ impl<'a> Record<'a> {
         }
         false
     }
-}
-
-/// Reads the little-endian integer at `at`; 0 if out of bounds.
-pub fn number(bytes: &[u8], at: usize) -> i64 {
-    let bytes = bytes.get(at..).and_then(|bytes| bytes.first_chunk());
-    bytes.map_or(0, |bytes| i64::from_le_bytes(*bytes))
 }
 
 fn number_32(bytes: &[u8], at: usize) -> u32 {
@@ -227,6 +221,23 @@ impl ChangeFile {
         Ok(file)
     }
 
+    /// Fails unless this file was written under `name`.
+    pub fn check_name(&self, name: Name) -> Result<(), Failure> {
+        let is_own = match (self.link, name) {
+            (Some(link), _) => link.name == name,
+            // The file that bridges a gap has the name of the revision that was expected.
+            (None, Name::Changes(number)) => {
+                number == self.first || number < self.first && self.extent.last < self.first
+            }
+            (None, Name::Users(_)) => true,
+        };
+        if is_own {
+            return Ok(());
+        }
+        let why = "it was written under another name".to_owned();
+        Err(Failure::Corrupt { path: self.path.clone(), why })
+    }
+
     pub fn clusters(&self) -> Clusters {
         let source = ClusterIdentity { cluster_id: self.cluster_id, incarnation: 0 };
         self.link.map_or(Clusters { source, first: source }, |link| link.clusters)
@@ -234,7 +245,7 @@ impl ChangeFile {
 
     /// The hash of a complete file.
     pub fn hash(&self) -> Hash {
-        chain::hash(&self.map)
+        link::hash(&self.map)
     }
 
     /// The snapshots that a users file names.

@@ -20,8 +20,8 @@ use cored_disk::file_system::{FileSystem as _, OsFileSystem};
 use cored_store::types::Revision;
 use cored_wal::disk::direct::FileLock;
 
-use super::chain::{self, Clusters, Hash, Link, NO_HASH, Name, Reference};
 use super::changes::{ChangeFile, Kind, Writer};
+use super::link::{self, Clusters, Hash, Link, NO_HASH, Name, Reference};
 use super::users::UsersFile;
 use crate::failure::Failure;
 use crate::file::sync_parent;
@@ -353,7 +353,7 @@ impl Directory {
 }
 
 fn hash_of(path: &Path) -> Result<Hash, Failure> {
-    Ok(chain::hash(&fs::read(path).map_err(Failure::file(path))?))
+    Ok(link::hash(&fs::read(path).map_err(Failure::file(path))?))
 }
 
 pub fn remove_all(paths: &[PathBuf]) -> Result<(), Failure> {

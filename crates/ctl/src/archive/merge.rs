@@ -78,29 +78,6 @@ impl<'a> MergedKeys<'a> {
     }
 }
 
-/// Visits the latest version of each key of a backup, without reading its value.
-pub fn visit_latest(file: &BackupFile, mut visit: impl FnMut(&VersionRef<'_>)) -> Outcome {
-    match file.kind {
-        Kind::Etcd => {
-            let mut keys = MergedKeys::of_etcd(file, &file.etcd()?, LaterChanges::default())?;
-            while let [.., latest] = keys.next_key()? {
-                visit(latest);
-            }
-        }
-        Kind::Own => {
-            let snapshot = file.own()?;
-            let mut cursor = snapshot.checkpoint().cursor(&KeyRange::all());
-            while let Some(key) = cursor.peek() {
-                if let Some(latest) = key.versions().last() {
-                    visit(&latest);
-                }
-                cursor.advance();
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Compares all keys that `point` would restore with those that the source has at its revision. Fails
 /// like [`compare_page`].
 pub async fn compare(source: &impl Remote, point: &RestorePoint) -> Result<(), Error> {

@@ -4,7 +4,7 @@
 //!
 //! - `archiver`: runs a feed, and decides which cluster may continue the archive
 //! - `recorder`: writes what the feed delivers
-//! - `chain`: what makes the files one history
+//! - `chain`, `link`: what makes the files one history
 //! - `changes`: the change file format
 //! - `directory`: file names and the lock
 //! - `inspect`: `archive list` and `archive verify`
@@ -21,6 +21,7 @@ mod changes;
 mod directory;
 mod download;
 mod inspect;
+mod link;
 mod merge;
 mod recorder;
 mod report;

@@ -15,9 +15,9 @@ use cored_store::auth::Store;
 use cored_store::types::{LeaseId, Revision};
 use tokio::time::Instant;
 
-use super::chain::{Clusters, NO_HASH, Reference};
 use super::changes::Writer;
 use super::directory::{Directory, remove_all};
+use super::link::{Clusters, NO_HASH, Reference};
 use super::merge;
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;

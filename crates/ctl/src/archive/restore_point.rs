@@ -12,7 +12,6 @@ use cored_store::types::{LeaseId, Revision};
 
 use super::changes::{ChangeFile, Kind, Record};
 use super::directory::Files;
-use super::merge;
 use super::restored_users::{self, RestoredUsers};
 use super::target::RestoreTarget;
 use crate::failure::Failure;
@@ -57,7 +56,7 @@ impl RestorePoint {
         let mut changes = Vec::new();
         let mut last = snapshot_revision;
         for file in files.changes_from(snapshot_revision + 1) {
-            // The damage of a later file does not matter.
+            // It does not matter if a later file is corrupt.
             let file = match file {
                 Err(_) if last >= revision => break,
                 file => file?,
@@ -220,7 +219,7 @@ impl<'a> LaterChanges<'a> {
         }
         // A lease with many keys has ended before the last of them is deleted.
         if saved.iter().any(|(id, _)| has_ended(&id)) {
-            merge::visit_latest(snapshot, |version| {
+            snapshot.visit_latest(|version| {
                 if self.rows.binary_search_by(|row| row.key().cmp(version.key)).is_err() {
                     needed.insert(version.lease);
                 }

@@ -10,10 +10,10 @@ use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::redo::{Auth, Control};
 use tempfile::TempDir;
 
-use super::chain::{Clusters, NO_HASH, Reference};
 use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
 use super::inspect::restorable;
+use super::link::{Clusters, NO_HASH, Reference};
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
 use super::users::{Moment, Users, UsersFile};
@@ -126,8 +126,8 @@ fn a_torn_record_is_truncated_and_a_corrupt_one_is_detected() {
     let mut bytes = fs::read(&complete.path).expect("a file");
     bytes[190] ^= 1;
     fs::write(&complete.path, bytes).expect("a file");
-    let damaged = ChangeFile::open(&complete.path, true).expect("the end record is intact");
-    assert!(matches!(damaged.check(), Err(Failure::Corrupt { .. })));
+    let corrupt = ChangeFile::open(&complete.path, true).expect("the end record is intact");
+    assert!(matches!(corrupt.check(), Err(Failure::Corrupt { .. })));
 
     let mut bytes = fs::read(&open.path).expect("a file");
     bytes[170] ^= 1;

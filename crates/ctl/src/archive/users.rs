@@ -16,8 +16,8 @@ use cored_proto::coredpb::{Limit, LimitListRequest};
 use cored_store::auth::Store;
 use cored_store::types::Revision;
 
-use super::chain::{Link, Reference};
 use super::changes::{ChangeFile, Kind, Writer};
+use super::link::{Link, Reference};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::source::Remote;

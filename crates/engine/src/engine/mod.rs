@@ -360,16 +360,6 @@ impl Engine {
         members.configuration.joining.contains(&members.id)
     }
 
-    /// The cluster's incarnation ID, or 0 while it is unknown. `directory_id` is this member's.
-    #[inline]
-    pub fn incarnation(&self, directory_id: u64) -> u64 {
-        // Until the log is replayed, a founder may not know that it has peers.
-        if self.auth().is_none() {
-            return 0;
-        }
-        self.core.members.configuration.incarnation_at(directory_id)
-    }
-
     pub fn tenants(&self) -> &Arc<Tenants> {
         &self.core.tenants
     }
@@ -455,9 +445,9 @@ impl Engine {
         self.core.position()
     }
 
-    /// The membership version in effect on this core. For the simulation.
-    pub fn membership_version(&self) -> u64 {
-        self.core.members.configuration.version
+    /// The membership in effect on this core.
+    pub fn membership(&self) -> &cored_store::redo::Configuration {
+        &self.core.members.configuration
     }
 
     /// Asserts this core's invariants between turns. For the simulation.

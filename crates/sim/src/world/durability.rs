@@ -52,7 +52,7 @@ impl World {
             }
         }
         // A quorum of another membership could commit what the others have overwritten (R14).
-        let version = core.engine.membership_version();
+        let version = core.engine.membership().version;
         if core.engine.role() != Role::Following && version > wal.written_version() {
             return wrong(format!("leads with membership {version}, which it has not committed"));
         }

@@ -451,7 +451,7 @@ impl World {
                 return Err(Violation::new(format!("member {} {text}", member + 1)));
             }
         }
-        let known = core.engine.membership_version();
+        let known = core.engine.membership().version;
         for (_, message) in &core.fx.peers {
             // A new leader must know the latest committed membership before it takes over a lane.
             // Otherwise the quorum that it fetches entries from could miss committed ones (R5).

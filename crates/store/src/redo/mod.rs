@@ -291,12 +291,6 @@ pub fn encode(out: &mut Vec<u8>, record: &Record, release: Release) {
 
 /// Like [`encode`], for a [`Record::Control`].
 pub fn encode_control(out: &mut Vec<u8>, at: Position, control: &Control, release: Release) {
-    if let Control::Standby(change) = control
-        && !release.knows(RECORDS, control.tag())
-    {
-        // Release 0.4 has no standby record, and uses other record types instead.
-        return encode_control(out, at, &standby::to_old_record(change), release);
-    }
     release.check(RECORDS, control.tag());
     begin(out, control.tag(), at);
     control.put_fields(out);

@@ -1,9 +1,9 @@
-//! Encodes changes of the standby's state. Release 0.4 has no record type for them, and logs an
-//! alarm record or a member record instead. Only this module knows that old encoding; all other
-//! code sees a [`Control::Standby`].
+//! Encodes changes of the standby's state. Until 0.5 has logged a cluster version, it writes an alarm
+//! record or a member record for them. Only this module decodes those; all other code sees a
+//! [`Control::Standby`].
 //!
 //! ```text
-//! change           record in release 0.4
+//! change           old record
 //! Start, Promote   raises or clears the alarm `ALARM` for member ID 0
 //! Source           a member record with ID 0, whose name and URLs hold the fields as text
 //! ```
@@ -13,7 +13,7 @@ use cored_proto::etcdserverpb as pb;
 use super::Control;
 use crate::standby::{Progress, SourceRecord, StandbyChange};
 
-/// The alarm type with which release 0.4 marks a standby.
+/// The alarm type with which an old record marks a standby.
 pub(super) const ALARM: i32 = i32::MIN + 1;
 
 crate::variants! { StandbyChange {
@@ -31,16 +31,7 @@ crate::variants! { Progress {
 
 crate::fields! { SourceRecord { cluster_id, caught_up_ms, progress, members } }
 
-/// The record that release 0.4 logs for `change`.
-pub(super) fn to_old_record(change: &StandbyChange) -> Control {
-    match change {
-        StandbyChange::Start => Control::Alarm { member: 0, alarm: ALARM, on: true },
-        StandbyChange::Source(source) => Control::Member(to_member(source)),
-        StandbyChange::Promote => Control::Alarm { member: 0, alarm: ALARM, on: false },
-    }
-}
-
-/// The inverse of [`to_old_record`]. `None` for a real alarm, a real member and all other records.
+/// `None` for a real alarm, a real member and all other records.
 pub(super) fn from_old_record(control: &Control) -> Option<StandbyChange> {
     match control {
         Control::Alarm { member: 0, alarm: ALARM, on: true } => Some(StandbyChange::Start),
@@ -52,35 +43,9 @@ pub(super) fn from_old_record(control: &Control) -> Option<StandbyChange> {
     }
 }
 
-/// Encodes `source` as a member with ID 0. The name holds the cluster ID, `caught_up_ms`, the
-/// progress and its reason. Each of the two URL lists has one entry per member of the source, with
-/// that member's URLs separated by spaces. The peer URL list may have a further entry, with the
-/// member IDs.
-fn to_member(source: &SourceRecord) -> pb::Member {
-    let SourceRecord { cluster_id, caught_up_ms, progress, members } = source;
-    let progress = match progress {
-        Progress::Replicating => "replicating",
-        Progress::TakingOver => "taking-over",
-        Progress::Failing(_) => "failing",
-        Progress::Diverged(_) => "diverged",
-    };
-    let reason = source.reason().unwrap_or_default();
-    let mut peer_ur_ls: Vec<String> =
-        members.iter().map(|member| member.peer_ur_ls.join(" ")).collect();
-    if members.iter().any(|member| member.id != 0) {
-        // The member IDs go in an extra, last entry of the peer URL list. Release 0.4 ignores that
-        // entry, because it reads the two lists in pairs and the client URL list is shorter.
-        let ids: Vec<String> = members.iter().map(|member| format!("{:x}", member.id)).collect();
-        peer_ur_ls.push(ids.join(" "));
-    }
-    pb::Member {
-        name: format!("{cluster_id:x} {caught_up_ms} {progress} {reason}"),
-        peer_ur_ls,
-        client_ur_ls: members.iter().map(|member| member.client_ur_ls.join(" ")).collect(),
-        ..pb::Member::default()
-    }
-}
-
+/// The name holds the cluster ID, `caught_up_ms`, the progress and its reason. Each of the two URL lists
+/// has one entry per member of the source, with that member's URLs separated by spaces. The peer URL list
+/// may have a further entry, with the member IDs.
 fn from_member(member: &pb::Member) -> Option<SourceRecord> {
     let words: Vec<&str> = member.name.splitn(4, ' ').collect();
     let [cluster_id, caught_up_ms, progress, reason] = words[..] else { return None };

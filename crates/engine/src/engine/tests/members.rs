@@ -41,7 +41,7 @@ fn a_report_about_an_earlier_membership_does_not_complete_a_change() {
     node.settle();
     let engine = &mut node.engines[0];
     let fx = &mut Effects::default();
-    let version = engine.membership_version();
+    let version = engine.membership().version;
     let change = |number, id| {
         let new = pb::Member { id, is_learner: true, ..Default::default() };
         Input::Request(RequestId::of_member(number), Request::Members(MemberChange::Add(new)))
