@@ -302,7 +302,7 @@ fn an_archiver_that_catches_up_loses_no_ttl_and_a_restore_has_no_alarm_and_no_re
     call("/v3/lease/grant", json!({ "ID": -2, "TTL": 9999 }));
     for id in 1..=LEASES {
         call("/v3/lease/grant", json!({ "ID": id, "TTL": 10_000 + id }));
-        call("/v3/kv/put", json!({ "key": b64(&format!("session/{id}")), "lease": id }));
+        call("/v3/kv/put", json!({ "key": b64(format!("session/{id}")), "lease": id }));
     }
     let _archiver = archive(directory.path(), source.port(), "Archiving from");
     let last = source.put("last", "x");
@@ -404,4 +404,35 @@ fn only_a_cluster_that_was_restored_from_an_archive_continues_it() {
     wait_until("the archiver reports", || !page("/metrics").contains(never));
     archiver.kill();
     wait_until("its silence is noticed", || page("/health/conditions").contains("backup_old"));
+}
+
+#[test]
+fn a_recovery_and_a_forced_start_get_new_incarnations_and_the_first_continues_the_archive() {
+    let mut source = Server::start();
+    let incarnation = |server: &Server| {
+        wait_for("it states its incarnation", || {
+            let (_, status) = server.call("/v3/maintenance/status", &json!({}));
+            status["coredIncarnation"].as_str().map(str::to_owned)
+        })
+    };
+    let directory = common::directory();
+    let archiver = archive(directory.path(), source.port(), "Snapshot saved");
+    let mut seen = vec![incarnation(&source)];
+    source.put("key", "x");
+    source.crash();
+    assert_eq!(incarnation(&source), seen[0], "a restart keeps it");
+
+    source.stop();
+    common::ctl::output(coredctl().args(["recover", "--yes"]).arg(source.place.data()))
+        .expect("it is recovered");
+    source.restart();
+    seen.push(incarnation(&source));
+    let saved = "Snapshot saved at revision 1000000000002";
+    assert!(archiver.output.wait_for(saved, 0), "{}", archiver.output.text());
+    seen.push(incarnation(&restore(directory.path(), &[]).expect("restored")));
+
+    source.stop();
+    source.restart_with(|command| _ = command.arg("--force-new-cluster"));
+    seen.push(incarnation(&source));
+    assert_eq!(std::collections::BTreeSet::from_iter(&seen).len(), 4, "{seen:?}");
 }

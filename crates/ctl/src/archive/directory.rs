@@ -178,12 +178,14 @@ impl Files {
         }
         let oldest = self.snapshots[count];
         let mut expired = self.superseded_by(oldest);
-        // The users files stay from the one that names the oldest snapshot.
-        for (count, number) in self.users.iter().enumerate() {
-            if self.open_users(*number)?.snapshots().any(|snapshot| snapshot.number >= oldest) {
-                expired.extend(self.users[..count].iter().map(|it| self.users_file(*it)));
+        // A users file stays if it concerns a revision or names a snapshot that stays, and so do all
+        // later ones.
+        for number in &self.users {
+            let UsersFile { before, snapshots, .. } = self.read_users(*number)?;
+            if before.revision >= oldest || snapshots.iter().any(|it| it.number >= oldest) {
                 break;
             }
+            expired.push(self.users_file(*number));
         }
         Ok(expired)
     }

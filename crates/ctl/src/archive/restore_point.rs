@@ -88,7 +88,12 @@ impl RestorePoint {
 
     /// The users, roles and limits at this point. `snapshot` is the content of its snapshot.
     pub fn users(&self, snapshot: &Backup) -> Result<RestoredUsers, Failure> {
-        restored_users::find(&self.files, self.target, snapshot)
+        // Users are uploaded first, so the archive can have some that are later than its end.
+        let target = match self.target {
+            RestoreTarget::End => RestoreTarget::Revision(self.revision),
+            target => target,
+        };
+        restored_users::find(&self.files, target, snapshot)
     }
 
     /// Fails if this point is the archive's end only because a later record is corrupt.
