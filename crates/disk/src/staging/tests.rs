@@ -187,7 +187,8 @@ fn only_committed_data_replaces_that_of_a_standby() {
         if is_committed {
             stage.commit().expect("committed");
         } else {
-            std::mem::forget(stage);
+            // A crash runs no destructor.
+            let _crashed = std::mem::ManuallyDrop::new(stage);
         }
         resume(config).expect("resumed");
         let expected = if is_committed && is_standby { NEW_REVISION } else { OLD_REVISION };
