@@ -4,11 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
 use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, READY, TIMEOUT, binary};
+use crate::common::{Http, READY, TIMEOUT, binary, ctl};
 use serde_json::{Value, json};
 
 fn previous_release() -> PathBuf {
@@ -254,4 +254,36 @@ fn members_of_both_releases_copy_checkpoints_from_each_other() {
         assert!((0..3).all(|at| versions(&cluster, at) == ["0.5", "0.5"]));
         cluster.wait_equal();
     }
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn each_release_admits_an_empty_member_of_the_other_but_they_found_no_cluster_together() {
+    let mut cluster =
+        Cluster::start_three(&previous_release(), "http", |_| vec![AUTO_MEMBERSHIP.into()]);
+    wait_for_version(&cluster, "0.5");
+    write_large_values(&cluster, 0);
+    let wipe = |cluster: &mut Cluster, at: usize| {
+        cluster.members[at].process.kill();
+        std::fs::remove_dir_all(cluster.members[at].place.data()).expect("removed");
+    };
+    cluster.members[2].place.binary = binary();
+    for (at, leader) in [(2, 0), (1, 2)] {
+        let id = format!("{:x}", cluster.id(leader));
+        wait_until("the other release leads", || {
+            ctl::run(&cluster.ports(), &["move-leader", &id]).is_ok()
+        });
+        wipe(&mut cluster, at);
+        cluster.restart(at);
+        cluster.wait_ready(at);
+        check_large_values(&cluster, at, 0);
+    }
+
+    (0..3).for_each(|at| wipe(&mut cluster, at));
+    (0..3).for_each(|at| cluster.restart(at));
+    assert!(cluster.members[0].process.output.wait_for("m2 belongs to an existing cluster", 0));
+    wait_until("init is rejected", || {
+        let error = ctl::run(&[cluster.ports()[2]], &["cluster", "init"]).expect_err("rejected");
+        error.contains("m0 runs a release that has no `cluster init`")
+    });
 }
