@@ -15,7 +15,7 @@ use cored_disk::data_dir::{self, DataDirectory, IDENTITY};
 use cored_disk::staging::{self, DataFiles, Stage};
 use cored_disk::{EXIT_CORRUPT, Error, initial_cluster, upload};
 use cored_engine::lane::Contradiction;
-use cored_peer::{Applicant, ApplicantPort, Founding, InitData, InitReply, InitRequest, Refusal};
+use cored_peer::{Applicant, ApplicantPort, Founding, InitData, InitError, InitReply, InitRequest};
 use cored_store::cluster::Members;
 
 use super::conditions::set_startup_step;
@@ -78,7 +78,7 @@ pub(super) fn lacks_restored_data(
 enum Offer {
     /// From a leader, with its cluster's lane count.
     Admission(Members, u16),
-    Init(InitRequest, Founding),
+    Init(Box<InitRequest>, Founding),
 }
 
 impl Offer {
@@ -121,9 +121,9 @@ pub(super) fn create_directory(
         let filled = fill(&stage, &mut offer, &first, &port)?;
         // A commit fails if the directory is exchanged after this.
         restart_if_changed(config, &files)?;
-        if let Err(refusal) = filled {
+        if let Err(error) = filled {
             drop(stage);
-            offer.reply(&InitReply::Refused(refusal));
+            offer.reply(&InitReply::Failed(error));
             locks = staging::lock(config)?;
             continue;
         }
@@ -154,22 +154,22 @@ fn wait(config: &Config, port: &ApplicantPort, files: &DataFiles) -> Result<Offe
         }
         let Some(mut request) = request else { continue };
         match port.decide() {
-            Err(refusal) => reply(&mut request, &InitReply::Refused(refusal)),
+            Err(error) => reply(&mut request, &InitReply::Failed(error)),
             Ok(Founding::Create) if request.data == InitData::Offered => {
                 reply(&mut request, &needs_data(config));
             }
-            Ok(founding) => return Ok(Offer::Init(request, founding)),
+            Ok(founding) => return Ok(Offer::Init(Box::new(request), founding)),
         }
     }
 }
 
-/// Stages the new data directory. Only an upload can be refused.
+/// Stages the new data directory. Only an upload can fail without ending the process.
 fn fill(
     stage: &Stage,
     offer: &mut Offer,
     first: &Members,
     port: &ApplicantPort,
-) -> Result<Result<(), Refusal>, Error> {
+) -> Result<Result<(), InitError>, Error> {
     let place = match offer {
         Offer::Admission(members, lanes) | Offer::Init(_, Founding::Join(members, lanes)) => {
             (members.clone(), Some(*lanes))
@@ -183,16 +183,20 @@ fn fill(
     Ok(Ok(()))
 }
 
-fn receive(stage: &Stage, request: &mut InitRequest, port: &ApplicantPort) -> Result<(), Refusal> {
+fn receive(
+    stage: &Stage,
+    request: &mut InitRequest,
+    port: &ApplicantPort,
+) -> Result<(), InitError> {
     let name = &stage.config().name;
     reply(request, &needs_data(stage.config()));
     upload::receive(stage.config(), &mut request.connection).map_err(|error| {
         tracing::warn!(%error, "cannot receive the data of `cluster init`");
-        Refusal::Rejected(format!("{name} cannot receive the data: {error}"))
+        InitError::Rejected(format!("{name} cannot receive the data: {error}"))
     })?;
     // The upload may have taken long enough for a cluster to return.
     if port.decide()? != Founding::Create || port.admission().is_some() {
-        return Err(Refusal::Pending(format!("{name} has found a cluster meanwhile")));
+        return Err(InitError::Pending(format!("{name} has found a cluster meanwhile")));
     }
     Ok(())
 }

@@ -117,12 +117,10 @@ async fn live(
     // A single member starts accepting clients once it serves, which is soon. A cluster member may have
     // to wait for its peers, so it accepts them right away, and they get an error in the meantime.
     let is_alone = links.is_alone();
-    let open_later = if is_alone {
-        Some(open)
-    } else {
+    let mut open_later = Some(open);
+    if !is_alone && let Some(open) = open_later.take() {
         open();
-        None
-    };
+    }
     if core == CoreId(0) {
         let has_peers = background.is_some() && !is_alone;
         start_tasks(shared, &queue, has_peers, setup.engine_requests, &events);

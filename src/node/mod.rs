@@ -153,7 +153,6 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let issuer = Arc::new(auth::issuer(&config)?);
     let audit = logging::audit::open(&config).map_err(system("open the audit log"))?;
     let (config, data_dir) = open_directory(config)?;
-    mounts::watch(&config, &data_dir).map_err(system("watch the data directory"))?;
     let tls = listen::tls(&config)?;
     let peer_tls = Arc::new(listen::peer_tls(&config)?);
     let first_members = data_dir.identity().configuration.members.len();
@@ -248,6 +247,7 @@ fn open_directory(mut config: Config) -> Result<(Config, DataDirectory), Failure
     } else {
         DataDirectory::open(&config, || bootstrap::begin(&config).map_err(Failure::from))?
     };
+    mounts::watch(&config, &data_dir).map_err(system("watch the data directory"))?;
     Ok((config, data_dir))
 }
 

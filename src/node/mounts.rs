@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{logging, signals};
 
-/// The kernel reports mounts at once, but not renamed directories or changed links.
+/// The kernel reports mounts immediately, but not renamed directories or changed links.
 const RENAME_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 
 /// A path, and the device and inode that it led to at startup.
@@ -60,10 +60,10 @@ pub(super) fn watch(config: &Config, data_dir: &DataDirectory) -> io::Result<()>
             let mut table = mounts.as_ref().map(|file| PollFd::new(file, PollFlags::PRI));
             let _ = poll(table.as_mut_slice(), timeout);
         };
-        tracing::error!(path = %changed, "the data directory is no longer the one that this member has opened");
+        tracing::warn!(path = %changed, "the data directory is no longer the one that this member has opened; stopping");
         if restarts && !signals::has_received() {
             let error = super::restart_process(None);
-            tracing::error!(%error, "exiting after a fatal error");
+            tracing::warn!(%error, "exiting instead");
         }
         logging::finish();
         signal_hook::low_level::exit(1)

@@ -125,7 +125,7 @@ fn mount(cluster: &Cluster, at: usize, volume: &Path) {
     fs::rename(link, place.data()).expect("moved");
 }
 
-/// Sends one member the request that `cluster init` sends to each, until it is not refused.
+/// Sends one member the request that `cluster init` sends to each, until it is accepted.
 fn request_init(cluster: &Cluster, at: usize, data: InitData) -> InitCall {
     let urls = [format!("http://127.0.0.1:{}", cluster.members[at].place.peer)];
     let mut accepted = None;
@@ -386,7 +386,7 @@ fn init_is_rejected_while_a_member_outside_the_flags_dials() {
     let alone = format!("--initial-cluster={}", roster(&cluster, &[0]));
     cluster.restart_with(0, |command| _ = command.arg(alone));
     let urls = [format!("http://127.0.0.1:{}", cluster.members[0].place.peer)];
-    wait_until("it is refused", || {
+    wait_until("it is rejected", || {
         let call = InitCall::start(&urls, &Tls::default(), InitData::Offered);
         format!("{:?}", call.and_then(|mut it| it.reply())).contains("is being dialed")
     });

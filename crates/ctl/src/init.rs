@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_peer::{InitCall, InitData, InitReply, Refusal, Standing};
+use cored_peer::{InitCall, InitData, InitError, InitReply, Standing};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -181,7 +182,11 @@ impl Run {
 
     async fn find_member(&self, endpoint: &str) -> Result<Member, Step> {
         let client = self.client.only(endpoint);
-        let page = client.page(cored_conditions::PATH).await;
+        let within = client.settings().dial_timeout;
+        let page = match timeout(within, client.page(cored_conditions::PATH)).await {
+            Ok(page) => page.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("timed out after {within:?}")),
+        };
         let page =
             page.map_err(|it| Step::Pending(format!("{endpoint} does not respond ({it})")))?;
         let (_, body) = page.split_once("\r\n\r\n").unwrap_or_default();
@@ -190,6 +195,9 @@ impl Run {
             serde_json::from_value(body["peer_urls"].clone()).unwrap_or_default();
         let why = match self.standing(&peer_ur_ls) {
             _ if peer_ur_ls.is_empty() => format!("{endpoint} does not tell its peer URL"),
+            Standing::Unknown(why) if peer_ur_ls[0].starts_with("https:") => {
+                format!("the peer port of {endpoint}, which needs a peer certificate, {why}")
+            }
             Standing::Unknown(why) => format!("the peer port of {endpoint} {why}"),
             Standing::Member { cluster } => {
                 return Err(Step::Exists(format!("{endpoint} is in cluster {cluster:x}")));
@@ -198,7 +206,7 @@ impl Run {
         };
         // A cluster that serves needs no access to its peer ports, and may run an earlier release.
         let request = MemberListRequest { linearizable: true };
-        match tokio::time::timeout(client.settings().dial_timeout, client.probe(&request)).await {
+        match timeout(within, client.probe(&request)).await {
             Ok(Ok(_)) => Err(Step::Exists(format!("{endpoint} serves clients"))),
             _ => Err(Step::Pending(why)),
         }
@@ -232,12 +240,12 @@ impl Run {
         match self.request(member) {
             Err(error) => return Ok(Step::Pending(format!("{name} has not replied ({error})"))),
             // The next round shows whether that is the new cluster.
-            Ok(InitReply::Refused(Refusal::Exists(text))) if has_created => {
+            Ok(InitReply::Failed(InitError::Exists(text))) if has_created => {
                 return Ok(Step::Pending(text));
             }
-            Ok(InitReply::Refused(Refusal::Exists(text))) => return Ok(Step::Exists(text)),
-            Ok(InitReply::Refused(Refusal::Pending(text))) => return Ok(Step::Pending(text)),
-            Ok(InitReply::Refused(Refusal::Rejected(text))) => return Err(self.failure(&text)),
+            Ok(InitReply::Failed(InitError::Exists(text))) => return Ok(Step::Exists(text)),
+            Ok(InitReply::Failed(InitError::Pending(text))) => return Ok(Step::Pending(text)),
+            Ok(InitReply::Failed(InitError::Rejected(text))) => return Err(self.failure(&text)),
             Ok(InitReply::Created { cluster }) => self.progress = Progress::Created(cluster),
             Ok(InitReply::Joined) => self.progress = self.progress.max(Progress::Begun),
             Ok(InitReply::Busy) => self.since = Instant::now(),
@@ -299,7 +307,7 @@ impl Run {
             eprintln!("Waiting: {reason}.");
             self.shown = reason;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         Ok(())
     }
 

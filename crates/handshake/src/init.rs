@@ -52,14 +52,14 @@ pub enum Founding {
 
 /// Why it does nothing, with a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum InitError {
     Exists(String),
     /// The same request may succeed later.
     Pending(String),
     Rejected(String),
 }
 
-cored_store::variants!(Refusal { 0 Exists(why), 1 Pending(why), 2 Rejected(why), });
+cored_store::variants!(InitError { 0 Exists(why), 1 Pending(why), 2 Rejected(why), });
 
 impl Standing {
     /// `info` is what follows the reply, unless that is an applicant's.
@@ -85,7 +85,7 @@ impl Applicant {
     pub fn decide(
         &self,
         mut ask: impl FnMut(&pb::Member) -> Standing,
-    ) -> Result<Founding, Refusal> {
+    ) -> Result<Founding, InitError> {
         let first = &self.first;
         let mut founded: Option<(Members, u16)> = None;
         let mut rejected = Vec::new();
@@ -93,14 +93,14 @@ impl Applicant {
         for member in &first.configuration.members {
             let name = &member.name;
             let exists =
-                |cluster: u64| Refusal::Exists(format!("{name} is in cluster {cluster:x}"));
+                |cluster: u64| InitError::Exists(format!("{name} is in cluster {cluster:x}"));
             match ask(member) {
                 Standing::Member { cluster } => return Err(exists(cluster)),
                 Standing::Early { term, info } => {
                     // The ID of a restored cluster also depends on its backup.
                     let first_term = u64::from(info.cluster_id != first.cluster_id);
                     let is_other = |it: &(Members, u16)| it.0.cluster_id != info.cluster_id;
-                    let place = self.place_in(&info).filter(|_| term == first_term);
+                    let place = if term == first_term { self.place_in(&info) } else { None };
                     let Some(place) = place else { return Err(exists(info.cluster_id)) };
                     if founded.as_ref().is_some_and(is_other) {
                         rejected.push(format!("{name} has begun with other data than its peers"));
@@ -118,10 +118,10 @@ impl Applicant {
             }
         }
         if !rejected.is_empty() {
-            return Err(Refusal::Rejected(rejected.join(", and ")));
+            return Err(InitError::Rejected(rejected.join(", and ")));
         }
         if !pending.is_empty() {
-            return Err(Refusal::Pending(pending.join(", and ")));
+            return Err(InitError::Pending(pending.join(", and ")));
         }
         if let Some((members, lanes)) = founded {
             return Ok(Founding::Join(members, lanes));
@@ -129,7 +129,7 @@ impl Applicant {
         let creator = first.configuration.members.iter().min_by_key(|it| &it.name);
         match creator.expect("it is listed itself") {
             creator if creator.id == first.own_id => Ok(Founding::Create),
-            creator => Err(Refusal::Pending(format!("{} has yet to begin", creator.name))),
+            creator => Err(InitError::Pending(format!("{} has yet to begin", creator.name))),
         }
     }
 
@@ -180,7 +180,7 @@ mod tests {
         Standing::of(&greeter.reply_to_join(&Hello::without_id(Kind::Join)), Some(info))
     }
 
-    fn decide(name: &str, other: Standing) -> Result<Founding, Refusal> {
+    fn decide(name: &str, other: Standing) -> Result<Founding, InitError> {
         let own = applicant(name, "", true);
         let ask = |it: &pb::Member| if it.name == name { own.clone() } else { other.clone() };
         Applicant::new(first(name, ""), true).decide(ask)
@@ -189,12 +189,15 @@ mod tests {
     #[test]
     fn only_the_first_member_creates_a_cluster_and_only_if_the_others_are_empty() {
         assert_eq!(decide("a", applicant("b", "", true)), Ok(Founding::Create));
-        assert!(matches!(decide("b", applicant("a", "", true)), Err(Refusal::Pending(_))));
-        assert!(matches!(decide("a", Standing::Unknown(String::new())), Err(Refusal::Pending(_))));
+        assert!(matches!(decide("b", applicant("a", "", true)), Err(InitError::Pending(_))));
+        assert!(matches!(
+            decide("a", Standing::Unknown(String::new())),
+            Err(InitError::Pending(_))
+        ));
         for other in
             [applicant("b", "", false), applicant("b", "x", true), applicant("a", "", true)]
         {
-            assert!(matches!(decide("a", other), Err(Refusal::Rejected(_))));
+            assert!(matches!(decide("a", other), Err(InitError::Rejected(_))));
         }
     }
 
@@ -202,9 +205,9 @@ mod tests {
     fn a_founder_is_joined_until_its_first_election() {
         for (token, first_term) in [("", 0), ("of a backup", 1)] {
             let decide = |term| decide("a", member("b", token, term));
-            assert!(matches!(decide(None), Err(Refusal::Pending(_))));
+            assert!(matches!(decide(None), Err(InitError::Pending(_))));
             assert_eq!(decide(Some(first_term)), Ok(Founding::Join(first("a", token), 4)));
-            assert!(matches!(decide(Some(first_term + 1)), Err(Refusal::Exists(_))));
+            assert!(matches!(decide(Some(first_term + 1)), Err(InitError::Exists(_))));
         }
     }
 
@@ -212,6 +215,6 @@ mod tests {
     fn an_applicant_of_0_5_is_not_taken_for_an_empty_one() {
         let hello = Hello::of(&first("b", ""), 0, 0).with_verdict(Err(Rejection::Applicant));
         let other = Standing::of(&Hello { kind: Kind::Core(1), ..hello }, None);
-        assert!(matches!(decide("a", other), Err(Refusal::Pending(_))));
+        assert!(matches!(decide("a", other), Err(InitError::Pending(_))));
     }
 }

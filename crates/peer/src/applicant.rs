@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{Applicant, ClusterInfo, Founding, Greeter, Hello, Kind, Refusal, Standing};
+use cored_handshake::{
+    Applicant, ClusterInfo, Founding, Greeter, Hello, InitError, Kind, Standing,
+};
 use cored_store::cluster::Members;
 
 use super::error::Error;
@@ -75,7 +77,7 @@ impl ApplicantPort {
     }
 
     /// Asks all members of the flags, and decides on `cluster init`.
-    pub fn decide(&self) -> Result<Founding, Refusal> {
+    pub fn decide(&self) -> Result<Founding, InitError> {
         let applicant = self.shared.state().applicant.clone();
         applicant.decide(|member| {
             if member.id == applicant.first().own_id {

@@ -14,7 +14,7 @@ use std::io;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{Hello, Kind, Refusal};
+use cored_handshake::{Hello, InitError, Kind};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Reader;
 use cored_store::redo::fields::Field;
@@ -47,7 +47,7 @@ pub enum InitReply {
     },
     /// It is serving another request.
     Busy,
-    Refused(Refusal),
+    Failed(InitError),
 }
 
 cored_store::variants!(InitData { 0 Nothing, 1 Offered, 2 Ready, });
@@ -56,7 +56,7 @@ cored_store::variants!(InitReply {
     1 Joined,
     2 NeedsData { name, token, lanes },
     3 Busy,
-    4 Refused(refusal),
+    4 Failed(error),
 });
 
 /// The side of `coredctl`.

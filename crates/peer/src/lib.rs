@@ -71,7 +71,7 @@ use member_list::MemberList;
 
 pub use applicant::ApplicantPort;
 pub use checkpoint::{CheckpointClient, CheckpointServer};
-pub use cored_handshake::{Applicant, ClusterInfo, Founding, Refusal, Standing};
+pub use cored_handshake::{Applicant, ClusterInfo, Founding, InitError, Standing};
 pub use init::{InitCall, InitData, InitReply, InitRequest};
 pub use join::{fetch_cluster_info, fetch_standing};
 pub use links::{Links, LinksSetup};

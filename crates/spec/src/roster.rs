@@ -26,7 +26,7 @@ pub struct RosterSpec {
 pub enum Rule {
     /// An applicant obeys `cluster init` only if every other founder has responded.
     AllRespond,
-    /// A founder that has taken part in an election makes it refuse.
+    /// A founder that has taken part in an election makes it reject that.
     NoneHasVoted,
     /// An applicant gets a new ID, and not the vote of the member that it replaces.
     NewId,
@@ -45,7 +45,7 @@ enum Process {
     /// It has obeyed `cluster init`, and has seen no election.
     Founder,
     Member,
-    /// It has the data of a removed member, and refuses `cluster init`.
+    /// It has the data of a removed member, and rejects `cluster init`.
     Removed,
 }
 

@@ -493,11 +493,8 @@ fn corrupt_and_truncated_frames_close_the_connection_without_a_message() {
         let mut two = TestMember::start(&members(2, &urls), 1, 12, listener_2);
         connected(&mut one, &mut two).await;
         // A connection from another core of member 2.
-        let hello = Hello {
-            to: 1,
-            kind: cored_handshake::Kind::Core(7),
-            ..Hello::of(&members(2, &urls), LANES, 12)
-        };
+        let hello =
+            Hello { to: 1, kind: Kind::Core(7), ..Hello::of(&members(2, &urls), LANES, 12) };
         let (mut whole, _) = greet(&url_1, &hello);
         whole.write_all(&framed()).expect("sent");
         until([&mut one], |[one]| one.messages(0).len() == 1).await;
@@ -508,10 +505,8 @@ fn corrupt_and_truncated_frames_close_the_connection_without_a_message() {
                 1 => bytes[1] ^= 1,
                 _ => bytes.truncate(frame::HEAD_BYTES + 2),
             }
-            let (mut socket, _) = greet(
-                &url_1,
-                &Hello { kind: cored_handshake::Kind::Core(8 + corruption), ..hello },
-            );
+            let (mut socket, _) =
+                greet(&url_1, &Hello { kind: Kind::Core(8 + corruption), ..hello });
             one.heard[0].clear();
             socket.write_all(&bytes).expect("sent");
             socket.shutdown(std::net::Shutdown::Write).expect("connected");
@@ -564,9 +559,8 @@ fn memory_is_bounded_for_a_peer_that_does_not_read() {
             socket.read_exact(&mut bytes).expect("a hello");
             (socket, Hello::decode(&bytes).expect("valid"))
         });
-        let (mut socket, theirs) = dialed
-            .find(|(_, it)| it.kind == cored_handshake::Kind::Core(0))
-            .expect("the data connection");
+        let (mut socket, theirs) =
+            dialed.find(|(_, it)| it.kind == Kind::Core(0)).expect("the data connection");
         assert_eq!((theirs.from, theirs.to, theirs.session), (1, 2, 11));
         socket.write_all(&Hello::of(&members(2, &urls), LANES, 12).encode()).expect("sent");
         until([&mut one], |[one]| one.is_connected()).await;

@@ -1,7 +1,7 @@
 //! Runs with `--membership auto` (R18). Every host that has no running member has the server's own
 //! [`Applicant`], whose flags name all hosts. Disks are wiped and rosters applied at any time.
 //!
-//! Besides all other checks: `cluster init` is always refused, no member is removed unless it was wiped or left
+//! Besides all other checks: `cluster init` is always rejected, no member is removed unless it was wiped or left
 //! out of a roster, and the membership reaches the roster once the faults end.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -178,7 +178,7 @@ impl World {
         }))
     }
 
-    /// Sends `cluster init` to the host's applicant. Some host always has data, so it must refuse.
+    /// Sends `cluster init` to the host's applicant. Some host always has data, so it must reject that.
     fn try_to_init(&mut self, host: u64, unreachable: &BTreeSet<u64>) {
         let Some(applicant) = self.applicant(host).cloned() else { return };
         let hello = Hello::without_id(Kind::Join);
