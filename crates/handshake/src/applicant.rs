@@ -50,7 +50,8 @@ impl Applicant {
         let own = self.first.own().expect("checked when it was created");
         let list = &info.configuration;
         let at_same_urls = list.members.iter().find(|it| it.peer_ur_ls == own.peer_ur_ls);
-        at_same_urls.is_some_and(|it| list.directory_ids.contains_key(&it.id))
+        let directory_id = at_same_urls.and_then(|it| list.directory_ids.get(&it.id));
+        directory_id.is_some_and(|id| *id != self.first.directory_id)
     }
 
     /// Returns the application to send.
@@ -91,6 +92,20 @@ pub fn check_application(invitation: &Invitation, bytes: &[u8]) -> Result<String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_applicant_does_not_replace_itself() {
+        let cluster = [("a".to_owned(), vec!["http://a:1".to_owned()])];
+        let first =
+            Members { directory_id: 7, ..Members::first(&cluster, "", "a").expect("listed") };
+        let would_replace = |directory_id: Option<u64>| {
+            let mut configuration = first.configuration.clone();
+            configuration.directory_ids.extend(directory_id.map(|id| (first.own_id, id)));
+            let info = ClusterInfo { cluster_id: 1, lanes: 1, configuration };
+            Applicant::new(first.clone(), true).would_replace(&info)
+        };
+        assert_eq!([None, Some(7), Some(8)].map(would_replace), [false, false, true]);
+    }
 
     #[test]
     fn an_application_must_have_the_invited_name_and_urls() {
