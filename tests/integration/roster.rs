@@ -5,6 +5,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use cored_config::tls::{Pair, Tls};
 use cored_peer::{InitCall, InitData, InitReply};
@@ -347,6 +348,16 @@ fn empty_members_wait_for_init_which_restores_once_however_often_it_runs() {
     cluster.restart(0);
     assert!(cluster.init(&["--backup", &backup]).expect("harmless").contains("exists already"));
     assert_value(&cluster, "later");
+}
+
+#[test]
+fn init_gives_volumes_time_to_appear_and_returns_once_every_member_has_joined() {
+    let mut cluster = start(3);
+    let started = Instant::now();
+    restart_all_empty(&mut cluster);
+    assert!(cluster.init(&[]).expect("it succeeds").contains("Created"));
+    assert!(started.elapsed() >= Duration::from_secs(5));
+    assert!((0..3).all(|at| has_identity(&cluster, at)));
 }
 
 #[test]

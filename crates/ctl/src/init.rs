@@ -1,7 +1,7 @@
 //! `cluster init`: creates the cluster of members that wait with `--membership auto` (R18).
 //!
-//! This command decides nothing. It sends the same request to each member in turn, until one of them
-//! has seen an election. A member that asks for the data gets a directory that was restored for it.
+//! This command decides nothing. It sends the same request to each member in turn, until all of them
+//! have seen an election. A member that asks for the data gets a directory that was restored for it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -155,12 +155,15 @@ impl Run {
                     steps.push(self.ask(&member).await?);
                 }
             }
+            // A new cluster tolerates a failure only once all members have their places.
+            let is_complete = steps.iter().all(|step| matches!(step, Step::Exists(_)));
+            let can_end = is_complete || self.progress == Progress::None;
             let mut reasons = Vec::new();
             for step in steps {
                 match step {
-                    Step::Exists(text) => return Ok(text),
+                    Step::Exists(text) if can_end => return Ok(text),
                     Step::Pending(text) if !reasons.contains(&text) => reasons.push(text),
-                    Step::Pending(_) | Step::Continue => {}
+                    Step::Exists(_) | Step::Pending(_) | Step::Continue => {}
                 }
             }
             self.wait(reasons.join("; ")).await?;
@@ -236,12 +239,11 @@ impl Run {
             Standing::Unknown(why) => return Ok(Step::Pending(format!("{name} {why}"))),
             Standing::Empty { .. } | Standing::Used => {}
         }
-        let has_created = matches!(self.progress, Progress::Created(_));
         match self.request(member) {
             Err(error) => return Ok(Step::Pending(format!("{name} has not replied ({error})"))),
             // The next round shows whether that is the new cluster.
-            Ok(InitReply::Failed(InitError::Exists(text))) if has_created => {
-                return Ok(Step::Pending(text));
+            Ok(InitReply::Failed(InitError::Exists(_))) if self.progress != Progress::None => {
+                return Ok(Step::Pending(format!("{name} has yet to be admitted")));
             }
             Ok(InitReply::Failed(InitError::Exists(text))) => return Ok(Step::Exists(text)),
             Ok(InitReply::Failed(InitError::Pending(text))) => return Ok(Step::Pending(text)),

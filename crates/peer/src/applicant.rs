@@ -20,9 +20,9 @@ use super::listen::{Acceptor, Listener, Service};
 use super::member_list::MemberList;
 use super::socket::Connection;
 
-/// For this long after its start, an applicant replaces no member, because its volume may be about to
-/// be mounted. A later mount is safe too, but by then the data on the volume is obsolete, and the
-/// member must be replaced once more.
+/// For this long after its start, an applicant neither replaces a member nor founds a cluster, because
+/// its volume may be about to be mounted. A later mount loses no data that is on the volume, but a
+/// member that has been replaced meanwhile must be replaced once more.
 const MOUNT_TIME: Duration = Duration::from_secs(5);
 
 /// Listens until it is dropped.
@@ -117,17 +117,21 @@ impl Shared {
         let own = self.reply(theirs);
         connection.send_hello(&own)?;
         own.check_version(theirs)?;
+        let may_be_mounted = self.started.elapsed() < MOUNT_TIME;
         if theirs.kind == Kind::Init {
             let members = self.state().applicant.first().configuration.members.clone();
-            let request = InitRequest::receive(connection, members)?;
-            if let Err(TrySendError::Full(mut request) | TrySendError::Disconnected(mut request)) =
-                self.requests.try_send(request)
+            let mut request = InitRequest::receive(connection, members)?;
+            if may_be_mounted {
+                request.reply(&InitReply::Busy)?;
+            } else if let Err(
+                TrySendError::Full(mut request) | TrySendError::Disconnected(mut request),
+            ) = self.requests.try_send(request)
             {
                 request.reply(&InitReply::Busy)?;
             }
         } else if theirs.kind == Kind::Join && theirs.from != 0 {
             let info = ClusterInfo::decode(&connection.read_framed()?)?;
-            if self.started.elapsed() < MOUNT_TIME && self.state().applicant.would_replace(&info) {
+            if may_be_mounted && self.state().applicant.would_replace(&info) {
                 return Ok(());
             }
             let application = self.state().applicant.receive_invitation(info);
