@@ -25,6 +25,7 @@ mod failing_disks;
 mod follow;
 mod full_disk;
 mod identity;
+mod impostor;
 mod io;
 mod kill_nine;
 mod large_responses;

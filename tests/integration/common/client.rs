@@ -24,6 +24,8 @@ pub struct Client {
     timeout: Duration,
     /// Whether to send `hasleader`, as etcd's client does for `WithRequireLeader`.
     requires_leader: bool,
+    /// Sent with every request, unless it is empty.
+    token: String,
 }
 
 /// Why a request failed.
@@ -39,7 +41,15 @@ impl Client {
     /// A client that starts with member `at`.
     pub fn new(ports: Vec<u16>, at: usize, timeout: Duration) -> Client {
         let (runtime, requires_leader) = (grpc::runtime(), false);
-        Client { runtime, ports, at, connection: None, timeout, requires_leader }
+        Client {
+            runtime,
+            ports,
+            at,
+            connection: None,
+            timeout,
+            requires_leader,
+            token: String::new(),
+        }
     }
 
     /// A client for a single member.
@@ -49,6 +59,11 @@ impl Client {
 
     pub fn requiring_leader(mut self) -> Client {
         self.requires_leader = true;
+        self
+    }
+
+    pub fn with_token(mut self, token: &str) -> Client {
+        token.clone_into(&mut self.token);
         self
     }
 
@@ -62,7 +77,10 @@ impl Client {
         if self.requires_leader {
             request.headers.push(("hasleader", "true"));
         }
-        let Client { runtime, ports, at, connection, timeout, .. } = self;
+        let Client { runtime, ports, at, connection, timeout, token, .. } = self;
+        if !token.is_empty() {
+            request.headers.push(("token", token));
+        }
         let result = runtime.block_on(async {
             let work = async {
                 loop {
