@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::common;
 use crate::common::ctl::without_timeouts as coredctl;
 use crate::common::http::b64;
+use crate::common::relay::Relay;
 use crate::common::wait::{wait_for, wait_until};
 use crate::common::{Process, Server, ServerSetup, grpc};
 
@@ -435,4 +436,27 @@ fn a_recovery_and_a_forced_start_get_new_incarnations_and_the_first_continues_th
     source.restart_with(|command| _ = command.arg("--force-new-cluster"));
     seen.push(incarnation(&source));
     assert_eq!(std::collections::BTreeSet::from_iter(&seen).len(), 4, "{seen:?}");
+}
+
+#[test]
+fn an_archiver_returns_to_its_source_after_a_standby_has_had_the_address() {
+    let mut source = Server::start();
+    wait_until("it states its incarnation", || {
+        source.call("/v3/maintenance/status", &json!({})).1["coredIncarnation"].is_string()
+    });
+    let standby = crate::follow::start_standby(&source, 1, &[]);
+    let address = Relay::to(source.port());
+    let directory = common::directory();
+    let archiver = archive(directory.path(), address.port, "Archiving from");
+
+    address.point_to(&standby.ports());
+    source.stop();
+    assert!(archiver.output.wait_for("another cluster", 0), "{}", archiver.output.text());
+    source.restart();
+    address.point_to(&[source.port()]);
+    address.close_connections();
+    source.put("key", "x");
+    let end = restore(directory.path(), &["--revision=2"]).expect("restored");
+    assert_eq!(end.get("key"), Some("x".into()));
+    assert!(!archiver.output.text().contains("was restored"), "{}", archiver.output.text());
 }

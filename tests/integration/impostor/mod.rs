@@ -8,7 +8,6 @@ mod archive;
 mod faults;
 mod history;
 mod host;
-mod relay;
 mod stranger;
 mod visit;
 mod world;

@@ -18,9 +18,9 @@ use super::host::{
     Host, PASSWORD, Paused, Session, copy_directory, coredctl_at, has_text, help, identity_flags,
     log_in, operator,
 };
-use super::relay::Relay;
 use super::{Rule, Violation};
 use crate::common::client::Client;
+use crate::common::relay::Relay;
 use crate::common::wait::{Deadline, Period, pace};
 use crate::common::{self, ctl};
 

@@ -159,6 +159,11 @@ impl Api {
         let ClusterVersion { release, downgrade } = self.queue.view().version;
         let is_enabled = downgrade != Downgrade::No;
         let readable_by = if status.has_newer_formats { Release::OWN } else { release };
+        // A standby succeeds its source only by a takeover. An archiver must not move to it before.
+        let origin = match &*self.queue.view() {
+            view if view.follows => ClusterIdentity::default(),
+            view => view.origin,
+        };
         Ok(pb::StatusResponse {
             header: Some(header),
             version: ETCD_VERSION.to_owned(),
@@ -181,8 +186,8 @@ impl Api {
             cored_storage_version: readable_by.to_string(),
             cored_followed_ms: self.queue.view().source_record.caught_up_ms,
             cored_incarnation: self.stated_identity(ClusterIdentity::default()).incarnation,
-            cored_origin_cluster: self.queue.view().origin.cluster_id,
-            cored_origin_incarnation: self.queue.view().origin.incarnation,
+            cored_origin_cluster: origin.cluster_id,
+            cored_origin_incarnation: origin.incarnation,
         })
     }
 

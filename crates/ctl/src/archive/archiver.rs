@@ -95,9 +95,11 @@ impl<'a> Archiver<'a> {
                 if was_connected {
                     last_warning.clear();
                 } else if let Some(successor) = self.find_successor().await {
-                    eprintln!(
-                        "Warning: the source was restored. The archive continues with {successor}"
-                    );
+                    if !self.recorder.clusters().source.admits(successor) {
+                        eprintln!(
+                            "Warning: the source was restored. The archive continues with {successor}"
+                        );
+                    }
                     self.downloads = Rc::default();
                     self.source.client.pin().set(successor);
                     continue;
@@ -169,8 +171,11 @@ impl<'a> Archiver<'a> {
             };
             let identity = member.pin().get();
             let continues = clusters.first.admits(origin) || clusters.source.admits(origin);
+            // The source itself can return before a feed from its successor has been opened.
+            let is_source = clusters.source.admits(identity);
+            let may_continue = is_source || origin.cluster_id != 0 && continues;
             let is_new = client.pin().get().contradicts(identity);
-            if origin.cluster_id != 0 && continues && is_new { Some(identity) } else { None }
+            if may_continue && is_new { Some(identity) } else { None }
         };
         let found = all(client.settings().endpoints.iter().map(&ask)).await;
         let has_majority = |it: &&Option<ClusterIdentity>| {
