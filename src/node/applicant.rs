@@ -8,6 +8,7 @@
 //!
 //! Its data stays as it is while it waits, so without a quorum an operator still has every choice.
 
+use std::io;
 use std::time::Duration;
 
 use cored_config::Config;
@@ -125,6 +126,10 @@ pub(super) fn create_directory(
             drop(stage);
             offer.reply(&InitReply::Failed(error));
             locks = staging::lock(config)?;
+            if let Offer::Init(request, _) = &mut offer {
+                // The sender reads the reply only after its upload. If it has gone, nothing is left.
+                let _ = io::copy(&mut request.connection, &mut io::sink());
+            }
             continue;
         }
         if let Some(old) = stage.commit()? {

@@ -12,9 +12,9 @@ use cored_engine::timeouts::Timeouts;
 use cored_peer::{InitCall, InitData, InitError, InitReply, Standing};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use serde_json::Value;
-use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
+use crate::bucket::Cache;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::flags::Context;
@@ -30,7 +30,7 @@ pub enum Cluster {
     /// Creates the cluster of members that wait with `--membership auto`, unless it exists.
     ///
     /// All members must be running and empty. If their peer URLs use TLS, --cert must be a peer
-    /// certificate. A backup or an archive is restored in $TMPDIR, and then uploaded.
+    /// certificate. A backup or an archive is restored in $TMPDIR or /var/tmp, and then uploaded.
     Init(Box<Init>),
 }
 
@@ -116,7 +116,7 @@ struct Run {
 
 /// A data directory for the member that creates the cluster.
 struct Restored {
-    directory: TempDir,
+    directory: Cache,
     text: String,
 }
 
@@ -278,7 +278,7 @@ impl Run {
         token: &str,
         lanes: Option<u16>,
     ) -> Result<Restored, Failure> {
-        let directory = tempfile::tempdir().map_err(Failure::file(&std::env::temp_dir()))?;
+        let directory = Cache::create()?;
         let mut flags = vec![
             format!("--name={name}"),
             format!("--data-dir={}", directory.path().display()),
