@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::common::certificates::Authority;
 use crate::common::cluster::{AUTO_MEMBERSHIP as AUTO, Cluster, LONG_ELECTION_TIMEOUT};
-use crate::common::wait::{Stopwatch, wait_until};
+use crate::common::wait::{Period, wait_until};
 use crate::common::writers::Writers;
 use crate::common::{Http, Process, READY, ServerSetup, ctl};
 
@@ -353,10 +353,10 @@ fn empty_members_wait_for_init_which_restores_once_however_often_it_runs() {
 #[test]
 fn init_gives_volumes_time_to_appear_and_returns_once_every_member_has_joined() {
     let mut cluster = start(3);
-    let stopwatch = Stopwatch::start();
+    let mount_time = Period::of(Duration::from_secs(5));
     restart_all_empty(&mut cluster);
     assert!(cluster.init(&[]).expect("it succeeds").contains("Created"));
-    assert!(stopwatch.read() >= Duration::from_secs(5));
+    assert!(mount_time.is_over());
     assert!((0..3).all(|at| has_identity(&cluster, at)));
 }
 
