@@ -21,13 +21,10 @@ use crate::node::Failure;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether there are other members to remove. Fails if one of them is running.
-pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure> {
+/// Fails if another member is running. A single member is forced too, because its directory may be an
+/// older copy.
+pub(crate) fn check(config: &Config, members: &Members) -> Result<(), Failure> {
     let others: Vec<_> = members.others().map(|member| format!("{:016x}", member.id)).collect();
-    if others.is_empty() {
-        tracing::warn!("--force-new-cluster: this member is already the only one; omit the flag");
-        return Ok(false);
-    }
     let incarnation = members.configuration.incarnation;
     let is_same = |theirs: u64| theirs == incarnation || theirs == 0 || incarnation == 0;
     let responds = |member: &&pb::Member| match crate::cluster_info(config, &member.peer_ur_ls) {
@@ -50,7 +47,7 @@ pub(crate) fn check(config: &Config, members: &Members) -> Result<bool, Failure>
          those can miss changes without noticing. Restart such clients. `coredctl recover` raises \
          the revision instead"
     );
-    Ok(true)
+    Ok(())
 }
 
 /// Whether a member that did not complete the handshake runs nevertheless: it rejects this member's

@@ -192,9 +192,7 @@ fn open_logs(
     }
     let members = data_dir.members(config, &logs.recovery.start)?;
     let configuration = logs.recovery.start.control.known_members(&members.configuration);
-    if !force_new_cluster::check(config, &Members { configuration, ..members.clone() })? {
-        return Ok(logs);
-    }
+    force_new_cluster::check(config, &Members { configuration, ..members.clone() })?;
     let mut startup = data_dir.startup(config, directory, state, checkpoint);
     Ok(startup.force_new_cluster(logs, &members.configuration, data_dir::random())?)
 }

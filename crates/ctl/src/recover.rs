@@ -78,8 +78,7 @@ impl Recover {
         // One that an earlier run has chosen stays chosen.
         let rank = |(_, it): &(_, Survivor)| (it.members.members.len() == 1, it.history_end());
         let latest = survivors.iter().map(|(_, it)| it.history_end().1.revision).max();
-        let (path, mut best) =
-            survivors.into_iter().max_by_key(rank).expect("there is a directory");
+        let (path, best) = survivors.into_iter().max_by_key(rank).expect("there is a directory");
         let id = best.identity().member;
         let name = best.identity().name.clone();
         let others: Vec<_> =
@@ -100,12 +99,13 @@ impl Recover {
             let question =
                 format!("Remove {names} from the cluster, and let {name} continue alone?");
             terminal::confirm(self.yes, &question)?;
-            best = best.continue_alone()?;
         } else if !self.keep_revision {
             // An earlier run may have been interrupted before it raised the revision.
             let question = format!("{name} is a cluster of its own already. Raise its revision?");
             terminal::confirm(self.yes, &question)?;
         }
+        // Also a single member gets a new incarnation ID, because its directory may be an older copy.
+        let best = best.continue_alone()?;
         if self.keep_revision {
             eprintln!("Warning: the revisions of lost writes will be used again: {REUSE_RISK}.");
         } else {
