@@ -4,27 +4,34 @@
 
 use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{io, thread};
 
 use cored_config::Config;
 use cored_disk::data_dir::{DataDirectory, LOCK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::{logging, signals};
 
 /// The kernel reports mounts immediately, but not renamed directories or changed links.
 const RENAME_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 
-/// A path, and the device and inode that it led to at startup.
+/// A path, and the device, inode and mount that it led to at startup.
 struct Place {
     path: PathBuf,
     file: (u64, u64),
+    mount: Option<(u32, u32, u64)>,
 }
 
 impl Place {
     fn new(path: PathBuf, file: &Metadata) -> Place {
-        Place { path, file: (file.dev(), file.ino()) }
+        let mount = mount_of(&path);
+        Place { path, file: (file.dev(), file.ino()), mount }
+    }
+
+    fn is_mounted_over(&self) -> bool {
+        self.has_changed() && mount_of(&self.path) != self.mount
     }
 
     fn has_changed(&self) -> bool {
@@ -34,6 +41,15 @@ impl Place {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
+}
+
+/// The device and the mount ID of `path`, or of its nearest ancestor that exists. Before Linux 5.8, the
+/// ID is 0.
+fn mount_of(path: &Path) -> Option<(u32, u32, u64)> {
+    let path = std::path::absolute(path).ok()?;
+    let stat = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok();
+    let found = path.ancestors().find_map(stat)?;
+    Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
 }
 
 /// Starts the thread that ends the process, without touching the directory again. With
@@ -47,12 +63,16 @@ pub(super) fn watch(config: &Config, data_dir: &DataDirectory) -> io::Result<()>
         places.push(Place::new(config.wal_dir.clone(), &found));
     }
     let restarts = config.has_auto_membership;
+    // If a place has changed already, its mount is not the one that the member has opened.
+    let is_too_late = places.iter().any(Place::has_changed);
+    let must_stop =
+        if restarts || is_too_late { Place::has_changed } else { Place::is_mounted_over };
     let mounts = File::open("/proc/self/mountinfo")
         .inspect_err(|error| tracing::warn!(%error, "cannot watch the mounts without /proc"))
         .ok();
     let run = move || {
         let changed = loop {
-            if let Some(changed) = places.iter().find(|place| place.has_changed()) {
+            if let Some(changed) = places.iter().find(|place| must_stop(place)) {
                 break changed.path.display();
             }
             // After an error, such as an interruption, it only looks once more.
