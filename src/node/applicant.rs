@@ -25,6 +25,8 @@ use super::{listen, signals};
 
 const IS_EMPTY: &str =
     "it is empty. If all members are, `coredctl cluster init` creates the cluster";
+const WAS_INTERRUPTED: &str = "a restore or a copy into its directory was interrupted. Repeat that, \
+                               because `coredctl cluster init` takes this member for an empty one";
 
 /// How often a waiting member looks at its files, and at whether it is admitted.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -112,7 +114,8 @@ pub(super) fn create_directory(
     let listeners = listen::listen_for_members(config, &tls, config.initial_cluster.len())?;
     let port = ApplicantPort::open(applicant, listeners, tls, crate::timeouts(config))
         .map_err(super::system("start the peer connection threads"))?;
-    let reason = earlier_data.as_deref().unwrap_or(IS_EMPTY);
+    let empty = if staging::is_interrupted(config) { WAS_INTERRUPTED } else { IS_EMPTY };
+    let reason = earlier_data.as_deref().unwrap_or(empty);
     tracing::info!(reason, "waiting to be admitted");
     set_startup_step(&format!("waiting for a leader that has it in its roster, because {reason}"));
     loop {
