@@ -447,7 +447,7 @@ fn an_archiver_returns_to_its_source_after_a_standby_has_had_the_address() {
     let standby = crate::follow::start_standby(&source, 1, &[]);
     let address = Relay::to(source.port());
     let directory = common::directory();
-    let archiver = archive(directory.path(), address.port, "Archiving from");
+    let archiver = archive(directory.path(), address.port, "Snapshot saved");
 
     address.point_to(&standby.ports());
     source.stop();

@@ -78,7 +78,7 @@ impl<'a> Archiver<'a> {
     async fn archive(&mut self) -> Result<Infallible, Failure> {
         let mut last_warning = String::new();
         loop {
-            let Err(error) = self.follow().await;
+            let Err(error) = self.follow().await else { continue };
             let was_connected = std::mem::take(&mut self.is_connected);
             self.recorder.persist()?;
             let is_foreign = matches!(error, Error::Source(CallError::OtherCluster { .. }));
@@ -130,8 +130,9 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Runs one feed until it fails.
-    async fn follow(&mut self) -> Result<Infallible, Error> {
+    /// Runs one feed until it fails, or until its source first states an incarnation ID, as after an
+    /// upgrade. The next feed records that.
+    async fn follow(&mut self) -> Result<(), Error> {
         let session = self.source.connect().await?;
         let mut feed = Feed::open(session, Rc::clone(&self.downloads), &mut self.recorder).await?;
         self.recorder.note_source(feed.source().identity(), feed.opened_at.0)?;
@@ -152,6 +153,9 @@ impl<'a> Archiver<'a> {
             self.currency.note_source(polled.latest.0, began);
             if let Some(revision) = self.recorder.restorable() {
                 self.currency.note_restorable(revision);
+            }
+            if feed.source().identity() != self.recorder.clusters().source {
+                return Ok(());
             }
         }
     }
