@@ -251,6 +251,23 @@ fn wipe(source: &mut Server) {
 }
 
 #[test]
+fn a_copy_of_the_source_with_the_same_keys_and_earlier_users_is_not_followed() {
+    let mut source = Server::start();
+    let earlier = source.place.directory.path().join("earlier");
+    source.stop();
+    let copied = Command::new("cp").arg("-a").arg(source.place.data()).arg(&earlier).status();
+    assert!(copied.expect("cp runs").success());
+    source.restart();
+    ctl::run(&[source.port()], &["user", "add", "root:pw"]).expect("added");
+    let standby = standby(&[source.port()], &[]);
+    source.stop();
+    std::fs::remove_dir_all(source.place.data()).expect("removed");
+    std::fs::rename(&earlier, source.place.data()).expect("moved");
+    source.restart();
+    assert_diverged(standby.port());
+}
+
+#[test]
 fn a_wiped_source_is_not_copied_because_it_has_the_same_first_key() {
     let mut source = Server::start();
     let standby = standby_that_misses(&mut source, |source| {
