@@ -492,6 +492,24 @@ fn a_volume_that_appears_after_its_member_was_replaced_costs_no_quorum() {
 }
 
 #[test]
+fn a_volume_is_used_although_it_covers_the_data_of_a_removed_member() {
+    let mut cluster = start(3);
+    let removed = unmount(&mut cluster, 0);
+    cluster.restart(0);
+    cluster.wait_ready(0);
+    wait_for_voters(&cluster, 2, 3);
+    put(&cluster, 0, "kept");
+    let volume = fs::read_link(cluster.members[0].place.data()).expect("a link");
+    (0..2).for_each(|at| cluster.members[at].process.kill());
+    mount(&cluster, 0, &removed);
+    cluster.restart(0);
+    wait_for_condition(&cluster, 0, "it cannot use its data");
+    mount(&cluster, 0, &volume);
+    cluster.wait_ready(0);
+    put(&cluster, 0, "with a quorum");
+}
+
+#[test]
 fn an_old_volume_rejoins_although_all_members_that_it_knows_are_gone() {
     let mut cluster = start(3);
     put(&cluster, 0, "kept");
