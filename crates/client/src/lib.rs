@@ -212,12 +212,22 @@ impl Client {
         response.map_err(connection::timed_out)?
     }
 
-    /// Makes a unary call with no deadline. Only connecting can time out.
+    /// Makes a unary call with no deadline. Only connecting and logging in can time out.
     pub async fn call_without_deadline<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
+        let mut first_denial = None;
         loop {
             let mut stream = self.open(C::PATH).await?;
             match unary(&mut stream, request, self.settings.send_bytes_max).await {
-                Err(error) if self.prepare_retry(&error, C::IS_READ) => sleep(RETRY_DELAY).await,
+                Err(error) if self.prepare_retry(&error, C::IS_READ) => {
+                    // A standby rejects every token of a login that only its source accepts.
+                    if !error.is_transient() {
+                        let since = *first_denial.get_or_insert_with(Instant::now);
+                        if since.elapsed() >= self.settings.command_timeout {
+                            return Err(error);
+                        }
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
                 done => return done,
             }
         }
