@@ -174,7 +174,8 @@ impl<'a> Archiver<'a> {
                 incarnation: status.cored_origin_incarnation,
             };
             let identity = member.pin().get();
-            let continues = clusters.first.admits(origin) || clusters.source.admits(origin);
+            // A restore copies `first` exactly, also if that has no incarnation ID.
+            let continues = origin == clusters.first || clusters.source.admits(origin);
             // The source itself can return before a feed from its successor has been opened.
             let is_source = clusters.source.admits(identity);
             let may_continue = is_source || origin.cluster_id != 0 && continues;
