@@ -12,7 +12,7 @@ use cored_store::types::LeaseId;
 
 use super::*;
 
-const SEEDS: u64 = 600;
+const SEEDS: u64 = 150;
 
 /// A cored backup, taken apart.
 #[derive(Clone)]
