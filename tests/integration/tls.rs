@@ -366,11 +366,10 @@ fn a_starting_member_responds_to_probes_over_tls() {
     command.arg(format!("--listen-client-urls=https://127.0.0.1:{}", place.client));
     command.args([flag("cert-file", &own.cert_file), flag("key-file", &own.key_file)]);
     command.args([flag("trusted-ca-file", &authority.file), "--client-cert-auth".into()]);
-    // It waits for a source that never responds.
-    let source = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    command.arg(format!("--follow=http://{}", source.local_addr().expect("bound")));
+    // It waits for `cluster init`.
+    command.arg("--membership=auto");
     let process = Process::spawn(&mut command);
-    assert!(process.output.wait_for("copying the source", 0), "{}", process.output.text());
+    assert!(process.output.wait_for("waiting to be admitted", 0), "{}", process.output.text());
     let client = authority.client(Some(&authority.issue("prober")));
     for (path, status) in [("/livez", "200"), ("/readyz", "503"), ("/v3/kv/raw/a", "503")] {
         let line = get_status_line(&mut connect(place.client, &client), path).expect("a response");
