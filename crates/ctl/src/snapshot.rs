@@ -153,13 +153,14 @@ pub struct Source {
     pub archive: Option<PathBuf>,
     /// Restore the archive to this time, such as 2026-12-24T02:15:00Z [default: latest].
     #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "archive")]
+    #[arg(conflicts_with = "file")]
     at: Option<i64>,
     /// Restore the archive to this revision.
-    #[arg(long, requires = "archive", conflicts_with = "at")]
+    #[arg(long, requires = "archive", conflicts_with_all = ["at", "file"])]
     revision: Option<i64>,
     /// Keep the revision and the history of an archive, instead of raising the revision. Clients
     /// that have seen later revisions may then miss changes.
-    #[arg(long, requires = "archive", conflicts_with = "bump_revision")]
+    #[arg(long, requires = "archive", conflicts_with_all = ["bump_revision", "file"])]
     keep_revision: bool,
     #[command(flatten)]
     pub options: restore::Options,
