@@ -130,6 +130,8 @@ fn changed(
         }
         backup.control.leases = later.leases(file, &backup)?;
         backup.control.origin = point.origin();
+        // The archive does not record when the alarms of its snapshot were cleared.
+        backup.control.alarms = Default::default();
         let restored = point.users(&backup)?;
         restored.users.apply_to(&mut backup);
         if let Some(warning) = restored.warning {
@@ -137,8 +139,6 @@ fn changed(
         }
     }
     backup.revision = backup.revision.max(later.revision);
-    // An alarm is about the members of the old cluster, and a fence about its successor.
-    backup.control.alarms = Default::default();
     if options.without_auth {
         backup.control.auth = Default::default();
     }
