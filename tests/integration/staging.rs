@@ -104,3 +104,16 @@ fn every_reseed_keeps_the_old_data_and_it_can_be_restored() {
         restored.assert_serves();
     }
 }
+
+#[test]
+fn a_backup_file_is_not_restored_with_the_point_of_an_archive() {
+    for flag in ["--at=2026-12-24T02:15:00Z", "--revision=2", "--keep-revision"] {
+        for command in [["snapshot", "restore", "file"], ["cluster", "init", "--backup=file"]] {
+            let error = ctl::output(ctl::without_timeouts().args(command).arg(flag));
+            assert!(
+                error.as_ref().is_err_and(|it| it.contains("cannot be used with")),
+                "{error:?}"
+            );
+        }
+    }
+}
