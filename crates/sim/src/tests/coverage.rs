@@ -14,6 +14,7 @@ const EXCEPTIONS: &[(Category, &str, &str)] = &[
     (Category::PeerMessage, "Ping", "the server measures round trips outside the engine"),
     (Category::PeerMessage, "Pong", "the response to a `Ping`"),
     (Category::CoreMessage, "Control::Revoked", "core 0 sends it only to itself, within a turn"),
+    (Category::Error, "Invalid", "its clients are honest, and a peer loses its connection instead"),
 ];
 
 /// Probes that are reached in fewer than one of 500 seeds. Only a long batch shows them.
