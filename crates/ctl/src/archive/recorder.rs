@@ -196,7 +196,12 @@ impl Recorder {
     fn resume_users(&mut self) -> Outcome {
         let files = self.directory.files()?;
         for number in files.users.iter().rev() {
-            let file = files.read_users(*number)?;
+            let file = files.open_users(*number)?;
+            // The same auth revision means nothing in another history.
+            if file.clusters().source != self.clusters.source {
+                break;
+            }
+            let file = UsersFile::decode(&file)?;
             if file.is_notice() {
                 self.have_users_changed = true;
                 self.users_confirmed = file.after;

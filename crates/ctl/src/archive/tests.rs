@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use cored_client::ClusterIdentity;
 use cored_client::revisions::Changes;
 use cored_disk::backup::Backup;
+use cored_follow::feed::Sink as _;
 use cored_proto::mvccpb::{Event, KeyValue};
 use cored_store::redo::{Auth, Control};
 use tempfile::TempDir;
@@ -14,10 +15,12 @@ use super::changes::{ChangeFile, Writer};
 use super::directory::{Directory, Files};
 use super::inspect::restorable;
 use super::link::{Clusters, NO_HASH, Reference};
+use super::recorder::{Recorder, Schedule, Storage};
 use super::restore_point::RestorePoint;
 use super::target::RestoreTarget;
 use super::users::{Moment, Users, UsersFile};
 use crate::failure::Failure;
+use crate::print::{Format, Printer};
 
 const SOURCE: ClusterIdentity = ClusterIdentity { cluster_id: 9, incarnation: 7 };
 const CLUSTERS: Clusters = Clusters { source: SOURCE, first: SOURCE };
@@ -200,6 +203,33 @@ fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
     assert_eq!(at(RestoreTarget::End), (false, true));
     add(moment(55), moment(57), Some(users(true)));
     assert_eq!(at(RestoreTarget::End), (true, false));
+}
+
+#[test]
+fn an_archiver_resumes_only_the_users_of_its_current_source() {
+    let archive = archive("10=2");
+    let directory = || Directory::open(archive.path()).expect("not locked");
+    let resume = || {
+        let schedule = Schedule { keep: None, snapshot_every: Duration::from_secs(60) };
+        let out = Printer::new(Format::Simple, false);
+        Recorder::resume(directory(), Storage::Archive, schedule, out).expect("valid files")
+    };
+    let auth_revision = |recorder: &Recorder| recorder.users().expect("it keeps users").revision();
+    let mut backup = Backup::default();
+    backup.control.change(&Control::Auth(Auth { revision: 7, ..Auth::default() }));
+    let at = Moment { revision: 2, time_ms: 10_000 };
+    let users = Some(Users::of(&backup));
+    let file = UsersFile { after: at, before: at, users, snapshots: Vec::new() };
+    directory().add_users(&file, CLUSTERS).expect("written");
+    fs::remove_file(directory().files().expect("a list").snapshot(1)).expect("removed");
+
+    let mut recorder = resume();
+    assert_eq!(auth_revision(&recorder), 7);
+    // It stops before the first snapshot of a cluster that was restored from an earlier point.
+    recorder.skip_to(ClusterIdentity { incarnation: 8, ..SOURCE }, 100).expect("written");
+    recorder.persist().expect("written");
+    drop(recorder);
+    assert!(auth_revision(&resume()) < 7);
 }
 
 #[test]
