@@ -73,7 +73,8 @@ impl Users {
 
     /// Whether the source is known to have others now.
     pub async fn are_outdated(&self, source: &Client) -> bool {
-        if let Ok(Some(false)) = has_users(&Remote::Once(source), self.auth()).await {
+        let compared = has_users(&Remote::Once(source), self.auth()).await;
+        if matches!(compared, Ok(Some(false)) | Err(cored_follow::Error::Diverged(_))) {
             return true;
         }
         // etcd has no limits, but keeps those of a backup.

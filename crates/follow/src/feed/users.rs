@@ -71,29 +71,12 @@ impl<S: Session> Feed<S> {
         }
         let Some(users) = sink.users() else { return Ok(()) };
         let has_users = has_users(&self.session, users).await?;
-        if has_users == Some(false) {
-            self.check_users_are_later(users).await?;
-        }
         let is_wanted = sink.wants_snapshot(has_users)?;
         let mut pending = self.downloads.pending.take();
         if pending.is_none() && is_wanted && self.session.now() >= self.downloads.not_before.get() {
             pending = Some(self.begin_download(sink.revision()).await?);
         }
         self.downloads.pending.set(pending);
-        Ok(())
-    }
-
-    /// A change of the users has no revision of the keys, so only the auth revision shows that a copy
-    /// from before it has taken the source's place.
-    async fn check_users_are_later(&self, users: &Store) -> Result<(), Error> {
-        let Some(status) = auth_status(&self.session).await? else { return Ok(()) };
-        if !users.is_empty() && status.auth_revision < users.revision() {
-            return Err(Error::Diverged(format!(
-                "the source's auth revision is {}, but it was {} before; was it restored?",
-                status.auth_revision,
-                users.revision()
-            )));
-        }
         Ok(())
     }
 
@@ -105,7 +88,6 @@ impl<S: Session> Feed<S> {
         if has_users(&self.session, users).await? == Some(true) {
             return Ok(());
         }
-        self.check_users_are_later(users).await?;
         let mut pending = self.begin_download(sink.revision()).await?;
         let result = (&mut pending.download).await;
         self.finish_download(&pending, result, sink).await
@@ -151,9 +133,19 @@ impl<S: Session> Feed<S> {
 }
 
 /// Whether the source has these users and roles, or `None` if that cannot be determined.
+///
+/// Fails with [`Error::Diverged`] if it has earlier ones. A change of the users has no revision of the
+/// keys, so only this shows that a copy from before it has taken the source's place. A member that
+/// merely lags is excluded by the linearizable read with which each poll begins.
 pub async fn has_users(source: &impl Remote, users: &Store) -> Result<Option<bool>, Error> {
     if let Some(pb::AuthStatusResponse { enabled, auth_revision, .. }) = auth_status(source).await?
     {
+        if !users.is_empty() && auth_revision < users.revision() {
+            return Err(Error::Diverged(format!(
+                "the source's auth revision is {auth_revision}, but it was {} before; was it restored?",
+                users.revision()
+            )));
+        }
         return Ok(Some(enabled == users.is_enabled() && auth_revision == users.revision()));
     }
     let there = source.call(&pb::AuthUserListRequest {}).await?.users;
