@@ -458,5 +458,5 @@ fn an_archiver_returns_to_its_source_after_a_standby_has_had_the_address() {
     source.put("key", "x");
     let end = restore(directory.path(), &["--revision=2"]).expect("restored");
     assert_eq!(end.get("key"), Some("x".into()));
-    assert!(!archiver.output.text().contains("was restored"), "{}", archiver.output.text());
+    assert!(!archiver.output.text().contains("successor"), "{}", archiver.output.text());
 }

@@ -97,7 +97,7 @@ impl<'a> Archiver<'a> {
                 } else if let Some(successor) = self.find_successor().await {
                     if !self.recorder.clusters().source.admits(successor) {
                         eprintln!(
-                            "Warning: the source was restored. The archive continues with {successor}"
+                            "Warning: the source has a successor. The archive continues with {successor}"
                         );
                     }
                     self.downloads = Rc::default();
@@ -110,7 +110,7 @@ impl<'a> Archiver<'a> {
                 let warning = Failure::from(error);
                 let warning = warning.advice().unwrap_or_else(|| warning.to_string());
                 if warning != last_warning {
-                    eprintln!("Warning: the source is not responding: {warning}; retrying");
+                    eprintln!("Warning: cannot read from the source: {warning}; retrying");
                     last_warning = warning;
                 }
                 if !was_connected || is_canceled {
