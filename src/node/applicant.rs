@@ -18,7 +18,9 @@ use cored_disk::data_dir::{self, DataDirectory, IDENTITY};
 use cored_disk::staging::{self, DataFiles, Stage};
 use cored_disk::{EXIT_CORRUPT, Error, initial_cluster, upload};
 use cored_engine::lane::Contradiction;
-use cored_peer::{Applicant, ApplicantPort, Founding, InitData, InitError, InitReply, InitRequest};
+use cored_peer::{
+    Applicant, ApplicantPort, InitAction, InitData, InitError, InitReply, InitRequest,
+};
 use cored_store::cluster::Members;
 
 use super::conditions::set_startup_step;
@@ -101,7 +103,7 @@ impl Files {
 enum Offer {
     /// From a leader, with its cluster's lane count.
     Admission(Members, u16),
-    Init(Box<InitRequest>, Founding),
+    Init(Box<InitRequest>, InitAction),
 }
 
 impl Offer {
@@ -162,7 +164,7 @@ pub(super) fn create_directory(
         let gone = || Err(Error::NotOurs { path: config.member_dir(), why });
         let data_dir = DataDirectory::open(config, gone)?;
         let cluster = data_dir.identity().cluster;
-        if let Offer::Init(_, Founding::Create) = offer {
+        if let Offer::Init(_, InitAction::Create) = offer {
             tracing::info!(cluster_id = format!("{cluster:016x}"), "created a new cluster");
             offer.reply(&InitReply::Created { cluster });
         } else {
@@ -183,10 +185,10 @@ fn wait(config: &Config, port: &ApplicantPort, files: &Files) -> Result<Offer, F
         let Some(mut request) = request else { continue };
         match port.decide() {
             Err(error) => reply(&mut request, &InitReply::Failed(error)),
-            Ok(Founding::Create) if request.data == InitData::Offered => {
+            Ok(InitAction::Create) if request.data == InitData::Offered => {
                 reply(&mut request, &needs_data(config));
             }
-            Ok(founding) => return Ok(Offer::Init(Box::new(request), founding)),
+            Ok(action) => return Ok(Offer::Init(Box::new(request), action)),
         }
     }
 }
@@ -199,13 +201,13 @@ fn fill(
     port: &ApplicantPort,
 ) -> Result<Result<(), InitError>, Error> {
     let place = match offer {
-        Offer::Admission(members, lanes) | Offer::Init(_, Founding::Join(members, lanes)) => {
+        Offer::Admission(members, lanes) | Offer::Init(_, InitAction::Join(members, lanes)) => {
             (members.clone(), Some(*lanes))
         }
-        Offer::Init(request, Founding::Create) if request.data == InitData::Ready => {
+        Offer::Init(request, InitAction::Create) if request.data == InitData::Ready => {
             return Ok(receive(stage, request, port));
         }
-        Offer::Init(_, Founding::Create) => (first.clone(), None),
+        Offer::Init(_, InitAction::Create) => (first.clone(), None),
     };
     DataDirectory::open(stage.config(), || Ok::<_, Error>(place))?;
     Ok(Ok(()))
@@ -223,7 +225,7 @@ fn receive(
         InitError::Rejected(format!("{name} cannot receive the data: {error}"))
     })?;
     // The upload may have taken long enough for a cluster to return.
-    if port.decide()? != Founding::Create || port.admission().is_some() {
+    if port.decide()? != InitAction::Create || port.admission().is_some() {
         return Err(InitError::Pending(format!("{name} has found a cluster meanwhile")));
     }
     Ok(())

@@ -15,8 +15,8 @@ pub const MUTANTS: &[Mutant] = &[
         name: "an applicant takes a member for an empty peer",
         rule: "R18",
         file: "crates/handshake/src/init.rs",
-        replace: "Standing::Member { cluster } => return Err(exists(cluster)),",
-        with: "Standing::Member { .. } => {}",
+        replace: "PeerState::Member { cluster } => return Err(exists(cluster)),",
+        with: "PeerState::Member { .. } => {}",
     },
     Mutant {
         name: "a wiped member returns with its old ID",

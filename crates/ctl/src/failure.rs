@@ -82,6 +82,10 @@ impl From<Failure> for cored_follow::Error {
 }
 
 impl Failure {
+    pub fn corrupt(path: impl Into<PathBuf>, why: impl Into<String>) -> Failure {
+        Failure::Corrupt { path: path.into(), why: why.into() }
+    }
+
     pub fn new(code: Code, text: impl Into<String>) -> Failure {
         Failure::Command { code: code as u8, text: text.into(), advice: None }
     }

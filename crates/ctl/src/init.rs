@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_peer::{InitCall, InitData, InitError, InitReply, Standing};
+use cored_peer::{InitCall, InitData, InitError, InitReply, PeerState};
 use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -196,13 +196,13 @@ impl Run {
         let body: Value = serde_json::from_str(body).unwrap_or_default();
         let peer_ur_ls: Vec<String> =
             serde_json::from_value(body["peer_urls"].clone()).unwrap_or_default();
-        let why = match self.standing(&peer_ur_ls) {
+        let why = match self.peer_state(&peer_ur_ls) {
             _ if peer_ur_ls.is_empty() => format!("{endpoint} does not tell its peer URL"),
-            Standing::Unknown(why) if peer_ur_ls[0].starts_with("https:") => {
+            PeerState::Unknown(why) if peer_ur_ls[0].starts_with("https:") => {
                 format!("the peer port of {endpoint}, which needs a peer certificate, {why}")
             }
-            Standing::Unknown(why) => format!("the peer port of {endpoint} {why}"),
-            Standing::Member { cluster } => {
+            PeerState::Unknown(why) => format!("the peer port of {endpoint} {why}"),
+            PeerState::Member { cluster } => {
                 return Err(Step::Exists(format!("{endpoint} is in cluster {cluster:x}")));
             }
             _ => return Ok(Member { name: endpoint.to_owned(), peer_ur_ls, ..<_>::default() }),
@@ -215,14 +215,14 @@ impl Run {
         }
     }
 
-    fn standing(&self, urls: &[String]) -> Standing {
-        cored_peer::fetch_standing(urls, &self.tls, Timeouts::default())
+    fn peer_state(&self, urls: &[String]) -> PeerState {
+        cored_peer::fetch_peer_state(urls, &self.tls, Timeouts::default())
     }
 
     async fn ask(&mut self, member: &Member) -> Result<Step, Failure> {
         let name = &member.name;
-        match self.standing(&member.peer_ur_ls) {
-            Standing::Member { cluster } => {
+        match self.peer_state(&member.peer_ur_ls) {
+            PeerState::Member { cluster } => {
                 if matches!(self.progress, Progress::Created(created) if created != cluster) {
                     return Err(Failure::Rejected(format!(
                         "{name} has turned out to be in cluster {cluster:x}. To keep that one, \
@@ -231,13 +231,13 @@ impl Run {
                 }
                 return Ok(Step::Exists(format!("{name} is in cluster {cluster:x}")));
             }
-            Standing::Early { info, .. } => {
+            PeerState::Early { info, .. } => {
                 self.progress = self.progress.max(Progress::Begun);
                 self.members = info.configuration.members;
                 return Ok(Step::Continue);
             }
-            Standing::Unknown(why) => return Ok(Step::Pending(format!("{name} {why}"))),
-            Standing::Empty { .. } | Standing::Used => {}
+            PeerState::Unknown(why) => return Ok(Step::Pending(format!("{name} {why}"))),
+            PeerState::Empty { .. } | PeerState::Used => {}
         }
         match self.request(member) {
             Err(error) => return Ok(Step::Pending(format!("{name} has not replied ({error})"))),

@@ -22,7 +22,7 @@ use super::{Applicant, ClusterInfo};
 
 /// What the process at a member's address replies to a [`Kind::Join`] hello.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Standing {
+pub enum PeerState {
     /// An empty applicant, with the IDs that its flags yield.
     Empty {
         cluster: u64,
@@ -44,7 +44,7 @@ pub enum Standing {
 
 /// What an applicant does for `cluster init`.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Founding {
+pub enum InitAction {
     Create,
     /// Takes its place in a founder's cluster, which has this many lanes.
     Join(Members, u16),
@@ -61,21 +61,21 @@ pub enum InitError {
 
 cored_store::variants!(InitError { 0 Exists(why), 1 Pending(why), 2 Rejected(why), });
 
-impl Standing {
+impl PeerState {
     /// `info` is what follows the reply, unless that is an applicant's.
-    pub fn of(reply: &Hello, info: Option<ClusterInfo>) -> Standing {
-        let unknown = |why: &str| Standing::Unknown(why.to_owned());
+    pub fn of(reply: &Hello, info: Option<ClusterInfo>) -> PeerState {
+        let unknown = |why: &str| PeerState::Unknown(why.to_owned());
         match (reply.kind, info) {
-            (Kind::Empty, _) => Standing::Empty { cluster: reply.cluster, member: reply.from },
-            (Kind::Used, _) => Standing::Used,
+            (Kind::Empty, _) => PeerState::Empty { cluster: reply.cluster, member: reply.from },
+            (Kind::Used, _) => PeerState::Used,
             (Kind::Dialed, _) => unknown("is being dialed by a member of an existing cluster"),
             (Kind::Starting, _) => unknown("is starting"),
             _ if reply.verdict() == Err(Rejection::Applicant) => {
                 unknown("runs a release that has no `cluster init`")
             }
-            (Kind::InTermZero, Some(info)) => Standing::Early { term: 0, info },
-            (Kind::InTermOne, Some(info)) => Standing::Early { term: 1, info },
-            _ => Standing::Member { cluster: reply.cluster },
+            (Kind::InTermZero, Some(info)) => PeerState::Early { term: 0, info },
+            (Kind::InTermOne, Some(info)) => PeerState::Early { term: 1, info },
+            _ => PeerState::Member { cluster: reply.cluster },
         }
     }
 }
@@ -84,8 +84,8 @@ impl Applicant {
     /// Decides on `cluster init`. `ask` is called for each member of the flags, including this one.
     pub fn decide(
         &self,
-        mut ask: impl FnMut(&pb::Member) -> Standing,
-    ) -> Result<Founding, InitError> {
+        mut ask: impl FnMut(&pb::Member) -> PeerState,
+    ) -> Result<InitAction, InitError> {
         let first = &self.first;
         let mut founded: Option<(Members, u16)> = None;
         let mut rejected = Vec::new();
@@ -95,8 +95,8 @@ impl Applicant {
             let exists =
                 |cluster: u64| InitError::Exists(format!("{name} is in cluster {cluster:x}"));
             match ask(member) {
-                Standing::Member { cluster } => return Err(exists(cluster)),
-                Standing::Early { term, info } => {
+                PeerState::Member { cluster } => return Err(exists(cluster)),
+                PeerState::Early { term, info } => {
                     // The ID of a restored cluster also depends on its backup.
                     let first_term = u64::from(info.cluster_id != first.cluster_id);
                     let is_other = |it: &(Members, u16)| it.0.cluster_id != info.cluster_id;
@@ -107,14 +107,14 @@ impl Applicant {
                     }
                     founded = Some((place, info.lanes));
                 }
-                Standing::Empty { cluster, member: id } => {
+                PeerState::Empty { cluster, member: id } => {
                     if cluster != first.cluster_id || id != member.id {
                         let flags = "--name, --initial-cluster or --initial-cluster-token";
                         rejected.push(format!("{name} has another {flags}"));
                     }
                 }
-                Standing::Used => rejected.push(format!("{name} has files of an earlier member")),
-                Standing::Unknown(why) => pending.push(format!("{name} {why}")),
+                PeerState::Used => rejected.push(format!("{name} has files of an earlier member")),
+                PeerState::Unknown(why) => pending.push(format!("{name} {why}")),
             }
         }
         if !rejected.is_empty() {
@@ -124,11 +124,11 @@ impl Applicant {
             return Err(InitError::Pending(pending.join(", and ")));
         }
         if let Some((members, lanes)) = founded {
-            return Ok(Founding::Join(members, lanes));
+            return Ok(InitAction::Join(members, lanes));
         }
         let creator = first.configuration.members.iter().min_by_key(|it| &it.name);
         match creator.expect("it is listed itself") {
-            creator if creator.id == first.own_id => Ok(Founding::Create),
+            creator if creator.id == first.own_id => Ok(InitAction::Create),
             creator => Err(InitError::Pending(format!("{} has yet to begin", creator.name))),
         }
     }
@@ -168,19 +168,19 @@ mod tests {
         Members { directory_id: 7, ..Members::first(&cluster, token, name).expect("listed") }
     }
 
-    fn applicant(name: &str, token: &str, is_empty: bool) -> Standing {
+    fn applicant(name: &str, token: &str, is_empty: bool) -> PeerState {
         let applicant = Applicant::new(first(name, token), is_empty);
-        Standing::of(&applicant.accept(&Hello::without_id(Kind::Join)), None)
+        PeerState::of(&applicant.accept(&Hello::without_id(Kind::Join)), None)
     }
 
-    fn member(name: &str, token: &str, term: Option<u64>) -> Standing {
+    fn member(name: &str, token: &str, term: Option<u64>) -> PeerState {
         let mut greeter = Greeter::new(&first(name, token), 4, 0);
         term.into_iter().for_each(|term| greeter.set_term(term));
         let info = ClusterInfo::decode(&greeter.cluster_info()).expect("valid");
-        Standing::of(&greeter.reply_to_join(&Hello::without_id(Kind::Join)), Some(info))
+        PeerState::of(&greeter.reply_to_join(&Hello::without_id(Kind::Join)), Some(info))
     }
 
-    fn decide(name: &str, other: Standing) -> Result<Founding, InitError> {
+    fn decide(name: &str, other: PeerState) -> Result<InitAction, InitError> {
         let own = applicant(name, "", true);
         let ask = |it: &pb::Member| if it.name == name { own.clone() } else { other.clone() };
         Applicant::new(first(name, ""), true).decide(ask)
@@ -188,10 +188,10 @@ mod tests {
 
     #[test]
     fn only_the_first_member_creates_a_cluster_and_only_if_the_others_are_empty() {
-        assert_eq!(decide("a", applicant("b", "", true)), Ok(Founding::Create));
+        assert_eq!(decide("a", applicant("b", "", true)), Ok(InitAction::Create));
         assert!(matches!(decide("b", applicant("a", "", true)), Err(InitError::Pending(_))));
         assert!(matches!(
-            decide("a", Standing::Unknown(String::new())),
+            decide("a", PeerState::Unknown(String::new())),
             Err(InitError::Pending(_))
         ));
         for other in
@@ -206,7 +206,7 @@ mod tests {
         for (token, first_term) in [("", 0), ("of a backup", 1)] {
             let decide = |term| decide("a", member("b", token, term));
             assert!(matches!(decide(None), Err(InitError::Pending(_))));
-            assert_eq!(decide(Some(first_term)), Ok(Founding::Join(first("a", token), 4)));
+            assert_eq!(decide(Some(first_term)), Ok(InitAction::Join(first("a", token), 4)));
             assert!(matches!(decide(Some(first_term + 1)), Err(InitError::Exists(_))));
         }
     }
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn an_applicant_of_0_5_is_not_taken_for_an_empty_one() {
         let hello = Hello::of(&first("b", ""), 0, 0).with_verdict(Err(Rejection::Applicant));
-        let other = Standing::of(&Hello { kind: Kind::Core(1), ..hello }, None);
+        let other = PeerState::of(&Hello { kind: Kind::Core(1), ..hello }, None);
         assert!(matches!(decide("a", other), Err(InitError::Pending(_))));
     }
 }

@@ -34,7 +34,7 @@ use cored_store::redo::Configuration;
 pub use applicant::{Applicant, check_application};
 pub use cluster_info::{CLUSTER_INFO_BYTES_MAX, ClusterInfo};
 pub use hello::{CORES_MAX, HELLO_BYTES, Hello, Kind, Rejection};
-pub use init::{Founding, InitError, Standing};
+pub use init::{InitAction, InitError, PeerState};
 
 /// One member's side of all its handshakes.
 #[derive(Clone, Debug)]

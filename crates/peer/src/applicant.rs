@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{
-    Applicant, ClusterInfo, Founding, Greeter, Hello, InitError, Kind, Standing,
+    Applicant, ClusterInfo, Greeter, Hello, InitAction, InitError, Kind, PeerState,
 };
 use cored_store::cluster::Members;
 
 use super::error::Error;
 use super::init::{InitReply, InitRequest};
-use super::join::fetch_standing;
+use super::join::fetch_peer_state;
 use super::listen::{Acceptor, Listener, Service};
 use super::member_list::MemberList;
 use super::socket::Connection;
@@ -77,13 +77,13 @@ impl ApplicantPort {
     }
 
     /// Asks all members of the flags, and decides on `cluster init`.
-    pub fn decide(&self) -> Result<Founding, InitError> {
+    pub fn decide(&self) -> Result<InitAction, InitError> {
         let applicant = self.shared.state().applicant.clone();
         applicant.decide(|member| {
             if member.id == applicant.first().own_id {
-                return Standing::of(&self.shared.reply(&Hello::without_id(Kind::Join)), None);
+                return PeerState::of(&self.shared.reply(&Hello::without_id(Kind::Join)), None);
             }
-            fetch_standing(&member.peer_ur_ls, &self.tls, self.shared.timeouts)
+            fetch_peer_state(&member.peer_ur_ls, &self.tls, self.shared.timeouts)
         })
     }
 }

@@ -12,7 +12,7 @@ use std::io;
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{ClusterInfo, Greeter, Hello, Kind, Standing};
+use cored_handshake::{ClusterInfo, Greeter, Hello, Kind, PeerState};
 
 use super::connect::connect;
 use super::error::Error;
@@ -32,16 +32,16 @@ pub fn fetch_cluster_info(
 }
 
 /// Asks the process at `urls` whether it is a member, or could become one of a new cluster.
-pub fn fetch_standing(urls: &[String], tls: &Tls, timeouts: Timeouts) -> Standing {
-    let ask = || -> Result<Standing, Error> {
+pub fn fetch_peer_state(urls: &[String], tls: &Tls, timeouts: Timeouts) -> PeerState {
+    let ask = || -> Result<PeerState, Error> {
         let own = Hello::without_id(Kind::Join);
         let (mut connection, theirs) = connect(urls, &own, tls, timeouts, &|_| ())?;
         if theirs.verdict().is_err() {
-            return Ok(Standing::of(&theirs, None));
+            return Ok(PeerState::of(&theirs, None));
         }
-        Ok(Standing::of(&theirs, Some(ClusterInfo::decode(&connection.read_framed()?)?)))
+        Ok(PeerState::of(&theirs, Some(ClusterInfo::decode(&connection.read_framed()?)?)))
     };
-    ask().unwrap_or_else(|error| Standing::Unknown(format!("does not respond ({error})")))
+    ask().unwrap_or_else(|error| PeerState::Unknown(format!("does not respond ({error})")))
 }
 
 /// Serves a join request from the process whose hello is `theirs`.

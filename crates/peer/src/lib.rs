@@ -71,9 +71,9 @@ use member_list::MemberList;
 
 pub use applicant::ApplicantPort;
 pub use checkpoint::{CheckpointClient, CheckpointServer};
-pub use cored_handshake::{Applicant, ClusterInfo, Founding, InitError, Standing};
+pub use cored_handshake::{Applicant, ClusterInfo, InitAction, InitError, PeerState};
 pub use init::{InitCall, InitData, InitReply, InitRequest};
-pub use join::{fetch_cluster_info, fetch_standing};
+pub use join::{fetch_cluster_info, fetch_peer_state};
 pub use links::{Links, LinksSetup};
 pub use listen::Listener;
 pub use socket::Connection;

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::directory::Directory;
 use super::recorder::{Recorder, Schedule, Storage};
-use super::report::Currency;
+use super::report::Freshness;
 use crate::client::{Client, Error as CallError};
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
@@ -31,7 +31,7 @@ pub struct Archiver<'a> {
     source: Source,
     recorder: Recorder,
     downloads: Rc<Downloads<crate::source::SavedSnapshot>>,
-    currency: &'a Currency,
+    freshness: &'a Freshness,
     out: Printer,
     /// Whether the last feed was opened, and whether any was.
     is_connected: bool,
@@ -45,7 +45,7 @@ impl<'a> Archiver<'a> {
         storage: Storage,
         schedule: Schedule,
         client: Rc<Client>,
-        currency: &'a Currency,
+        freshness: &'a Freshness,
         out: Printer,
     ) -> Result<Archiver<'a>, Failure> {
         let source = Source::new(Rc::clone(&client), Some(directory.new_snapshot()));
@@ -60,7 +60,7 @@ impl<'a> Archiver<'a> {
             source,
             recorder,
             downloads: Rc::default(),
-            currency,
+            freshness,
             out,
             is_connected: false,
             has_connected: false,
@@ -150,9 +150,9 @@ impl<'a> Archiver<'a> {
                 self.out.line_now(format_args!("Archiving from revision {next}"))?;
             }
             self.recorder.note_poll(&polled)?;
-            self.currency.note_source(polled.latest.0, began);
+            self.freshness.note_source(polled.latest.0, began);
             if let Some(revision) = self.recorder.restorable() {
-                self.currency.note_restorable(revision);
+                self.freshness.note_restorable(revision);
             }
             if feed.source().identity() != self.recorder.clusters().source {
                 return Ok(());

@@ -16,7 +16,6 @@
 //! before those that have one.
 
 use std::io::ErrorKind;
-use std::path::Path;
 
 use super::changes::{ChangeFile, Kind};
 use super::directory::Files;
@@ -24,10 +23,6 @@ use super::link::{NO_HASH, Reference, hash};
 use crate::failure::Failure;
 use crate::file::BackupFile;
 use crate::print::Outcome;
-
-fn corrupt(path: &Path, why: impl Into<String>) -> Failure {
-    Failure::Corrupt { path: path.to_owned(), why: why.into() }
-}
 
 impl ChangeFile {
     /// Fails unless this file was written directly after `previous`.
@@ -40,7 +35,7 @@ impl ChangeFile {
             return Ok(());
         }
         let name = previous.path.file_name().unwrap_or_default().display();
-        Err(corrupt(
+        Err(Failure::corrupt(
             &self.path,
             format!("it does not follow {name}: a file is missing or replaced"),
         ))
@@ -62,10 +57,10 @@ impl Files {
         let path = self.users_file(number);
         match std::fs::read(&path) {
             Ok(bytes) if hash(&bytes) == expected => Ok(()),
-            Ok(_) => Err(corrupt(&path, "it is not the file that the changes refer to")),
+            Ok(_) => Err(Failure::corrupt(&path, "it is not the file that the changes refer to")),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::file(&path)(error)),
             Err(_) if self.users.first().is_some_and(|oldest| number < *oldest) => Ok(()),
-            Err(_) => Err(corrupt(&path, "it is missing")),
+            Err(_) => Err(Failure::corrupt(&path, "it is missing")),
         }
     }
 
@@ -78,11 +73,12 @@ impl Files {
         last: Option<&ChangeFile>,
     ) -> Outcome {
         // Every snapshot of an archive has a checksum, unless it was truncated.
-        let checksum =
-            snapshot.checksum().ok_or_else(|| corrupt(&snapshot.path, "it has no checksum"))?;
+        let checksum = snapshot
+            .checksum()
+            .ok_or_else(|| Failure::corrupt(&snapshot.path, "it has no checksum"))?;
         let found = snapshot.backup()?.revision;
         if found.0 != revision {
-            return Err(corrupt(&snapshot.path, format!("it has the revision {found}")));
+            return Err(Failure::corrupt(&snapshot.path, format!("it has the revision {found}")));
         }
         let names_it =
             |it: &Reference| it.number == revision && [checksum, NO_HASH].contains(&it.hash);
@@ -98,7 +94,7 @@ impl Files {
                 if let Some(last) = last
                     && last.clusters().first != link.clusters.first
                 {
-                    return Err(corrupt(
+                    return Err(Failure::corrupt(
                         &file.path,
                         "it belongs to another archive than the changes",
                     ));
@@ -110,7 +106,7 @@ impl Files {
             later = Some(file);
         }
         if has_links {
-            Err(corrupt(&snapshot.path, "this archive has not saved it"))
+            Err(Failure::corrupt(&snapshot.path, "this archive has not saved it"))
         } else {
             Ok(())
         }

@@ -171,7 +171,7 @@ impl ChangeFile {
         // effect.
         let map = File::open(path).and_then(|file| unsafe { Mmap::map(&file) });
         let map = map.map_err(Failure::file(path))?;
-        let corrupt = |why: &str| Failure::Corrupt { path: path.to_owned(), why: why.to_owned() };
+        let corrupt = |why: &str| Failure::corrupt(path, why);
         if !map.starts_with(MAGIC) || map.len() < HEADER_BYTES {
             return Err(corrupt("not a change file"));
         }

@@ -51,7 +51,7 @@ use archiver::Archiver;
 use directory::Directory;
 pub use merge::MergedKeys;
 use recorder::{Schedule, Storage};
-use report::Currency;
+use report::Freshness;
 pub use restore_point::{LaterChanges, RestorePoint};
 use session::Sessions;
 pub use target::RestoreTarget;
@@ -98,20 +98,20 @@ impl Archive {
         let schedule = Schedule { keep: self.keep, snapshot_every: self.snapshot_every };
         let client = Rc::new(context.client()?);
         let out = context.out;
-        let currency = &Currency::new();
+        let freshness = &Freshness::new();
         let archive = async {
             let client = Rc::clone(&client);
             if let Some(bucket) = self.bucket.bucket(&path)? {
-                let outcome = Sessions { bucket, schedule, client, out, currency }.run().await;
+                let outcome = Sessions { bucket, schedule, client, out, freshness }.run().await;
                 return outcome.map_err(|failure| Cache::name_object(failure, &path));
             }
             let directory = Directory::open(&path)?;
             let mut archiver =
-                Archiver::open(directory, Storage::Archive, schedule, client, currency, out)
+                Archiver::open(directory, Storage::Archive, schedule, client, freshness, out)
                     .await?;
             archiver.run(pin!(process::stopped())).await
         };
-        or(async { match currency.report(&client).await {} }, archive).await
+        or(async { match freshness.report(&client).await {} }, archive).await
     }
 }
 

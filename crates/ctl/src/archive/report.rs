@@ -22,7 +22,7 @@ const DELAY_MAX: Duration = Duration::from_secs(10);
 /// During an outage of the bucket, only the first of the source's revisions are remembered.
 const SAMPLES_MAX: usize = 64;
 
-pub struct Currency {
+pub struct Freshness {
     began: Instant,
     /// Revisions that the source had at a time, and that cannot be restored yet. Oldest first.
     samples: RefCell<VecDeque<(i64, Instant)>>,
@@ -32,9 +32,9 @@ pub struct Currency {
     pub is_standing_by: Cell<bool>,
 }
 
-impl Currency {
-    pub fn new() -> Currency {
-        Currency {
+impl Freshness {
+    pub fn new() -> Freshness {
+        Freshness {
             began: Instant::now(),
             samples: RefCell::default(),
             current_at: Cell::default(),

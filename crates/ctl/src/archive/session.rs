@@ -21,7 +21,7 @@ use super::archiver::Archiver;
 use super::directory::{Directory, Files, remove_all};
 use super::download;
 use super::recorder::{Schedule, Storage};
-use super::report::Currency;
+use super::report::Freshness;
 use super::target::RestoreTarget;
 use super::upload::{LIST_TIMEOUT, Stop, Uploader, retry};
 use super::users::Users;
@@ -44,7 +44,7 @@ pub struct Sessions<'a> {
     pub schedule: Schedule,
     pub client: Rc<Client>,
     pub out: Printer,
-    pub currency: &'a Currency,
+    pub freshness: &'a Freshness,
 }
 
 /// What an archiver that stands by has seen in the bucket.
@@ -90,9 +90,9 @@ impl Sessions<'_> {
     ) -> Result<(), Stop> {
         let prepared = async {
             if let Some(mut end) = overtaken_at {
-                self.currency.is_standing_by.set(true);
+                self.freshness.is_standing_by.set(true);
                 while retry(async || Ok(self.is_served(&mut end).await?)).await? {}
-                self.currency.is_standing_by.set(false);
+                self.freshness.is_standing_by.set(false);
             } else {
                 retry(async || Ok(self.check_bucket().await?)).await?;
             }
@@ -110,7 +110,7 @@ impl Sessions<'_> {
         let client = Rc::clone(&self.client);
         let out = self.out.clone();
         let mut archiver =
-            Archiver::open(directory, Storage::Cache, self.schedule, client, self.currency, out)
+            Archiver::open(directory, Storage::Cache, self.schedule, client, self.freshness, out)
                 .await?;
         let mut uploads = pin!(uploader.run(self.schedule, &self.out));
         let archived = async { Ok::<_, Stop>(archiver.run(stopped).await) };
@@ -197,7 +197,7 @@ impl Sessions<'_> {
                 false
             }
         };
-        let uploader = Uploader::new(&self.bucket, self.currency, &objects, can_restore)?;
+        let uploader = Uploader::new(&self.bucket, self.freshness, &objects, can_restore)?;
         Ok((cache, objects, uploader))
     }
 

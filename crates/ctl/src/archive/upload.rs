@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::changes::ChangeFile;
 use super::directory::{Files, remove_all};
 use super::recorder::Schedule;
-use super::report::Currency;
+use super::report::Freshness;
 use crate::bucket::Bucket;
 use crate::failure::Failure;
 use crate::print::{Outcome, Printer};
@@ -57,7 +57,7 @@ impl From<Failure> for Stop {
 /// Several loops share this state, so that changes do not wait for a snapshot.
 pub struct Uploader<'a> {
     bucket: &'a Bucket,
-    currency: &'a Currency,
+    freshness: &'a Freshness,
     cache: PathBuf,
     /// The name of the next change file: the last uploaded revision plus one, or 0.
     next: Cell<i64>,
@@ -75,7 +75,7 @@ impl<'a> Uploader<'a> {
     /// Continues after `objects`, whose index is in the cache.
     pub fn new(
         bucket: &'a Bucket,
-        currency: &'a Currency,
+        freshness: &'a Freshness,
         objects: &Files,
         can_restore_end: bool,
     ) -> Result<Uploader<'a>, Failure> {
@@ -83,7 +83,7 @@ impl<'a> Uploader<'a> {
         let snapshot = if can_restore_end { objects.snapshots.last() } else { None };
         Ok(Uploader {
             bucket,
-            currency,
+            freshness,
             cache: objects.path().to_owned(),
             next: Cell::new(next),
             previous: Cell::new(objects.changes.last().copied()),
@@ -99,7 +99,7 @@ impl<'a> Uploader<'a> {
             loop {
                 retry(async || self.upload_changes().await).await?;
                 if let Some(revision) = self.restorable() {
-                    self.currency.note_restorable(revision);
+                    self.freshness.note_restorable(revision);
                 }
                 sleep(POLL_INTERVAL).await;
             }

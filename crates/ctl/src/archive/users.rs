@@ -99,7 +99,7 @@ impl UsersFile {
     }
 
     pub fn decode(file: &ChangeFile) -> Result<UsersFile, Failure> {
-        let corrupt = |why| Failure::Corrupt { path: file.path.clone(), why };
+        let corrupt = |why: String| Failure::corrupt(&file.path, why);
         let record = file.records().find(|record| record.kind == Kind::Users);
         let record = record.ok_or_else(|| corrupt("it has no users".to_owned()))?;
         let mut users = None;

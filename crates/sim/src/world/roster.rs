@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cored_engine::lane::Voters;
 use cored_engine::request::{MemberChange, Request};
 use cored_engine::{Application, Input, Invitation};
-use cored_handshake::{Applicant, ClusterInfo, Greeter, Hello, Kind, Standing, check_application};
+use cored_handshake::{Applicant, ClusterInfo, Greeter, Hello, Kind, PeerState, check_application};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
@@ -182,15 +182,15 @@ impl World {
     fn try_to_init(&mut self, host: u64, unreachable: &BTreeSet<u64>) {
         let Some(applicant) = self.applicant(host).cloned() else { return };
         let hello = Hello::without_id(Kind::Join);
-        let silent = || Standing::Unknown("does not respond".to_owned());
+        let silent = || PeerState::Unknown("does not respond".to_owned());
         let decision = applicant.decide(|other| match self.running_member(other.id) {
             _ if unreachable.contains(&other.id) => silent(),
             Some(at) => {
                 let greeter = &self.members[at].transport.greeter;
-                Standing::of(&greeter.reply_to_join(&hello), Some(cluster_info(greeter)))
+                PeerState::of(&greeter.reply_to_join(&hello), Some(cluster_info(greeter)))
             }
             None => match self.applicant(other.id) {
-                Some(other) => Standing::of(&other.accept(&hello), None),
+                Some(other) => PeerState::of(&other.accept(&hello), None),
                 None => silent(),
             },
         });
