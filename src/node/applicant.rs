@@ -9,8 +9,6 @@
 //! Its data stays as it is while it waits, so without a quorum an operator still has every choice.
 
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::time::Duration;
 
 use cored_config::Config;
@@ -81,24 +79,6 @@ pub(super) fn lacks_restored_data(
     Ok(data_dir.identity().cluster != initial_cluster::members(config)?.cluster_id)
 }
 
-/// A member's data as it was at some moment.
-#[derive(PartialEq)]
-struct Files {
-    names: DataFiles,
-    /// The device and inode numbers of the identity and of the directory with the logs. A volume can
-    /// have the same names as the directory that it covers.
-    ids: [Option<(u64, u64)>; 2],
-}
-
-impl Files {
-    fn list(config: &Config) -> Result<Files, Error> {
-        let names = DataFiles::list(config)?;
-        let id = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-        let logs = if names.has_logs() { id(&config.wal_dir) } else { None };
-        Ok(Files { names, ids: [id(&config.member_dir().join(IDENTITY)), logs] })
-    }
-}
-
 /// A place in a cluster.
 enum Offer {
     /// From a leader, with its cluster's lane count.
@@ -123,10 +103,10 @@ pub(super) fn create_directory(
     let first = initial_cluster::members(config).map_err(Error::from)?;
     let first = Members { directory_id: data_dir::random(), ..first };
     let mut locks = staging::lock(config)?;
-    let files = Files::list(config)?;
+    let files = DataFiles::list(config)?;
     let earlier_data = match unusable_data {
         Some(why) => Some(format!("it cannot use its data: {why}")),
-        None if !files.names.is_empty() || staging::has_old_data(config) => {
+        None if !files.is_empty() || staging::has_old_data(config) => {
             Some("its data directory or --wal-dir has files of an earlier member".to_owned())
         }
         None => None,
@@ -175,7 +155,7 @@ pub(super) fn create_directory(
 }
 
 /// There is no timeout. Replies to the requests of `cluster init` that change nothing.
-fn wait(config: &Config, port: &ApplicantPort, files: &Files) -> Result<Offer, Failure> {
+fn wait(config: &Config, port: &ApplicantPort, files: &DataFiles) -> Result<Offer, Failure> {
     loop {
         let request = port.next_request(POLL_INTERVAL);
         restart_if_changed(config, files)?;
@@ -244,8 +224,8 @@ fn reply(request: &mut InitRequest, reply: &InitReply) {
 }
 
 /// Only returns an error if the restart fails.
-fn restart_if_changed(config: &Config, files: &Files) -> Result<(), Failure> {
-    if Files::list(config).is_ok_and(|now| now == *files) {
+fn restart_if_changed(config: &Config, files: &DataFiles) -> Result<(), Failure> {
+    if DataFiles::list(config).is_ok_and(|now| now == *files) {
         return Ok(());
     }
     tracing::warn!("the data files have changed; restarting to read them");

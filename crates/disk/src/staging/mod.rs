@@ -388,12 +388,15 @@ pub fn has_old_data(config: &Config) -> bool {
     old_numbers(&config.member_dir()).is_ok_and(|numbers| !numbers.is_empty())
 }
 
-/// The names of the files that hold a member's data, intact or not.
+/// The files that hold a member's data, intact or not, as they were at some moment.
 #[derive(PartialEq, Eq)]
 pub struct DataFiles {
     /// The identity is the first.
     of_member: Vec<&'static str>,
     logs: Vec<String>,
+    /// The device and inode numbers of the identity and of the directory with the logs. A volume can
+    /// have the same names as the directory that it covers.
+    ids: [Option<(u64, u64)>; 2],
 }
 
 impl DataFiles {
@@ -402,7 +405,9 @@ impl DataFiles {
         of_member.retain(|name| config.member_dir().join(name).exists());
         let mut logs = names(&config.wal_dir).map_err(Error::directory(&config.wal_dir))?;
         logs.retain(|name| logs::is_log_file(name));
-        Ok(DataFiles { of_member, logs })
+        let identity_id = file_id(&config.member_dir().join(IDENTITY)).ok();
+        let logs_id = if logs.is_empty() { None } else { file_id(&config.wal_dir).ok() };
+        Ok(DataFiles { of_member, logs, ids: [identity_id, logs_id] })
     }
 
     pub fn is_empty(&self) -> bool {
