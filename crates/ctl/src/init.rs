@@ -14,13 +14,13 @@ use cored_proto::etcdserverpb::{Member, MemberListRequest};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
+use crate::Name;
 use crate::bucket::Cache;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::flags::Context;
 use crate::print::Outcome;
 use crate::snapshot::{Source, config_of};
-use crate::{Name, restore};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -54,7 +54,7 @@ impl Cluster {
         if init.source.options.wal_dir.is_some() {
             return Err(Failure::bad_args("--wal-dir is a flag of the members"));
         }
-        if !has_backup && init.source.options != restore::Options::default() {
+        if !has_backup && init.source.has_options() {
             return Err(Failure::bad_args("the options of a restore need --backup or --archive"));
         }
         let client = context.client()?;

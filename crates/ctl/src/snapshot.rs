@@ -168,6 +168,12 @@ pub struct Source {
     bucket: BucketFlags,
 }
 
+impl Source {
+    pub fn has_options(&self) -> bool {
+        self.options != restore::Options::default() || self.bucket != BucketFlags::default()
+    }
+}
+
 impl Restore {
     fn config(&self) -> Result<Config, Failure> {
         let flags = [

@@ -40,7 +40,7 @@ const PARTS_MAX: u64 = 9_000;
 const TIMEOUT: &str = "120s";
 
 /// The flags of the commands that accept an `s3://` URL.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketFlags {
     /// Encrypt and decrypt the objects at an s3:// URL with this key, as `age-keygen` writes it.
     #[arg(long, value_name = "FILE", global = true)]
