@@ -8,7 +8,7 @@ use crate::common::cluster::{AUTO_MEMBERSHIP, Cluster};
 use crate::common::wait::wait_until;
 use crate::common::workload::Workload;
 use crate::common::writers::Writers;
-use crate::common::{Http, READY, TIMEOUT, binary, ctl};
+use crate::common::{Http, Process, READY, TIMEOUT, binary, ctl};
 use serde_json::{Value, json};
 
 fn previous_release() -> PathBuf {
@@ -286,4 +286,42 @@ fn each_release_admits_an_empty_member_of_the_other_but_they_found_no_cluster_to
         let error = ctl::run(&[cluster.ports()[2]], &["cluster", "init"]).expect_err("rejected");
         error.contains("m0 runs a release that has no `cluster init`")
     });
+}
+
+#[test]
+#[ignore = "it needs another build"]
+fn an_archive_learns_the_incarnation_of_an_upgraded_source() {
+    let mut cluster = start(&previous_release());
+    let directory = crate::common::directory();
+    let archive = |cluster: &Cluster| {
+        Process::spawn(ctl::command(&cluster.ports(), &["archive"]).arg(directory.path()))
+    };
+    let archiver = archive(&cluster);
+    assert!(archiver.output.wait_for("Snapshot saved", 0), "{}", archiver.output.text());
+    (0..3).for_each(|at| replace(&mut cluster, at, binary()));
+    wait_for_version(&cluster, "0.6");
+    let put = |cluster: &Cluster| {
+        Http::connect(cluster.ports()[0]).put("key", "x").expect("a response").expect("written")
+    };
+    // It saves the users again for each new identity of its source.
+    wait_until("the archiver has noticed the incarnation ID", || {
+        put(&cluster);
+        archiver.output.text().matches("Users saved").count() > 1
+    });
+    let end = put(&cluster);
+    drop(archiver);
+
+    // A cluster with the same flags has the same cluster ID, and has compacted past the archive.
+    for member in &mut cluster.members {
+        member.process.kill();
+        std::fs::remove_dir_all(member.place.data()).expect("removed");
+    }
+    (0..3).for_each(|at| cluster.restart(at));
+    wait_until("the new cluster is ahead", || {
+        (0..3).for_each(|at| cluster.wait_ready(at));
+        put(&cluster) > end + 2
+    });
+    assert_eq!(cluster.call(0, "/v3/kv/compaction", &json!({ "revision": end + 2 })).0, 200);
+    let (status, output) = archive(&cluster).end();
+    assert!(!status.success() && output.contains("belongs to another cluster"), "{output}");
 }

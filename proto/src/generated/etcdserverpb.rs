@@ -811,8 +811,8 @@ pub struct StatusResponse {
     /// 0 while it is unknown, and while the cluster version is 0.5.
     #[prost(uint64, tag = "1004")]
     pub cored_incarnation: u64,
-    /// The cluster ID and the incarnation ID of this cluster's origin: a standby's source, the cluster before a recovery,
-    /// or the first cluster of the archive from which it was restored. 0 if there is none.
+    /// The cluster ID and the incarnation ID of this cluster's origin: the source from which it has taken over, the cluster
+    /// before a recovery, or the first cluster of the archive from which it was restored. 0 if there is none, as in a standby.
     #[prost(uint64, tag = "1005")]
     pub cored_origin_cluster: u64,
     #[prost(uint64, tag = "1006")]

@@ -11,6 +11,8 @@ use super::host::{Host, Paused, copy_directory, coredctl, operator};
 use super::world::World;
 use crate::common::{self, Process, ctl};
 
+pub const SNAPSHOT_INTERVAL_MS: u64 = 4000;
+
 pub struct Archiver {
     pub directory: PathBuf,
     ports: Vec<u16>,
@@ -25,7 +27,8 @@ impl Archiver {
 
     pub fn start(&mut self) {
         let mut command = operator(&self.ports);
-        command.arg("archive").arg(&self.directory).arg("--snapshot-every=4s");
+        command.arg("archive").arg(&self.directory);
+        command.arg(format!("--snapshot-every={}s", SNAPSHOT_INTERVAL_MS / 1000));
         self.process = Some(Process::spawn(&mut command));
     }
 

@@ -1,12 +1,14 @@
 //! Faults without an impostor of their own: here a real member is empty, late or killed.
 
+use std::path::Path;
 use std::{fs, thread};
 
 use cored_proto::etcdserverpb as pb;
 
 use super::history::ttl_s;
-use super::host::{Host, PASSWORD, Session};
+use super::host::{Host, PASSWORD, Session, coredctl, coredctl_at, help, identity_flags};
 use super::world::{Machine, World, roster};
+use crate::common::Process;
 use crate::common::wait::wait_until;
 
 /// Well below the limit on the operations in a transaction.
@@ -39,17 +41,89 @@ impl World {
 
     /// All members start without their volumes, and the first never gets its own back.
     pub fn fail_power(&mut self) {
+        self.lose_volumes();
+        self.members.iter_mut().for_each(|it| it.host.start());
+        self.hold(3000, 4000);
+        let port = self.members[0].host.port();
+        self.check_is_no_other_cluster(port, "members without their volumes have founded one");
+        self.members[1..].iter().for_each(|it| mount(&it.host));
+    }
+
+    /// The same, and a restore is started, because the cluster seems lost. The volumes are mounted before
+    /// it has looked at the members, while it runs, or after it.
+    pub fn restore_before_mounts(&mut self) {
+        let backup = self.save_backup();
+        self.settle();
+        self.lose_volumes();
+        let flags: Vec<_> = self.members.iter().map(|it| it.host.flags.clone()).collect();
+        // With flags that name only itself, a member would be restored on purpose.
+        let list = format!("--initial-cluster={}", roster(&self.members));
+        self.members[0].host.flags.push(list);
+        let init = self.start_restore(&backup);
+        self.members[1..].iter().for_each(|it| mount(&it.host));
+        if init.is_none() {
+            self.wait_until("the cluster has returned", |world| {
+                world.members[1].host.page("/readyz").is_some()
+            });
+            self.members[0].host.start();
+        }
+        let secret = pb::RangeRequest { key: self.secret.clone().into(), ..<_>::default() };
+        for at in 1..3 {
+            self.wait_until("the members with volumes serve their data", |world| {
+                let mut session = Session::new(world.members[at].host.port(), PASSWORD);
+                let response = session.try_call::<pb::RangeResponse>("KV/Range", &secret);
+                response.is_ok_and(|it| !it.kvs.is_empty())
+            });
+        }
+        drop(init);
+        self.hold(1000, 2000);
+        let port = self.members[0].host.port();
+        self.check_is_no_other_cluster(port, "a restored member serves beside its cluster");
+
+        // The operator discards the restored data, if there is any.
+        let first = &mut self.members[0].host;
+        first.stop(libc::SIGKILL);
+        fs::remove_dir_all(first.place.data()).expect("removed");
+        for (machine, flags) in self.members.iter_mut().zip(flags) {
+            machine.host.flags = flags;
+        }
+        self.members[0].host.start();
+    }
+
+    fn lose_volumes(&mut self) {
         for Machine { host, .. } in &mut self.members {
             host.stop(libc::SIGKILL);
             unmount(host);
         }
         let lost = self.members[0].host.place.data().with_extension("volume");
         fs::remove_dir_all(lost).expect("removed");
-        self.members.iter_mut().for_each(|it| it.host.start());
-        self.hold(3000, 4000);
-        let port = self.members[0].host.port();
-        self.check_is_no_other_cluster(port, "members without their volumes have founded one");
-        self.members[1..].iter().for_each(|it| mount(&it.host));
+    }
+
+    /// Starts the members and the restore. Returns that, if it may still be running.
+    fn start_restore(&mut self, backup: &Path) -> Option<Process> {
+        if help(&["cluster", "init"]).is_some() {
+            self.members.iter_mut().for_each(|it| it.host.start());
+            let ports: Vec<_> = self.members.iter().map(|it| it.host.port()).collect();
+            let mut init = coredctl_at(&ports);
+            let init = Process::spawn(init.args(["cluster", "init", "--backup"]).arg(backup));
+            self.hold(2000, 9000);
+            return Some(init);
+        }
+        // Before 0.6, one member is restored if the others wait.
+        for Machine { host, .. } in &mut self.members {
+            host.flags.push("--initial-cluster-state=existing".into());
+        }
+        self.members[1..].iter_mut().for_each(|it| it.host.start());
+        let first = &self.members[0];
+        let mut restore = coredctl();
+        restore.args(["snapshot", "restore", "--bootstrap", "--lanes=2"]).arg(backup);
+        // It listens at its peer URL, which must therefore not be a relay's.
+        let url = format!("http://127.0.0.1:{}", first.host.place.peer);
+        let list = format!("{}={url},{}", first.name, roster(&self.members[1..]));
+        restore.args(identity_flags(&first.name, &url, &list));
+        restore.arg("--data-dir").arg(first.host.place.data());
+        self.run("the first member is restored", &mut restore);
+        None
     }
 
     /// Moves the cluster to three new machines, which start before it knows them.

@@ -53,6 +53,7 @@ enum Action {
     OutrunStandby,
     RebootWithLateMounts,
     FailPower,
+    RestoreBeforeMounts,
     MoveToNewMachines,
 }
 
@@ -77,6 +78,7 @@ const LONG: &[Action] = &[
     Action::OutrunStandby,
     Action::RebootWithLateMounts,
     Action::FailPower,
+    Action::RestoreBeforeMounts,
     Action::MoveToNewMachines,
 ];
 
@@ -142,6 +144,9 @@ fn shuffled_actions(seed: u64, is_long: bool) -> Vec<Action> {
         actions.extend(random.one_in(3).then_some(Action::GrantLeases(3200)));
     }
     actions.sort_by_cached_key(|_| random.number());
+    if let Ok(part) = std::env::var("CORED_IMPOSTOR_ACTIONS") {
+        actions.retain(|action| format!("{action:?}").contains(&part));
+    }
     actions
 }
 
@@ -158,6 +163,7 @@ fn take(world: &mut World, action: Action) {
         Action::OutrunStandby => world.outrun_standby(),
         Action::RebootWithLateMounts => world.reboot_with_late_mounts(),
         Action::FailPower => world.fail_power(),
+        Action::RestoreBeforeMounts => world.restore_before_mounts(),
         Action::MoveToNewMachines => world.move_to_new_machines(),
     }
 }

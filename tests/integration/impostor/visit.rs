@@ -3,14 +3,12 @@
 use cored_proto::etcdserverpb as pb;
 
 use super::Rule;
-use super::archive::Archiver;
+use super::archive::{Archiver, SNAPSHOT_INTERVAL_MS};
 use super::history::FOREIGN_VALUE;
-use super::host::{
-    Host, PASSWORD, Session, copy_directory, coredctl, coredctl_at, has_text, operator,
-};
+use super::host::{Host, PASSWORD, Session, copy_directory, coredctl, coredctl_at, has_text};
 use super::stranger::{STRANGERS_PASSWORD, attack};
 use super::world::World;
-use crate::common::{Process, ctl};
+use crate::common::{Process, ctl, free_port};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Impostor {
@@ -54,6 +52,8 @@ struct Visit {
     /// Whether the impostor gets ahead of the real cluster, and compacts its history.
     compacts: bool,
     closes_connections: bool,
+    /// Whether nothing responds at the address first, so that the tools have moved to another.
+    was_vacant: bool,
     event: Event,
 }
 
@@ -90,6 +90,7 @@ impl Visit {
             compacts: random.coin() && !(is_strangers && impostor == Impostor::RolledBack),
             closes_connections: !random.one_in(4),
             event: events[random.index(events.len())],
+            was_vacant: is_single && random.coin(),
         }
     }
 
@@ -112,9 +113,16 @@ impl World {
         if visit.is_undetectable() {
             self.archiver.stop(libc::SIGTERM);
         }
+        if visit.was_vacant {
+            self.vacate(&visit);
+        }
         self.hand_over(&host, &visit);
         self.write();
         self.hold(1000, 3000);
+        if visit.was_vacant {
+            // A snapshot takes a new connection, while the archiver keeps its old one.
+            self.hold(SNAPSHOT_INTERVAL_MS, SNAPSHOT_INTERVAL_MS + 1000);
+        }
         match visit.event {
             Event::Nothing => {}
             Event::RestartArchiver if visit.is_undetectable() => {}
@@ -167,9 +175,7 @@ impl World {
             }
             Impostor::Foreign => {}
             Impostor::Restored => {
-                let backup = host.place.directory.path().join("backup");
-                let mut save = operator(&[self.ready_port()]);
-                self.run("a backup is saved", save.args(["snapshot", "save"]).arg(&backup));
+                let backup = self.save_backup();
                 let mut restore = coredctl();
                 restore.args(["snapshot", "restore", "--lanes=2"]).arg(backup).args(&self.founder);
                 restore.args(visit.is_strangers.then_some("--without-auth"));
@@ -196,6 +202,18 @@ impl World {
         let revision = write_foreign_keys(&mut session, self.history.revision + lead);
         if visit.compacts {
             session.change("KV/Compact", &pb::CompactionRequest { revision, physical: false });
+        }
+    }
+
+    fn vacate(&mut self, visit: &Visit) {
+        let (Addresses::Client(at) | Addresses::ClientAndPeer(at)) = visit.addresses else {
+            unreachable!("the cluster would have no address left")
+        };
+        self.members[at].client.point_to(&[free_port()]);
+        self.members[at].client.close_connections();
+        self.write();
+        if self.archiver.is_running() {
+            self.wait_for_archiver();
         }
     }
 

@@ -175,6 +175,13 @@ impl World {
         host.start_alone();
     }
 
+    pub fn save_backup(&mut self) -> PathBuf {
+        let backup = self.path("backup");
+        let mut save = operator(&[self.ready_port()]);
+        self.run("a backup is saved", save.args(["snapshot", "save"]).arg(&backup));
+        backup
+    }
+
     pub fn apply_roster(&mut self, roster: &str) {
         let ports: Vec<_> = self.members.iter().map(|it| it.host.port()).collect();
         self.run("the roster is applied", operator(&ports).args(["member", "apply", roster]));
