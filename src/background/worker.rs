@@ -22,7 +22,7 @@ use cored_disk::checkpoints::transfer::{Purpose, Senders};
 use cored_disk::checkpoints::{BuildError, Checkpoints, Part, Throttle, ThrottleOverride};
 use cored_disk::disk_reserve::DiskReserve;
 use cored_engine::{BackgroundWork, CheckpointBuild, NeedsCheckpoint};
-use cored_peer::{CheckpointClient, Links};
+use cored_peer::{CheckpointClient, Links, Route};
 use cored_store::mvcc;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::types::Revision;
@@ -54,7 +54,7 @@ enum Job {
     Drop(Vec<mvcc::ReplacedLayers>),
     /// Copy the latest checkpoint of the given peer, at these URLs, and restart from it. A repair
     /// of lost values copies only those, and needs no restart.
-    Copy(Purpose, u64, Vec<String>),
+    Copy(Purpose, Route),
 }
 
 /// The result of a [`Job::Build`]: the new checkpoint, or `None` if it failed.
@@ -130,8 +130,8 @@ impl Background {
                         let _ = queue.push(built);
                         ring();
                     }
-                    Job::Copy(purpose, member, urls) => {
-                        if try_copy(&mut checkpoints, &peers, purpose, member, &urls, &reserve) {
+                    Job::Copy(purpose, route) => {
+                        if try_copy(&mut checkpoints, &peers, purpose, &route, &reserve) {
                             replaced();
                         }
                         is_copying.store(false, Relaxed);
@@ -167,7 +167,7 @@ impl Background {
     fn start_copy(&self, purpose: Purpose, member: u64, links: &Links) {
         let mut senders = self.senders.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(member) = senders.offer(member, self.copying.swap(true, Relaxed)) {
-            self.push(Job::Copy(purpose, member, links.urls(member)));
+            self.push(Job::Copy(purpose, links.route(member)));
         }
     }
 
@@ -248,12 +248,11 @@ pub(crate) fn copy(
     checkpoints: &mut Checkpoints,
     peers: &CheckpointClient,
     purpose: Purpose,
-    member: u64,
-    urls: &[String],
+    route: &Route,
 ) -> io::Result<Option<Revision>> {
     let attempt = |checkpoints: &mut Checkpoints| {
         let Some(request) = checkpoints.request(purpose) else { return Ok(None) };
-        let mut peer = peers.connect(member, urls)?;
+        let mut peer = peers.connect(route)?;
         peer.write_all(&request.encode())?;
         checkpoints.receive(&request, &mut peer).map_err(|error| {
             let kind =
@@ -274,7 +273,7 @@ pub(crate) fn copy(
             Err(error) if attempts_left > 0 => error,
             result => return result,
         };
-        tracing::warn!(%error, from = format!("{member:016x}"), "resuming the copy of a checkpoint");
+        tracing::warn!(%error, from = format!("{:016x}", route.member), "resuming the copy of a checkpoint");
         attempts_left -= 1;
         thread::sleep(FETCH_RETRY_DELAY);
     }
@@ -286,15 +285,14 @@ fn try_copy(
     checkpoints: &mut Checkpoints,
     peers: &CheckpointClient,
     purpose: Purpose,
-    member: u64,
-    urls: &[String],
+    route: &Route,
     reserve: &DiskReserve,
 ) -> bool {
     if matches!(purpose, Purpose::CatchUp { .. }) {
         let cause = format!("{} is far behind, and copies a checkpoint", of_member().member());
         of_member().update(Reporter::Copies, [Finding::about(Kind::CatchingUp, "copy", cause)]);
     }
-    let copied = copy(checkpoints, peers, purpose, member, urls);
+    let copied = copy(checkpoints, peers, purpose, route);
     of_member().update(Reporter::Copies, None);
     match copied {
         Ok(Some(revision)) => {
@@ -305,7 +303,7 @@ fn try_copy(
         // longer needed.
         Ok(None) => {}
         Err(error) => {
-            let from = format!("{member:016x}");
+            let from = format!("{:016x}", route.member);
             tracing::warn!(%error, from, "cannot fetch a checkpoint from another member");
             if error.kind() == io::ErrorKind::StorageFull {
                 reserve.release();

@@ -21,6 +21,7 @@ use cored_config::tls::Tls;
 use cored_disk::checkpoints::Checkpoints;
 use cored_disk::checkpoints::transfer::Purpose;
 use cored_engine::timeouts::Timeouts;
+use cored_peer::Route;
 use cored_store::cluster::Members;
 
 use super::Failure;
@@ -52,8 +53,7 @@ pub(super) fn copy_checkpoint(
                     began.elapsed() < Duration::from_millis(timeouts.leaders_checkpoint_ms);
             }
             let from = format!("{:016x}", member.id);
-            let copied =
-                worker::copy(checkpoints, &peers, purpose, member.id, &member.peer_ur_ls[..]);
+            let copied = worker::copy(checkpoints, &peers, purpose, &Route::to(member));
             match copied.map_err(|error| error.to_string()) {
                 Ok(None) => {}
                 Ok(Some(revision)) => {

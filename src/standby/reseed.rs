@@ -31,7 +31,7 @@ use cored_disk::file_system::OsFileSystem;
 use cored_disk::initial_cluster;
 use cored_disk::staging::DeferredStage;
 use cored_follow::{Remote, all, fence};
-use cored_peer::CheckpointClient;
+use cored_peer::{CheckpointClient, Route};
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
@@ -315,7 +315,7 @@ impl Reseeder {
         );
         let mut source = io::Error::other("no member has the new data yet");
         for peer in members.others() {
-            match worker::copy(&mut checkpoints, &peers, purpose, peer.id, &peer.peer_ur_ls) {
+            match worker::copy(&mut checkpoints, &peers, purpose, &Route::to(peer)) {
                 Ok(Some(revision)) => {
                     data_dir.note_checkpoint();
                     data_dir.write()?;

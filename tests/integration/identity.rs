@@ -276,7 +276,7 @@ fn a_new_cluster_is_not_forced_while_the_old_one_runs() {
 }
 
 #[test]
-fn a_member_with_a_new_peer_url_logs_how_to_update_it() {
+fn a_member_with_a_new_peer_url_serves_and_can_report_it() {
     let mut cluster = Cluster::start();
     let id = cluster.id(0);
     stop(&mut cluster, 0);
@@ -289,7 +289,12 @@ fn a_member_with_a_new_peer_url_logs_how_to_update_it() {
     let output = &cluster.members[0].process.output;
     assert!(output.wait_for(&advice, 0), "{}", output.text());
     let body = json!({ "ID": id.to_string(), "peerURLs": [url] });
-    let (status, response) = cluster.call(1, "/v3/cluster/member/update", &body);
-    assert_eq!(status, 200, "{response}");
     cluster.wait_ready(0);
+
+    // It counts toward the quorum, although nobody can dial it.
+    stop(&mut cluster, 1);
+    wait_until("the member updates itself", || {
+        cluster.call(0, "/v3/cluster/member/update", &body).0 == 200
+    });
+    cluster.wait_equal_among(&[0, 2]);
 }

@@ -58,10 +58,13 @@ pub enum Kind {
     InTermZero,
     /// Likewise with term 1, in which a restored cluster begins.
     InTermOne,
+    /// Stays idle until the accepting member needs a connection that it cannot dial. That member
+    /// then sends the hello of a connecting one.
+    Spare,
 }
 
 /// The kinds other than [`Kind::Core`], whose codes count down from `u16::MAX`.
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 10] = [
     Kind::Checkpoint,
     Kind::Join,
     Kind::Init,
@@ -71,6 +74,7 @@ const KINDS: [Kind; 9] = [
     Kind::Starting,
     Kind::InTermZero,
     Kind::InTermOne,
+    Kind::Spare,
 ];
 
 impl Kind {

@@ -7,14 +7,31 @@ use std::sync::Arc;
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{Greeter, Kind};
+use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
 use super::connect::connect;
 use super::socket::Connection;
+use super::spare::Spare;
 
 /// Serves the checkpoint request of a member that runs the given release.
 pub type CheckpointServer = Box<dyn Fn(Connection, Release) -> io::Result<()> + Send + Sync>;
+
+/// The ways to reach a member.
+#[derive(Debug)]
+pub struct Route {
+    pub member: u64,
+    pub(super) urls: Vec<String>,
+    pub(super) spare: Arc<Spare>,
+}
+
+impl Route {
+    /// Only by its URLs, for a process that its peers do not connect to yet.
+    pub fn to(member: &pb::Member) -> Route {
+        Route { member: member.id, urls: member.peer_ur_ls.clone(), spare: Arc::default() }
+    }
+}
 
 /// Requests checkpoints from other members.
 #[derive(Debug)]
@@ -36,11 +53,11 @@ impl CheckpointClient {
         CheckpointClient { greeter: Greeter::new(members, lanes, 0), tls, timeouts }
     }
 
-    /// Connects to `member` at `urls`. Fails if it is unreachable or not a member of this cluster.
-    pub fn connect(&self, member: u64, urls: &[String]) -> io::Result<Connection> {
-        let own = self.greeter.hello(member, Kind::Checkpoint);
-        let (connection, theirs) =
-            connect(urls, &own, &self.tls, self.timeouts, &|_| ()).map_err(io::Error::other)?;
+    /// Fails if the member is unreachable or not a member of this cluster.
+    pub fn connect(&self, route: &Route) -> io::Result<Connection> {
+        let own = self.greeter.hello(route.member, Kind::Checkpoint);
+        let dial = || connect(&route.urls, &own, &self.tls, self.timeouts, &|_| ());
+        let (connection, theirs) = route.spare.connect_or(&own, dial).map_err(io::Error::other)?;
         theirs.verdict().map_err(io::Error::other)?;
         self.greeter
             .conclude(own, theirs)

@@ -1,9 +1,11 @@
 //! Dials the other members. One thread per peer opens the connections of each local core, and
-//! reconnects when one closes. A dial takes several round trips, so each has its own thread.
+//! reconnects when one closes. It also keeps a [spare](super::spare) open. A dial takes several round
+//! trips, so each has its own thread.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::ops::ControlFlow;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -13,12 +15,15 @@ use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{CORES_MAX, Hello, Kind, Rejection};
 use cored_proto::etcdserverpb as pb;
+use cored_store::format_version::Release;
 
 use super::error::{Cause, Error};
 use super::events::{Event, EventQueues};
+use super::listen::Acceptor;
 use super::member_list::MemberList;
 use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer};
 use super::socket::Connection;
+use super::spare::Spare;
 
 /// Initial backoff between connection attempts, doubled after each failure. The first attempt after
 /// a disconnect is immediate: "connection refused" then reveals that the peer's process has exited.
@@ -30,15 +35,33 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 const DIALS_MAX: usize = 16;
 
 pub(super) struct Connector {
+    dialer: Arc<Dialer>,
+    noticed: Receiver<ConnectorEvent>,
+    /// The sender of `noticed`. It is weak, so that the channel closes when the cores have stopped.
+    results: Weak<Sender<ConnectorEvent>>,
+    /// The values of `Kind::Core` for which there is neither a connection nor a dial.
+    missing: BTreeSet<u16>,
+    /// Those whose latest handshake was interrupted.
+    closed_once: BTreeSet<u16>,
+    /// The dials of the cores' connections that are in progress.
+    dials: usize,
+    next_dial: Instant,
+    wait: Duration,
+    /// When to open a [spare](super::spare), unless there is one or a dial for it.
+    next_spare: Option<Instant>,
+    /// The peer's release, as of the latest handshake.
+    release: Release,
+}
+
+/// What the threads of all dials to one peer share.
+struct Dialer {
     to: u64,
     /// Used for `https://` URLs.
     tls: Arc<Tls>,
     addresses: Arc<Addresses>,
     list: Arc<MemberList>,
     events: Arc<EventQueues>,
-    noticed: Receiver<ConnectorEvent>,
-    /// The sender of `noticed`. It is weak, so that the channel closes when the cores have stopped.
-    results: Weak<Sender<ConnectorEvent>>,
+    acceptor: Weak<Acceptor>,
 }
 
 impl Connector {
@@ -48,99 +71,217 @@ impl Connector {
         tls: &Arc<Tls>,
         list: &Arc<MemberList>,
         events: &Arc<EventQueues>,
+        acceptor: &Arc<Acceptor>,
     ) -> (Peer, Connector) {
         let (sender, noticed) = mpsc::channel();
         let sender = Arc::new(sender);
         let id = member.id;
-        let addresses = Arc::new(Addresses::new(member));
-        let connector = Connector {
+        let addresses = Arc::new(Addresses::new(member, list.add_spare(id)));
+        let dialer = Dialer {
             to: id,
             tls: Arc::clone(tls),
             addresses: Arc::clone(&addresses),
             list: Arc::clone(list),
             events: Arc::clone(events),
+            acceptor: Arc::downgrade(acceptor),
+        };
+        let connector = Connector {
+            dialer: Arc::new(dialer),
             noticed,
             results: Arc::downgrade(&sender),
+            missing: (0..events.cores()).flat_map(|core| [core, CORES_MAX + core]).collect(),
+            closed_once: BTreeSet::new(),
+            dials: 0,
+            next_dial: Instant::now(),
+            wait: WAIT_MIN,
+            next_spare: Some(Instant::now()),
+            release: Release::OLDEST,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
 
-    pub(super) fn start(self) -> io::Result<()> {
-        thread::Builder::new().name("connect".into()).spawn(move || self.run()).map(drop)
+    pub(super) fn start(mut self) -> io::Result<()> {
+        let run = move || {
+            while self.step().is_continue() {}
+            self.dialer.list.forget_spare(self.dialer.to);
+        };
+        thread::Builder::new().name("connect".into()).spawn(run).map(drop)
     }
 
-    /// Runs until all cores have stopped, or the peer is both removed and unreachable.
-    fn run(mut self) {
-        let cores = 0..self.events.cores();
-        let mut missing: BTreeSet<u16> = cores.flat_map(|core| [core, CORES_MAX + core]).collect();
-        let mut next = Instant::now();
-        let mut wait = WAIT_MIN;
-        let mut dials = 0;
-        let mut closed_once = BTreeSet::new();
-        loop {
+    /// Starts a dial or handles an event. Breaks once all cores have stopped, or the peer is both
+    /// removed and unreachable.
+    fn step(&mut self) -> ControlFlow<()> {
+        let noticed = match self.next() {
+            None => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            Some((_, due)) if Instant::now() < due => {
+                self.noticed.recv_timeout(due.duration_since(Instant::now()))
+            }
+            Some((kind, _)) => return self.dial(kind),
+        };
+        match noticed {
+            Ok(event) => self.handle(event),
+            Err(RecvTimeoutError::Timeout) => ControlFlow::Continue(()),
+            Err(RecvTimeoutError::Disconnected) => ControlFlow::Break(()),
+        }
+    }
+
+    /// What to dial next, and when.
+    fn next(&self) -> Option<(Kind, Instant)> {
+        // Core 0 has lane 0, which keeps the leader in place.
+        if let Some(core) = self.missing.iter().copied().min_by_key(|core| core % CORES_MAX) {
             // After a failure, one dial must succeed before the others begin.
-            let dials_max = if self.addresses.failure().is_some() { 1 } else { DIALS_MAX };
-            // Core 0 has lane 0, which keeps the leader in place.
-            let first = missing.iter().copied().min_by_key(|core| core % CORES_MAX);
-            let to_dial = if dials < dials_max { first } else { None };
-            let noticed = match to_dial {
-                None => self.noticed.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(_) if Instant::now() < next => {
-                    self.noticed.recv_timeout(next.duration_since(Instant::now()))
-                }
-                Some(core) => {
-                    let Some(results) = self.results.upgrade() else { return };
-                    missing.remove(&core);
-                    dials += 1;
-                    match self.dial(core, Sender::clone(&results)) {
-                        Ok(()) => continue,
-                        Err(error) => Ok(ConnectorEvent::Dialed(core, Err(error.into()))),
-                    }
-                }
-            };
-            match noticed {
-                Ok(ConnectorEvent::Ended(core)) => missing.extend([core]),
-                // The peer has just started, so skip the backoff.
-                Ok(ConnectorEvent::Reachable) => next = Instant::now(),
-                Ok(ConnectorEvent::Dialed(core, Ok(()))) => {
-                    dials -= 1;
-                    wait = WAIT_MIN;
-                    *self.addresses.failure() = None;
-                    closed_once.remove(&core);
-                    if missing.is_empty() && dials == 0 {
-                        next = Instant::now() + wait;
-                    }
-                }
-                Ok(ConnectorEvent::Dialed(core, Err(error))) => {
-                    dials -= 1;
-                    missing.insert(core);
-                    // A proxy that drops its connections also interrupts their handshakes, so only
-                    // the second one counts. Concurrent failures count once.
-                    let is_first_close = matches!(error, Error::Closed) && closed_once.insert(core);
-                    if is_first_close || Instant::now() < next {
-                        continue;
-                    }
-                    if !self.report(&error) {
-                        return;
-                    }
-                    wait = WAIT_MAX.min(2 * wait);
-                    next = Instant::now() + wait;
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+            let dials_max = if self.dialer.addresses.failure().is_some() { 1 } else { DIALS_MAX };
+            return (self.dials < dials_max).then_some((Kind::Core(core), self.next_dial));
+        }
+        // The spare comes last, because only a handshake shows that the peer's release knows it.
+        if self.dials > 0 || !self.release.has_spare_connections() {
+            return None;
+        }
+        Some((Kind::Spare, self.next_spare?))
+    }
+
+    /// Starts a thread that opens one connection, and reports the outcome as an event.
+    fn dial(&mut self, kind: Kind) -> ControlFlow<()> {
+        if self.results.strong_count() == 0 {
+            return ControlFlow::Break(());
+        }
+        if let Kind::Core(core) = kind {
+            self.missing.remove(&core);
+            self.dials += 1;
+        } else {
+            self.next_spare = None;
+        }
+        // It stays weak, because a spare can wait forever.
+        let results = Weak::clone(&self.results);
+        let send = move |event| {
+            if let Some(results) = results.upgrade() {
+                // The connector may have stopped.
+                let _ = results.send(event);
             }
+        };
+        let dialer = Arc::clone(&self.dialer);
+        let run = move || match kind {
+            Kind::Core(core) => send(ConnectorEvent::Dialed(core, dialer.open_for_core(core))),
+            _ => dialer.offer_spare(send),
+        };
+        match (thread::Builder::new().name("dial".into()).spawn(run), kind) {
+            (Ok(_), _) => ControlFlow::Continue(()),
+            (Err(error), Kind::Core(core)) => self.handle_failure(core, &error.into()),
+            (Err(_), _) => self.handle(ConnectorEvent::SpareLost),
         }
     }
 
-    /// Tells the cores of a failed dial. Returns whether the peer is still a member.
-    fn report(&mut self, error: &Error) -> bool {
-        self.events.disconnected(self.to, error.cause());
-        if self.addresses.is_removed() {
-            for core in 0..self.events.cores() {
-                self.events.push(core, Event::Removed(self.to));
+    fn handle(&mut self, event: ConnectorEvent) -> ControlFlow<()> {
+        match event {
+            ConnectorEvent::Ended(core) => self.missing.extend([core]),
+            // The peer has just started, so skip the backoff.
+            ConnectorEvent::Reachable => self.next_dial = Instant::now(),
+            ConnectorEvent::Dialed(core, Ok(release)) => {
+                self.dials -= 1;
+                self.release = release;
+                self.wait = WAIT_MIN;
+                *self.dialer.addresses.failure() = None;
+                self.closed_once.remove(&core);
+                if self.missing.is_empty() && self.dials == 0 {
+                    self.next_dial = Instant::now() + self.wait;
+                }
+                if let Some(due) = &mut self.next_spare {
+                    *due = Instant::now();
+                }
             }
-            return false;
+            ConnectorEvent::Dialed(core, Err(error)) => return self.handle_failure(core, &error),
+            ConnectorEvent::SpareTaken => self.next_spare = Some(Instant::now()),
+            ConnectorEvent::SpareLost => {
+                self.next_spare = Some(Instant::now() + WAIT_MAX);
+                return self.stop_if_removed();
+            }
         }
+        ControlFlow::Continue(())
+    }
+
+    fn handle_failure(&mut self, core: u16, error: &Error) -> ControlFlow<()> {
+        self.dials -= 1;
+        self.missing.insert(core);
+        // A proxy that drops its connections also interrupts their handshakes, so only the second
+        // one counts. Concurrent failures count once.
+        let is_first_close = matches!(error, Error::Closed) && self.closed_once.insert(core);
+        if is_first_close || Instant::now() < self.next_dial {
+            return ControlFlow::Continue(());
+        }
+        self.dialer.events.disconnected(self.dialer.to, error.cause());
+        self.stop_if_removed()?;
+        self.dialer.report(error);
+        self.wait = WAIT_MAX.min(2 * self.wait);
+        self.next_dial = Instant::now() + self.wait;
+        ControlFlow::Continue(())
+    }
+
+    fn stop_if_removed(&self) -> ControlFlow<()> {
+        let Dialer { to, addresses, events, .. } = &*self.dialer;
+        if !addresses.is_removed() {
+            return ControlFlow::Continue(());
+        }
+        for core in 0..events.cores() {
+            events.push(core, Event::Removed(*to));
+        }
+        ControlFlow::Break(())
+    }
+}
+
+impl Dialer {
+    /// Hands a new connection to its core, and returns the peer's release.
+    fn open_for_core(&self, core: u16) -> Result<Release, Error> {
+        let own = self.list.greeter().hello(self.to, Kind::Core(core));
+        let (mut connection, theirs) = self.spare().connect_or(&own, || self.dial(&own))?;
+        self.conclude(&mut connection, own, theirs)?;
+        connection.prepare_for_core()?;
+        self.events.push(core % CORES_MAX, Event::Connected(self.to, core, connection));
+        Ok(Release::from_number(theirs.latest))
+    }
+
+    /// Opens a spare connection, and serves the peer if it takes that.
+    fn offer_spare(&self, send: impl Fn(ConnectorEvent)) {
+        let own = self.list.greeter().hello(self.to, Kind::Spare);
+        let wait = || -> Result<(Connection, Hello), Error> {
+            let (mut connection, theirs) = self.dial(&own)?;
+            self.conclude(&mut connection, own, theirs)?;
+            self.spare().note_dialed();
+            let theirs = connection.await_hello()?;
+            Ok((connection, theirs))
+        };
+        // The cores' connections report what is wrong with the peer.
+        let Ok((connection, theirs)) = wait() else { return send(ConnectorEvent::SpareLost) };
+        send(ConnectorEvent::SpareTaken);
+        if let Some(acceptor) = self.acceptor.upgrade() {
+            acceptor.accept_on_spare(connection, theirs);
+        }
+    }
+
+    /// The spare connection from the peer.
+    fn spare(&self) -> &Spare {
+        &self.addresses.spare
+    }
+
+    fn dial(&self, own: &Hello) -> Result<(Connection, Hello), Error> {
+        let resolved = |found: &[_]| self.list.add_addresses(self.to, found);
+        connect(&self.addresses.urls(), own, &self.tls, self.list.timeouts, &resolved)
+    }
+
+    /// Completes a handshake after the hellos.
+    fn conclude(
+        &self,
+        connection: &mut Connection,
+        own: Hello,
+        theirs: Hello,
+    ) -> Result<(), Error> {
+        let greeting = self.list.greeter().conclude(own, theirs)?;
+        let exchanged = self.list.follow_up(connection, &greeting, &self.events);
+        theirs.verdict()?;
+        greeting.checked.map_err(Error::Rejects)?;
+        Ok(exchanged?)
+    }
+
+    fn report(&self, error: &Error) {
         self.log_error(error);
         if let Error::Rejected(rejection) | Error::Rejects(rejection) = error {
             self.list.note_rejection(*rejection);
@@ -148,7 +289,6 @@ impl Connector {
         if let Error::Rejected(Rejection::Replaced) = error {
             self.events.push(0, Event::Replaced(self.to));
         }
-        true
     }
 
     /// Records the failure, and logs it unless it is the same as the last.
@@ -161,38 +301,10 @@ impl Connector {
             tracing::warn!(member, urls, error = failure.text, "cannot connect to a member");
         }
     }
-
-    /// Starts a thread that opens one connection, and sends the outcome to `results`.
-    fn dial(&self, core: u16, results: Sender<ConnectorEvent>) -> io::Result<()> {
-        let to = self.to;
-        let urls = self.addresses.urls();
-        let tls = Arc::clone(&self.tls);
-        let list = Arc::clone(&self.list);
-        let events = Arc::clone(&self.events);
-        let dial = move || {
-            let own = list.greeter().hello(to, Kind::Core(core));
-            let resolved = |found: &[_]| list.add_addresses(to, found);
-            let (mut connection, theirs) = connect(&urls, &own, &tls, list.timeouts, &resolved)?;
-            let greeting = list.greeter().conclude(own, theirs)?;
-            let exchanged = list.follow_up(&mut connection, &greeting, &events);
-            theirs.verdict()?;
-            greeting.checked.map_err(Error::Rejects)?;
-            exchanged?;
-            connection.prepare_for_core()?;
-            events.push(core % CORES_MAX, Event::Connected(to, core, connection));
-            Ok(())
-        };
-        let run = move || drop(results.send(ConnectorEvent::Dialed(core, dial())));
-        thread::Builder::new().name("dial".into()).spawn(run).map(drop)
-    }
 }
 
-/// Connects to the first of `urls` that works, and exchanges hellos. Calls `resolved` with each
-/// URL's addresses.
-///
-/// Also succeeds if the peer rejects us with `Rejection::UnknownMember`, so that memberships can be
-/// exchanged, and if an applicant replies to `Kind::Join` or `Kind::Init`. The caller must still check
-/// `Hello::verdict` and call `Greeter::conclude`.
+/// Connects to the first of `urls` that works, and [exchanges hellos](Connection::exchange_hellos).
+/// Calls `resolved` with each URL's addresses.
 pub(super) fn connect(
     urls: &[String],
     own: &Hello,
@@ -248,15 +360,8 @@ fn handshake(
     if let Some(tls) = tls {
         connection.secure(tls, host)?;
     }
-    connection.send_hello(own)?;
-    let theirs = connection.receive_hello()?;
-    match theirs.verdict() {
-        Ok(()) | Err(Rejection::UnknownMember) => Ok((connection, theirs)),
-        Err(Rejection::Applicant) if matches!(own.kind, Kind::Join | Kind::Init) => {
-            Ok((connection, theirs))
-        }
-        Err(rejection) => Err(rejection.into()),
-    }
+    let theirs = connection.exchange_hellos(own)?;
+    Ok((connection, theirs))
 }
 
 fn is_disconnect(error: &io::Error) -> bool {

@@ -24,6 +24,16 @@ pub(super) enum Error {
     #[error("the other side is not a member of a cored cluster")]
     NotAHello,
     #[error(
+        "an HTTP server responds at this address, such as a proxy, an ingress or a service mesh. \
+         Members do not speak HTTP to each other, so a proxy between them must forward plain TCP"
+    )]
+    Http,
+    #[error(
+        "the other side accepted the connection, but timed out before it identified itself; it may \
+         be stalled, or be an HTTP proxy that waits for a request"
+    )]
+    Silent,
+    #[error(
         "the other side closed the connection before it identified itself; its log may have the \
          reason, for example a URL with http:// for a member that expects https://"
     )]
@@ -42,11 +52,10 @@ impl Error {
             Error::Rejected(Rejection::UnknownMember | Rejection::Unlisted)
             | Error::Rejects(Rejection::UnknownMember | Rejection::Unlisted) => false,
             Error::Rejected(Rejection::Applicant) => false,
-            Error::Rejected(_) | Error::Rejects(_) | Error::NotAHello | Error::Certificates(_) => {
-                true
-            }
+            Error::Rejected(_) | Error::Rejects(_) | Error::Certificates(_) => true,
+            Error::NotAHello | Error::Http => true,
             Error::Io(error) => error.kind() == io::ErrorKind::InvalidData,
-            Error::Closed => false,
+            Error::Closed | Error::Silent => false,
         }
     }
 
@@ -55,7 +64,7 @@ impl Error {
     pub(super) fn cause(&self) -> Cause {
         match self {
             Error::Io(error) if error.kind() != io::ErrorKind::ConnectionRefused => Cause::Unknown,
-            Error::Certificates(_) => Cause::Unknown,
+            Error::Certificates(_) | Error::Silent => Cause::Unknown,
             _ => Cause::Exit,
         }
     }

@@ -13,6 +13,7 @@
 //! frame                one turn's messages, checksummed
 //! socket               socket options, TLS, and the hellos of `cored_handshake`
 //! connect, listen      threads that dial and accept connections
+//! spare                connections to a peer that cannot be dialed
 //! peer                 what the cores share with the thread that dials a peer
 //! connection_limit     limits the connections that occupy a thread
 //! join                 fetches the membership when joining a cluster
@@ -53,6 +54,7 @@ mod member_list;
 mod outgoing;
 mod peer;
 mod socket;
+mod spare;
 
 use std::io;
 use std::sync::Arc;
@@ -70,7 +72,7 @@ use listen::{Acceptor, Service};
 use member_list::MemberList;
 
 pub use applicant::ApplicantPort;
-pub use checkpoint::{CheckpointClient, CheckpointServer};
+pub use checkpoint::{CheckpointClient, CheckpointServer, Route};
 pub use cored_handshake::{Applicant, ClusterInfo, InitAction, InitError, PeerState};
 pub use init::{InitCall, InitData, InitReply, InitRequest};
 pub use join::{fetch_cluster_info, fetch_peer_state};
@@ -87,8 +89,9 @@ pub struct Layout {
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
 /// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.
+/// Each peer also has a spare connection in each direction.
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
-    listen::files_max(listeners) + 6 * usize::from(cores) * others
+    listen::files_max(listeners) + (6 * usize::from(cores) + 2) * others
 }
 
 /// Starts the threads that dial the other members and accept connections on `listeners`. Returns
@@ -115,7 +118,7 @@ pub fn start(
     let service = Service::Member { events: Arc::clone(&events), checkpoints };
     let listening = Acceptor::start(&list, listeners, service)?;
     let connect = |member: &pb::Member| {
-        let (peer, connector) = Connector::with_peer(member, tls, &list, &events);
+        let (peer, connector) = Connector::with_peer(member, tls, &list, &events, &listening);
         connector.start().map(|()| peer)
     };
     let peers = members.others().map(connect).collect::<io::Result<Vec<_>>>()?;

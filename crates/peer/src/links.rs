@@ -13,6 +13,7 @@ use cored_store::auth::IssuedToken;
 use cored_store::format_version::Release;
 use cored_store::redo::Configuration;
 
+use super::checkpoint::Route;
 use super::connect::Connector;
 use super::error::Cause;
 use super::events::{Event, EventQueues};
@@ -158,10 +159,13 @@ impl Links {
         (found, unreachable)
     }
 
-    /// A peer's URLs. Only core 0 knows those of peers added after startup.
-    pub fn urls(&self, member: u64) -> Vec<String> {
-        let peers = self.setup.iter().flat_map(|setup| &setup.peers);
-        peers.filter(|peer| peer.id == member).flat_map(|peer| peer.addresses.urls()).collect()
+    /// How to reach a peer. Only core 0 knows that for peers added after startup.
+    pub fn route(&self, member: u64) -> Route {
+        let mut peers = self.setup.iter().flat_map(|setup| &setup.peers);
+        let Some(Peer { addresses, .. }) = peers.find(|peer| peer.id == member) else {
+            return Route { member, urls: Vec::new(), spare: Arc::default() };
+        };
+        Route { member, urls: addresses.urls(), spare: Arc::clone(&addresses.spare) }
     }
 
     /// Reports that the membership with this version survives a power loss. Only then does the
@@ -201,7 +205,8 @@ impl Links {
 
     /// Applies a new membership. Called on core 0, which notifies the other cores.
     pub fn configure(&mut self, configuration: &Configuration) {
-        let Some(LinksSetup { own, tls, events, list, peers, .. }) = &mut self.setup else {
+        let Some(LinksSetup { own, tls, events, list, peers, listening, .. }) = &mut self.setup
+        else {
             return;
         };
         list.greeter().set_list(configuration);
@@ -217,7 +222,7 @@ impl Links {
             if member.id == own.from || peers.iter().any(|peer| peer.id == member.id) {
                 continue;
             }
-            let (peer, connector) = Connector::with_peer(member, tls, list, events);
+            let (peer, connector) = Connector::with_peer(member, tls, list, events, listening);
             // The cores must learn of the new member before they receive connections to it.
             events.joined(&peer);
             peers.push(peer);

@@ -11,6 +11,7 @@
 //! hellos          2 s    GREETING_MAX; likewise
 //! checkpoint      20 s without progress    COPIES_MAX; likewise, from the busiest member
 //! messages        two connections per peer core, up to CORES_MAX; a new one replaces the old
+//! spare           one connection per peer; likewise
 //! ```
 
 use std::collections::HashMap;
@@ -198,7 +199,17 @@ impl Acceptor {
         thread::Builder::new().name("greet-peer".into()).spawn(greet).map(drop)
     }
 
-    /// Exchanges hellos and hands the connection to a core. Sets `member` to the peer's ID.
+    /// Serves the hello with which a peer has taken this member's spare connection.
+    pub(super) fn accept_on_spare(&self, connection: Connection, theirs: Hello) {
+        if !self.is_closed.load(SeqCst)
+            && let Ok(from) = connection.tcp.peer_addr()
+        {
+            let mut member = UNKNOWN;
+            let served = self.serve(connection, theirs, None, &mut member);
+            self.log_outcome(from.ip().to_canonical(), member, served.err());
+        }
+    }
+
     fn greet(
         &self,
         socket: TcpStream,
@@ -208,6 +219,17 @@ impl Acceptor {
     ) -> Result<(), Error> {
         let mut connection = Connection::new(socket, session, self.list.timeouts)?;
         let theirs = connection.receive_hello()?;
+        self.serve(connection, theirs, Some(place), member)
+    }
+
+    /// Replies to a hello, and hands the connection to whoever needs it. Sets `member` to the peer's ID.
+    fn serve(
+        &self,
+        mut connection: Connection,
+        theirs: Hello,
+        place: Option<ConnectionSlot<ClientAddress>>,
+        member: &mut u64,
+    ) -> Result<(), Error> {
         let (events, checkpoints) = match &self.service {
             Service::Member { events, checkpoints } => (events, checkpoints),
             Service::Applicant(serve) => return serve(connection, &theirs),
@@ -227,6 +249,13 @@ impl Acceptor {
             drop(place);
             let release = Release::from_number(theirs.latest);
             return Ok(checkpoints(connection.for_copy()?, release)?);
+        }
+        if theirs.kind == handshake::Kind::Spare {
+            drop(place);
+            if let Some(spare) = self.list.spare(theirs.from) {
+                spare.keep(connection);
+            }
+            return Ok(());
         }
         let handshake::Kind::Core(core) = theirs.kind else { return Err(Error::NotAHello) };
         connection.prepare_for_core()?;

@@ -13,12 +13,15 @@ use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
 
 use super::events::{Event, EventQueues};
 use super::socket::Connection;
+use super::spare::Spare;
 
 #[derive(Debug)]
 pub(super) struct MemberList {
     greeter: Mutex<Greeter>,
     /// The addresses that each peer's URLs resolved to, most recent last.
     addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
+    /// For the peers that have a connector.
+    spares: Mutex<BTreeMap<u64, Arc<Spare>>>,
     foreign_handshakes: AtomicU64,
     pub(super) timeouts: Timeouts,
 }
@@ -30,6 +33,7 @@ impl MemberList {
         Arc::new(MemberList {
             greeter: Mutex::new(greeter),
             addresses: Mutex::default(),
+            spares: Mutex::default(),
             foreign_handshakes: AtomicU64::new(0),
             timeouts,
         })
@@ -73,6 +77,23 @@ impl MemberList {
 
     fn addresses(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<IpAddr>>> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Where the spare connections from `member` are kept, until [`MemberList::forget_spare`].
+    pub(super) fn add_spare(&self, member: u64) -> Arc<Spare> {
+        Arc::clone(self.spares().entry(member).or_default())
+    }
+
+    pub(super) fn forget_spare(&self, member: u64) {
+        self.spares().remove(&member);
+    }
+
+    pub(super) fn spare(&self, member: u64) -> Option<Arc<Spare>> {
+        self.spares().get(&member).cloned()
+    }
+
+    fn spares(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Spare>>> {
+        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reports to the engine what the hellos have revealed, and sends or receives the newer

@@ -6,8 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::MemberLabel;
+use cored_store::format_version::Release;
 
 use super::error::Error;
+use super::spare::Spare;
 
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -25,13 +27,18 @@ pub(super) enum ConnectorEvent {
     /// The peer has connected to us, so it is reachable.
     Reachable,
     /// The dial for this value of `Hello::core` is over.
-    Dialed(u16, Result<(), Error>),
+    Dialed(u16, Result<Release, Error>),
+    /// The peer has taken our spare connection.
+    SpareTaken,
+    /// Our spare connection has closed, or could not be opened.
+    SpareLost,
 }
 
-/// A peer's name and URLs, shared with its connector thread.
+/// A peer's name and the ways to reach it, shared with its connector thread.
 #[derive(Debug)]
 pub(super) struct Addresses {
     member: Mutex<pb::Member>,
+    pub(super) spare: Arc<Spare>,
     /// The peer was removed from the cluster. Existing connections stay open until it exits, and
     /// the thread stops at the next failed attempt.
     is_removed: AtomicBool,
@@ -57,9 +64,10 @@ impl Peer {
 }
 
 impl Addresses {
-    pub(super) fn new(member: &pb::Member) -> Addresses {
+    pub(super) fn new(member: &pb::Member, spare: Arc<Spare>) -> Addresses {
         Addresses {
             member: Mutex::new(member.clone()),
+            spare,
             is_removed: AtomicBool::new(false),
             failure: Mutex::new(None),
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
-use cored_handshake::{CLUSTER_INFO_BYTES_MAX, HELLO_BYTES, Hello};
+use cored_handshake::{CLUSTER_INFO_BYTES_MAX, HELLO_BYTES, Hello, Kind, Rejection};
 use cored_net::tls::{self, Session};
 use socket2::{SockRef, TcpKeepalive};
 
@@ -15,6 +15,8 @@ use super::error::Error;
 
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE: Duration = Duration::from_secs(5);
+
+const HTTP_RESPONSE: &[u8] = b"HTTP/";
 
 /// A blocking connection to a peer. Outside this crate, it is used to copy a checkpoint.
 #[derive(Debug)]
@@ -50,7 +52,7 @@ impl Connection {
         let deadline = after(self.timeouts.handshake_ms);
         self.session =
             Some(tls::connect(config, host, &mut DeadlineSocket { tcp: &self.tcp, deadline })?);
-        self.deadline = after(self.timeouts.hello_ms);
+        self.expect_hello();
         Ok(())
     }
 
@@ -60,8 +62,46 @@ impl Connection {
 
     pub(super) fn receive_hello(&mut self) -> Result<Hello, Error> {
         let mut bytes = [0; HELLO_BYTES];
-        self.read_exact(&mut bytes)?;
+        // The response of an HTTP server can be shorter than a hello.
+        let (start, rest) = bytes.split_at_mut(HTTP_RESPONSE.len());
+        self.read_exact(start)?;
+        if start == HTTP_RESPONSE {
+            return Err(Error::Http);
+        }
+        self.read_exact(rest)?;
         Hello::decode(&bytes).ok_or(Error::NotAHello)
+    }
+
+    /// Sends `own`, and returns the reply.
+    ///
+    /// Also succeeds if the peer rejects us with `Rejection::UnknownMember`, so that memberships can be
+    /// exchanged, and if an applicant replies to `Kind::Join` or `Kind::Init`. The caller must still
+    /// check `Hello::verdict` and call `Greeter::conclude`.
+    pub(super) fn exchange_hellos(&mut self, own: &Hello) -> Result<Hello, Error> {
+        self.send_hello(own)?;
+        let theirs = self.receive_hello().map_err(|error| match error {
+            Error::Io(error) if error.kind() == ErrorKind::TimedOut => Error::Silent,
+            error => error,
+        })?;
+        match theirs.verdict() {
+            Ok(()) | Err(Rejection::UnknownMember) => Ok(theirs),
+            Err(Rejection::Applicant) if matches!(own.kind, Kind::Join | Kind::Init) => Ok(theirs),
+            Err(rejection) => Err(rejection.into()),
+        }
+    }
+
+    /// Starts the time for an exchange of hellos again, and returns its end.
+    pub(super) fn expect_hello(&mut self) -> Instant {
+        *self.deadline.insert(Instant::now() + Duration::from_millis(self.timeouts.hello_ms))
+    }
+
+    /// Waits for the hello on a spare connection, for as long as the peer answers TCP's probes.
+    pub(super) fn await_hello(&mut self) -> Result<Hello, Error> {
+        self.deadline = None;
+        self.tcp.set_read_timeout(None)?;
+        let theirs = self.receive_hello()?;
+        self.expect_hello();
+        Ok(theirs)
     }
 
     /// Reads a payload that is prefixed with its length and checksum.

@@ -104,6 +104,11 @@ impl Release {
         self >= Release::OLDEST
     }
 
+    /// Whether a member of this release accepts a spare connection.
+    pub fn has_spare_connections(self) -> bool {
+        self >= V0_6
+    }
+
     /// Whether this release knows the record of a cluster's origin.
     pub fn has_origin(self) -> bool {
         self >= V0_6

@@ -1,6 +1,7 @@
 //! Tests of members talking over loopback sockets, including peers that violate the protocol.
 
 mod backlog;
+mod one_way;
 mod tls;
 
 use std::future::poll_fn;
@@ -17,7 +18,7 @@ use cored_engine::{Frontier, Input, PeerMessage, RemoteOrigin};
 use cored_handshake::{HELLO_BYTES, Hello, Rejection};
 use cored_net::runtime::{self, Timer};
 use cored_net::testing::driver;
-use cored_net::testing::wait::{Deadline, wait_until};
+use cored_net::testing::wait::{Deadline, wait_for, wait_until};
 use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Configuration;
 use cored_store::txn;
@@ -55,7 +56,7 @@ impl TestMember {
             vec![listener],
             &tls,
             Timeouts::default(),
-            Box::new(|_, _| Ok(())),
+            Box::new(tls::serve_mebibytes),
         );
         let links_setups = links_setups.expect("threads");
         let links: Vec<_> = links_setups.into_iter().map(Links::new).collect();

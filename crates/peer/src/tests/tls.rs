@@ -73,6 +73,21 @@ fn members_exchange_messages_over_tls() {
 }
 
 #[test]
+fn members_exchange_messages_over_tls_if_only_one_can_dial() {
+    run(async {
+        let signer = Signer::new();
+        let (first, second) = (signer.member("first"), signer.member("second"));
+        let ((listener_1, url_1), (listener_2, _)) =
+            (secure_listener(&first), secure_listener(&second));
+        let urls = [&url_1, &"https://127.0.0.1:1".to_owned()];
+        let mut one = TestMember::start_with(&members(1, &urls), 2, 11, listener_1, first);
+        let mut two = TestMember::start_with(&members(2, &urls), 1, 12, listener_2, second);
+        connected(&mut one, &mut two).await;
+        talk(&mut one, &mut two).await;
+    });
+}
+
+#[test]
 fn an_unauthenticated_member_is_rejected() {
     run(async {
         let (signer, stranger) = (Signer::new(), Signer::new());
@@ -189,7 +204,7 @@ fn many_strangers_cannot_abort_a_members_handshake() {
 }
 
 /// Sends as many MiB as the first byte of the request says.
-fn serve_mebibytes(mut peer: Connection, _: Release) -> io::Result<()> {
+pub(super) fn serve_mebibytes(mut peer: Connection, _: Release) -> io::Result<()> {
     let mut count = [0];
     peer.read_exact(&mut count)?;
     (0..count[0]).try_for_each(|n| peer.write_all(&vec![n; 1 << 20]))
@@ -224,7 +239,9 @@ fn a_checkpoint_is_copied_with_and_without_tls() {
             Arc::new(second.clone()),
             Timeouts::default(),
         );
-        let mut peer = checkpoints.connect(1, &[url]).expect("accepted");
+        let mut peer = checkpoints
+            .connect(&Route::to(&members(2, &all).configuration.members[0]))
+            .expect("accepted");
         peer.write_all(&[3]).expect("sent");
         let mut bytes = Vec::new();
         peer.read_to_end(&mut bytes).expect("all of it");

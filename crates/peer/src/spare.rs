@@ -1,0 +1,101 @@
+//! Reaches a member that cannot be dialed, for example because its address has changed, or because of
+//! a firewall. It is enough that it can dial this one.
+//!
+//! Each member keeps one *spare* connection open to each peer. A peer whose own dial fails takes that
+//! connection instead, and runs its usual handshake on it. The member then opens the next.
+//!
+//! ```text
+//! b   dials a, as a spare ─▶ waits ──────────────────────▶ accepts ─▶ dials the next spare
+//! a             keeps it          its dial of b fails ─▶ sends its hello on the spare
+//! ```
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use cored_handshake::Hello;
+
+use super::error::Error;
+use super::socket::Connection;
+
+/// The spare connection from one peer.
+#[derive(Debug, Default)]
+pub(super) struct Spare {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    connection: Option<Connection>,
+    /// Set while the peer is replacing a spare that was taken.
+    expected_until: Option<Instant>,
+    /// Whether a spare has worked where a dial had failed. Each dial might take a timeout to fail, so
+    /// spares come first from then on.
+    is_preferred: bool,
+}
+
+impl Spare {
+    /// Keeps a connection whose hellos are verified, in place of any earlier one.
+    pub(super) fn keep(&self, connection: Connection) {
+        self.state().connection = Some(connection);
+        self.changed.notify_all();
+    }
+
+    /// Notes that a dial of the peer has succeeded.
+    pub(super) fn note_dialed(&self) {
+        self.state().is_preferred = false;
+    }
+
+    /// Exchanges hellos with the peer, by `dial` or on a spare. If both fail, the error is that of `dial`.
+    pub(super) fn connect_or(
+        &self,
+        own: &Hello,
+        dial: impl FnOnce() -> Result<(Connection, Hello), Error>,
+    ) -> Result<(Connection, Hello), Error> {
+        let is_preferred = self.state().is_preferred;
+        if is_preferred && let Some(opened) = self.connect(own) {
+            return Ok(opened);
+        }
+        let error = match dial() {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        let Some(opened) = self.connect(own) else { return Err(error) };
+        if !std::mem::replace(&mut self.state().is_preferred, true) {
+            let member = format!("{:016x}", own.to);
+            tracing::warn!(member, %error, "cannot dial a member; using connections that it opens");
+        }
+        Ok(opened)
+    }
+
+    fn connect(&self, own: &Hello) -> Option<(Connection, Hello)> {
+        let mut connection = self.take()?;
+        if let Ok(theirs) = connection.exchange_hellos(own) {
+            return Some((connection, theirs));
+        }
+        // The peer has probably exited, and nobody must wait before reporting that.
+        let mut state = self.state();
+        state.expected_until = None;
+        state.is_preferred = false;
+        self.changed.notify_all();
+        None
+    }
+
+    /// Waits only for the successor of a spare that was just taken.
+    fn take(&self) -> Option<Connection> {
+        let mut state = self.state();
+        loop {
+            if let Some(mut connection) = state.connection.take() {
+                state.expected_until = Some(connection.expect_hello());
+                return Some(connection);
+            }
+            let left = state.expected_until?.checked_duration_since(Instant::now())?;
+            state =
+                self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,64 @@
+//! Member 2 can dial member 1, but not the other way round.
+
+use super::*;
+
+const CLOSED_PORT: &str = "http://127.0.0.1:1";
+
+async fn hidden_pair(stale_url: &str) -> (TestMember, TestMember) {
+    let ((listener_1, url_1), (listener_2, _)) = (listener(), listener());
+    let urls = [&url_1, &stale_url.to_owned()];
+    let mut one = TestMember::start(&members(1, &urls), 12, 11, listener_1);
+    let mut two = TestMember::start(&members(2, &urls), 1, 12, listener_2);
+    connected(&mut one, &mut two).await;
+    (one, two)
+}
+
+#[test]
+fn all_cores_reach_a_member_whose_address_is_closed_silent_or_another_members() {
+    let (_silent, silent_url) = listener();
+    run(async {
+        let (other_listener, other_url) = listener();
+        let other = Members { cluster_id: 78, ..members(1, &[&other_url]) };
+        let _other = TestMember::start(&other, 1, 13, other_listener);
+        for url in [CLOSED_PORT, &silent_url, &other_url] {
+            let (mut one, mut two) = hidden_pair(url).await;
+            talk(&mut one, &mut two).await;
+            assert!(one.links.iter().all(|links| links.exited().is_empty()), "{url}");
+        }
+    });
+}
+
+#[test]
+fn a_checkpoint_is_copied_from_a_member_that_cannot_be_dialed() {
+    run(async {
+        let (one, _two) = hidden_pair(CLOSED_PORT).await;
+        let known = members(1, &[&CLOSED_PORT.to_owned(); 2]);
+        let client = CheckpointClient::new(&known, LANES, Arc::default(), Timeouts::default());
+        let mut peer = wait_for("a spare is there", || client.connect(&one.links[0].route(2)).ok());
+        peer.write_all(&[2]).expect("sent");
+        assert_eq!(io::copy(&mut peer, &mut io::sink()).expect("all of it"), 2 << 20);
+    });
+}
+
+#[test]
+fn the_exit_of_a_member_that_cannot_be_dialed_is_detected() {
+    run(async {
+        let (mut one, two) = hidden_pair(CLOSED_PORT).await;
+        one.heard.iter_mut().for_each(Vec::clear);
+        drop(two);
+        until([&mut one], |[one]| one.has_seen_exit(2)).await;
+    });
+}
+
+#[test]
+fn an_http_server_is_named() {
+    let (server, url) = listener();
+    std::thread::spawn(move || {
+        let (mut socket, _) = server.accept().expect("connected");
+        socket.read_exact(&mut [0; HELLO_BYTES]).expect("a hello");
+        socket.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").expect("sent");
+    });
+    let timeouts = Timeouts::new(60_000);
+    let error = fetch_cluster_info(&[url], &Tls::default(), timeouts).expect_err("no member");
+    assert!(error.to_string().contains("such as a proxy"), "{error}");
+}
