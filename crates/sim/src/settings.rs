@@ -15,6 +15,8 @@ pub(super) struct Settings {
     pub(super) lanes: u16,
     pub(super) sizes: Sizes,
     pub(super) network: Behavior,
+    /// The ID of a member behind a firewall that lets only its own dials pass, or 0. It is never repaired.
+    pub(super) undialable: u64,
     /// Whether the run ends with a scripted scenario, instead of a permanently faulty minority.
     pub(super) has_scenarios: bool,
     /// Whether members have `--membership auto`. Disks are then wiped and rosters applied, instead of
@@ -102,6 +104,7 @@ impl Settings {
             lanes,
             sizes,
             network: Behavior::draw(&mut draws),
+            undialable: draws.one_of("undialable", &[0, 0, 0, 0, 0, 1, 2, 3]),
             has_scenarios: draws.flag("scenarios", 50),
             has_roster,
             step_us: draws

@@ -1,11 +1,12 @@
 //! Connections between members, which the server's own handshake establishes. A member reaches a
-//! peer only at the address in its own membership.
+//! peer only at the address in its own membership, or on a spare connection from it.
 
 use std::io;
 
 use cored_engine::request::{Error, MemberChange, Request};
 use cored_engine::{Input, PeerMessage};
 use cored_handshake::{Exchange, Greeting, Hello, Kind, Rejection};
+use cored_store::probe::probe_if;
 use cored_store::redo::Configuration;
 use cored_wal::testing::Crash;
 
@@ -88,14 +89,14 @@ impl World {
     /// one-way cut has the same effect whether it started before or after the connection.
     pub(super) fn dial(&mut self, from: usize, peer: u64, kind: Kind) -> Result<(), DialError> {
         let to = peer as usize - 1;
-        let dialer = &self.members[from];
-        let acceptor = self.members.get(to);
-        let link = dialer.transport.links.get(&peer);
-        let acceptor = acceptor.filter(|it| link.is_some_and(|link| it.listens_at(&link.urls)));
-        let Some(acceptor) = acceptor else { return Err(DialError::Unreachable) };
-        if !self.network.is_reachable(from, to) {
+        let can_dial = self.has_address(from, to) && !self.is_firewalled(from, to);
+        let is_open = can_dial || kind != Kind::Spare && self.has_spare(from, to);
+        if !is_open || !self.network.is_reachable(from, to) {
             return Err(DialError::Unreachable);
         }
+        probe_if("a member connects on a spare connection", !can_dial);
+        let dialer = &self.members[from];
+        let acceptor = &self.members[to];
         let greeter = match kind {
             Kind::Checkpoint => &dialer.transport.checkpoint_greeter,
             _ => &dialer.transport.greeter,
@@ -125,6 +126,38 @@ impl World {
         assert!(exchanged.is_ok() || self.plan.malformed, "invalid membership: {exchanged:?}");
         reply.verdict().map_err(DialError::Rejected)?;
         if concluded.checked.is_ok() && exchanged.is_ok() { Ok(()) } else { Err(DialError::Closed) }
+    }
+
+    /// Whether `to` listens at the address that `from` has for it.
+    fn has_address(&self, from: usize, to: usize) -> bool {
+        let link = self.members[from].transport.links.get(&(to as u64 + 1));
+        self.members.get(to).zip(link).is_some_and(|(member, link)| member.listens_at(&link.urls))
+    }
+
+    /// The firewall spares those dials without which the cluster could not be expected to work.
+    fn is_firewalled(&self, from: usize, to: usize) -> bool {
+        let dialer_id = self.members[from].id;
+        self.members[to].id == self.settings.undialable
+            && self.take_spares(from, to)
+            && self.has_address(to, from)
+            && self.members[to].list().members.iter().any(|member| member.id == dialer_id)
+    }
+
+    fn take_spares(&self, one: usize, other: usize) -> bool {
+        [one, other].iter().all(|at| {
+            let member = self.members.get(*at);
+            member.is_some_and(|it| {
+                it.release.has_spare_connections() && !it.is_joining() && !it.is_removed
+            })
+        })
+    }
+
+    /// Whether `to` has opened a spare connection to `from`, which it does once its others are open.
+    fn has_spare(&mut self, from: usize, to: usize) -> bool {
+        let id = self.members[from].id;
+        self.take_spares(from, to)
+            && self.members[to].transport.links.get(&id).is_some_and(|link| link.is_connected)
+            && self.dial(to, id, Kind::Spare).is_ok()
     }
 
     /// Passes the encoded membership that follows the hellos, which is empty if it is withheld.
