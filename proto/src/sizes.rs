@@ -18,9 +18,9 @@ pub fn message_bytes(max_request_bytes: usize) -> usize {
     max_request_bytes + (512 << 10)
 }
 
-/// A watch's cancel reason for a revision that does not fit in a gRPC message.
+/// A watch's error for a revision that does not fit in a gRPC message.
 pub const TOO_LARGE: &str =
     "the events of one revision exceed 2 GiB; watch with the option fragment";
 
-/// A watch's cancel reason for a revision whose events the member cannot hold at the same time.
+/// A watch's error for a revision whose events the member cannot hold at the same time.
 pub const NO_MEMORY: &str = "the events of one revision do not fit in the memory of this member";

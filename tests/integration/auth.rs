@@ -20,6 +20,7 @@ use serde_json::json;
 
 const EMPTY: (i32, &str) = (3, "etcdserver: user name is empty");
 const DENIED: (i32, &str) = (7, "etcdserver: permission denied");
+const UNAVAILABLE: &str = "14";
 const DENIED_WATCH: &str =
     "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const FAILED: (i32, &str) = (3, "etcdserver: authentication failed, invalid user ID or password");
@@ -169,6 +170,17 @@ impl WatchStream {
         self.receive()
     }
 
+    /// Waits for the gRPC status, before which no response may come.
+    fn end(&mut self) -> String {
+        let body = self.body.as_mut().expect("it has had a response");
+        self.runtime.block_on(async {
+            let chunk = tokio::time::timeout(common::TIMEOUT, body.data()).await.expect("in time");
+            assert!(chunk.is_none() && self.pending.is_empty(), "{chunk:?}");
+            let trailers = body.trailers().await.expect("open").expect("trailers");
+            trailers["grpc-status"].to_str().expect("a number").to_owned()
+        })
+    }
+
     fn receive(&mut self) -> pb::WatchResponse {
         let WatchStream { runtime, response, body, pending, .. } = self;
         runtime.block_on(async {
@@ -192,10 +204,9 @@ impl WatchStream {
     }
 }
 
-/// etcd checks permissions only when a watcher is created. cored cancels a watcher when its client
-/// may no longer read the keys. The other watchers of the stream continue.
+/// etcd checks permissions only when a watcher is created.
 #[test]
-fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
+fn a_watcher_gets_no_event_without_the_permission_and_is_never_canceled_for_that() {
     let server = server_with_auth();
     let root = &*log_in(server.port(), "root", "root's").expect("logged in");
     add_role(server.port(), root, "more", Type::Read, "m/", "m0");
@@ -209,22 +220,32 @@ fn a_watcher_is_cancelled_when_its_read_permission_is_revoked() {
     assert!(!more.canceled && !a.canceled);
     let revoke = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "more".into() };
     assert_eq!(error_of(server.port(), root, "Auth/UserRevokeRole", &revoke), None);
-    assert_eq!(error_of(server.port(), root, "KV/Put", &put("m/1")), None);
     assert_eq!(error_of(server.port(), root, "KV/Put", &put("a/1")), None);
-    let ended = stream.receive();
-    assert!(ended.canceled && ended.watch_id == more.watch_id && ended.events.is_empty());
-    assert_eq!(ended.cancel_reason, DENIED_WATCH);
-    let event = stream.receive();
-    assert_eq!((event.watch_id, event.events.len()), (a.watch_id, 1));
+    assert_eq!(stream.receive().watch_id, a.watch_id);
 
-    // Changing the password closes all streams that were opened with the old one.
+    // The permission returns before the watcher's next event.
+    let grant = pb::AuthUserGrantRoleRequest { user: "bob".into(), role: "more".into() };
+    assert_eq!(error_of(server.port(), root, "Auth/UserGrantRole", &grant), None);
+    assert_eq!(error_of(server.port(), root, "KV/Put", &put("m/1")), None);
+    let event = stream.receive();
+    assert_eq!((event.watch_id, event.events.len()), (more.watch_id, 1));
+
+    assert_eq!(error_of(server.port(), root, "Auth/UserRevokeRole", &revoke), None);
+    assert_eq!(error_of(server.port(), root, "KV/Put", &put("m/2")), None);
+    assert_eq!(stream.end(), UNAVAILABLE);
+    let mut stream =
+        WatchStream::open(&server, &log_in(server.port(), "bob", "bob's").expect("logged in"));
+    assert_eq!(stream.create("m/", "m0").cancel_reason, DENIED_WATCH);
+
+    // A new login is due at once, even if the password is the same.
+    assert!(!stream.create("a/", "a0").canceled);
     let change = pb::AuthUserChangePasswordRequest {
         name: "bob".into(),
-        password: "new".into(),
+        password: "bob's".into(),
         ..Default::default()
     };
     assert_eq!(error_of(server.port(), root, "Auth/UserChangePassword", &change), None);
-    assert!(stream.receive().canceled);
+    assert_eq!(stream.end(), UNAVAILABLE);
 }
 
 /// CVE-2018-16886 and CVE-2020-15136, where the gateway took the user from a certificate, are

@@ -282,7 +282,7 @@ fn a_watcher_of_more_deleted_values_than_the_memory_holds_is_canceled() {
     server.call("/v3/kv/deleterange", &json!({ "key": b64("a/"), "range_end": b64("a0") }));
     for mut stream in greedy {
         let response = stream.next().expect("connected").expect("a response");
-        assert_eq!(response["result"]["cancel_reason"], cored_proto::sizes::NO_MEMORY);
+        assert_eq!(response["error"]["message"], cored_proto::sizes::NO_MEMORY);
     }
     let response = modest.next().expect("connected").expect("a response");
     assert_eq!(response["result"]["events"].as_array().map(Vec::len), Some(128));

@@ -4,8 +4,10 @@
 use std::borrow::Cow;
 
 use cored_engine::request::{self, MemberError};
+use cored_proto::sizes;
 use cored_store::auth;
 use cored_store::txn::TxnError;
+use cored_store::watch::StreamError;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
 #[repr(u8)]
@@ -170,6 +172,21 @@ statuses! {
     LOCK_SESSION_EXPIRED = Unknown "mutex: session is expired";
     UNKNOWN_SERVICE = NotFound "unknown service";
     NO_REQUEST = Internal "cardinality violation: received no request message from non-client-streaming RPC";
+}
+
+/// `Unavailable` is the code for which clients open a new stream, with a new login, and resume.
+impl From<StreamError> for Status {
+    fn from(error: StreamError) -> Status {
+        match error {
+            StreamError::AccessChanged => Status::fixed(
+                Code::Unavailable,
+                "users or permissions have changed; log in again and resume the watch",
+            ),
+            StreamError::Corrupt => Status::CORRUPT,
+            StreamError::NoMemory => Status::fixed(Code::Unavailable, sizes::NO_MEMORY),
+            StreamError::TooLarge => Status::fixed(Code::ResourceExhausted, sizes::TOO_LARGE),
+        }
+    }
 }
 
 impl From<TxnError> for Status {

@@ -143,7 +143,10 @@ fn watch_from(start_revision: i64) -> WatchCreateRequest {
 fn is_too_large(next: &Result<Option<WatchResponse>, CallError>) -> bool {
     match next {
         Err(CallError::TooLarge { .. }) => true,
-        Err(CallError::Status { message, .. }) => message.contains("message larger than max"),
+        Err(CallError::Status { message, .. }) => {
+            ["message larger than max", TOO_LARGE, NO_MEMORY].iter().any(|it| message.contains(it))
+        }
+        // 0.5 cancels the watcher instead.
         Ok(Some(response)) => [TOO_LARGE, NO_MEMORY].contains(&&*response.cancel_reason),
         _ => false,
     }

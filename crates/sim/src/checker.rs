@@ -240,6 +240,10 @@ impl Checker {
         self.watched.insert(stream, WatchChecker::new(create, is_forbidden));
     }
 
+    pub(super) fn is_watch_forbidden(&self, stream: u64) -> bool {
+        self.watched.get(&stream).is_some_and(|watched| watched.is_forbidden)
+    }
+
     pub(super) fn watch_closed(&mut self, stream: u64) {
         if let Some(watched) = self.watched.get_mut(&stream) {
             watched.close();

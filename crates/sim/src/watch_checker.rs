@@ -14,8 +14,8 @@ use super::violation::Violation;
 /// A watch stream with one watcher.
 pub(super) struct WatchChecker {
     create: pb::WatchCreateRequest,
-    /// Whether its user may not read the keys, so that it must be canceled before any event.
-    is_forbidden: bool,
+    /// Whether its user may not read the keys, so that its stream must fail instead of creating it.
+    pub(super) is_forbidden: bool,
     /// The first watched revision, known once the watcher is created.
     from: Option<Revision>,
     /// Each event, with the latest compaction that had been requested when it arrived.
@@ -72,10 +72,9 @@ impl WatchChecker {
             }
             let start = self.create.start_revision;
             self.from = Some(if start > 0 { Revision(start) } else { header.next() });
-            if response.canceled != self.is_forbidden {
+            if response.canceled || self.is_forbidden {
                 return Err(self.violation(format!("wrong verdict: {:?}", response.cancel_reason)));
             }
-            self.canceled = response.canceled;
             return Ok(());
         }
         let Some(from) = self.from else { return Err(self.violation("sent before created")) };
@@ -90,14 +89,11 @@ impl WatchChecker {
                 self.ended = true;
                 return Ok(());
             }
-            if !self.cancel_requested && !self.is_forbidden {
+            if !self.cancel_requested {
                 return Err(self.violation("canceled without a reason"));
             }
             self.canceled = true;
             return Ok(());
-        }
-        if self.is_forbidden && !response.events.is_empty() {
-            return Err(self.violation("sent events to a user without permission"));
         }
         let first = response.events.first().map(modified);
         if first.is_some_and(|first| first <= last) {

@@ -341,7 +341,7 @@ impl<D: Disk> DriveLoop<D> {
                 }
             }
             Effect::Fail(upto, error) => queue.fail(upto, error),
-            Effect::CorruptWatch(stream) => queue.fail_corrupt_watch(stream),
+            Effect::FailedWatch(stream, error) => queue.fail_watch(stream, error),
             Effect::SuspendedWatch(stream, state) => queue.deliver_suspended_watch(stream, state),
             Effect::Recycle(cuts) => {
                 reserve.end_cycle(log)?;

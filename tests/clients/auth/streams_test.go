@@ -4,10 +4,12 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // A user loses a role while its streams are open. New requests on them are rejected immediately. This
-// test shows the only difference: etcd keeps an existing watcher, cored cancels it.
+// test shows the only difference: etcd keeps an existing watcher, cored ends its stream.
 func TestStreamsAfterRevocation(t *testing.T) {
 	ctx := root(t)
 	resetFixtures(t, ctx)
@@ -44,13 +46,14 @@ func TestStreamsAfterRevocation(t *testing.T) {
 	ctx = root(t)
 	must(auths.UserRevokeRole(ctx, &pb.AuthUserRevokeRoleRequest{Name: "leaver", Role: "owner"}))(t)
 	must(kv.Put(root(t), &pb.PutRequest{Key: []byte("a/1")}))(t)
-	response := must(watching.Recv())(t)
+	response, err := watching.Recv()
 	if onCored {
-		if got := shorts[response.CancelReason]; !response.Canceled || got != "denied" {
-			t.Error("the watcher should have been canceled: ", response)
+		if status.Code(err) != codes.Unavailable {
+			t.Error("the stream should have ended: ", response, err)
 		}
-	} else if len(response.Events) != 1 {
-		t.Error("the watcher should have continued: ", response)
+		watching = must(watches.Watch(leaver))(t)
+	} else if err != nil || len(response.Events) != 1 {
+		t.Error("the watcher should have continued: ", response, err)
 	}
 	if got := create(); !got.Canceled || shorts[got.CancelReason] != "denied" {
 		t.Error("a new watcher: ", got)

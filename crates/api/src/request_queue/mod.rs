@@ -21,7 +21,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{IssuedToken, Permit, Store};
 use cored_store::tenants::Tenants;
 use cored_store::types::Revision;
-use cored_store::watch::{MessageRun, StreamId, SuspendedStream, WatchInput};
+use cored_store::watch::{MessageRun, StreamError, StreamId, SuspendedStream, WatchInput};
 use prost::Message;
 
 use crate::shares::Ticket;
@@ -110,7 +110,7 @@ struct ResponseQueue {
     responses: VecDeque<MessageRun>,
     unread: UnreadEvents,
     /// If set, the stream fails after `responses`.
-    is_corrupt: bool,
+    error: Option<StreamError>,
     /// Set once the hub has suspended the stream.
     suspended: Option<Box<SuspendedStream>>,
     waker: Option<Waker>,
@@ -452,9 +452,7 @@ impl RequestQueue {
 
     /// For the drive loop: queues encoded `WatchResponse`s for a stream.
     pub fn deliver_watch(&self, id: StreamId, responses: MessageRun) {
-        if let Some(queue) = self.streams.borrow_mut().get_mut(&id)
-            && !queue.is_corrupt
-        {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
             queue.unread.add(responses.len_bytes());
             queue.responses.push_back(responses);
             if let Some(waker) = queue.waker.take() {
@@ -473,13 +471,10 @@ impl RequestQueue {
         }
     }
 
-    /// For the drive loop: fails a stream that needs corrupt data, if another member could serve
-    /// it. Later responses are dropped, so its client resumes before the missing events.
-    pub fn fail_corrupt_watch(&self, id: StreamId) {
-        if let Some(queue) = self.streams.borrow_mut().get_mut(&id)
-            && self.view().has_peers
-        {
-            queue.is_corrupt = true;
+    /// For the drive loop: fails a stream after the responses of this turn.
+    pub fn fail_watch(&self, id: StreamId, error: StreamError) {
+        if let Some(queue) = self.streams.borrow_mut().get_mut(&id) {
+            queue.error = Some(error);
             if let Some(waker) = queue.waker.take() {
                 waker.wake();
             }

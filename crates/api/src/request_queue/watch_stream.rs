@@ -65,16 +65,14 @@ impl WatchStream {
     }
 
     /// Waits for that state, and takes it with the remaining responses. Never ready for a stream that
-    /// must fail instead.
+    /// has failed.
     pub(crate) fn poll_suspended(
         &self,
         cx: &Context<'_>,
     ) -> Poll<(Box<SuspendedStream>, VecDeque<MessageRun>)> {
         let mut streams = self.queue.streams.borrow_mut();
         let queue = streams.get_mut(&self.id).expect("open until it is dropped");
-        if let Some(state) = queue.suspended.take()
-            && !queue.is_corrupt
-        {
+        if let Some(state) = queue.suspended.take() {
             return Poll::Ready((state, std::mem::take(&mut queue.responses)));
         }
         register(&mut queue.waker, cx);
@@ -99,8 +97,8 @@ impl WatchStream {
         self.queue.push(|inbox| inbox.watch.push(input));
     }
 
-    /// Returns the next encoded `WatchResponse`s. Fails on shutdown, or if the stream needs a corrupt
-    /// block.
+    /// Returns the next encoded `WatchResponse`s. Fails on shutdown, or if the hub has ended the
+    /// stream.
     pub async fn next(&self) -> Result<MessageRun, Status> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -111,7 +109,7 @@ impl WatchStream {
         match queue.responses.pop_front() {
             Some(response) => Poll::Ready(Ok(response)),
             None if self.queue.closed.get().is_some() => Poll::Ready(Err(Status::STOPPED)),
-            None if queue.is_corrupt => Poll::Ready(Err(Status::CORRUPT)),
+            None if let Some(error) = queue.error => Poll::Ready(Err(error.into())),
             None => {
                 queue.responses.shrink_to(KEPT_RUNS);
                 register(&mut queue.waker, cx);

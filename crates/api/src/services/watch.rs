@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Principal};
+use cored_store::watch::StreamError;
 use pb::watch_request::RequestUnion;
 
 use crate::handover::{Handover, MovedWatch};
@@ -87,6 +88,8 @@ struct Relay<'a> {
 /// A stream with more watchers does not move, because one turn would have to suspend them all.
 const MOVED_WATCHERS_MAX: usize = 4096;
 
+const OUTDATED_LOGIN: &[Status] = &[Status::INVALID_AUTH_TOKEN, Status::AUTH_OLD_REVISION];
+
 /// Maximum requests forwarded per poll, before yielding so that responses can be sent.
 const REQUESTS_MAX: usize = 64;
 
@@ -144,7 +147,7 @@ impl Relay<'_> {
             }
             ready!(self.stream.poll_ready(cx));
             match ready!(self.requests.poll_next()) {
-                Some(request) => self.forward(decode_streamed(request?)?),
+                Some(request) => self.forward(decode_streamed(request?)?)?,
                 None => self.accepts_requests = false,
             }
         }
@@ -154,7 +157,10 @@ impl Relay<'_> {
 
     /// Forwards a request to the hub. Rejections also go through the hub, to keep responses in
     /// order.
-    fn forward(&self, request: pb::WatchRequest) {
+    ///
+    /// A stream has one token for its whole life. If that has served earlier watchers but is outdated
+    /// now, the stream fails, so that its client logs in again.
+    fn forward(&self, request: pb::WatchRequest) -> Result<(), Status> {
         // As in etcd, a negative revision is rejected before permissions are checked.
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && create.start_revision >= 0
@@ -162,7 +168,13 @@ impl Relay<'_> {
             match self.api.permit_watch(self.caller, create) {
                 Ok(Some(principal)) => self.stream.identify(principal),
                 Ok(None) => {}
-                Err(status) => return self.stream.reject(status.to_go_string()),
+                Err(status) if self.watchers.get() > 0 && OUTDATED_LOGIN.contains(&status) => {
+                    return Err(StreamError::AccessChanged.into());
+                }
+                Err(status) => {
+                    self.stream.reject(status.to_go_string());
+                    return Ok(());
+                }
             }
         }
         match request.request_union {
@@ -173,6 +185,7 @@ impl Relay<'_> {
             _ => {}
         }
         self.stream.send(request);
+        Ok(())
     }
 
     /// Forwards the hub's responses while the queue has room. Ready only when the stream closes.

@@ -11,7 +11,9 @@ use cored_store::auth::Principal;
 use cored_store::probe::probe;
 use cored_store::tenants::{Kind, WatcherQuota};
 use cored_store::types::{CoreId, Revision};
-use cored_store::watch::{Action, Event, Hub, MatchedEvent, Now, StreamId, WatchInput, WatcherId};
+use cored_store::watch::{
+    Action, Event, Hub, MatchedEvent, Now, StreamError, StreamId, WatchInput, WatcherId,
+};
 
 use crate::engine::message::reads::ShardRead;
 use crate::engine::message::watches::Message;
@@ -21,9 +23,6 @@ use crate::engine::{
     core::Core,
     turn::{Effect, Effects},
 };
-
-/// The cancel reason if a watcher's history is unreadable: etcd's text for the `CORRUPT` alarm.
-const CORRUPT: &str = "etcdserver: corrupt cluster";
 
 /// Limits the *deliveries* (one per event and watcher) that are queued in the hub until the
 /// watermark reaches them. The limit is this many times `Limits::turn_deliveries`, the budget of
@@ -112,8 +111,7 @@ impl Watches {
         self.run_actions(core, reads, actions, fx);
     }
 
-    /// Cancels the watchers whose clients may no longer read their keys. Called when permissions
-    /// are revoked.
+    /// Called when permissions are revoked.
     pub(super) fn check_permissions(
         &mut self,
         core: &mut Core,
@@ -121,7 +119,7 @@ impl Watches {
         fx: &mut Effects,
     ) {
         let mut actions = Vec::new();
-        self.hub.cancel_forbidden(&core.control.auth, &mut actions);
+        self.hub.check_access(&core.control.auth, &mut actions);
         self.run_actions(core, reads, actions, fx);
     }
 
@@ -145,6 +143,7 @@ impl Watches {
         self.hub.set_leader(core.order.leader().id().unwrap_or(0), core.term());
         let now = hub_now(core, core.turn_watermark());
         let mut actions = Vec::new();
+        self.hub.check_denied(&core.control.auth, &mut actions);
         self.hub.advance(now, &mut actions);
         self.run_actions(core, reads, actions, fx);
         if self.hub.has_streams_to_suspend() {
@@ -190,10 +189,7 @@ impl Watches {
             WatcherRead::TooFar => self.hub.too_far(watcher, &mut actions),
             WatcherRead::Compacted(at) => self.hub.compacted(watcher, at, &mut actions),
             WatcherRead::Corrupt => {
-                if let Some(stream) = self.hub.stream_of(watcher) {
-                    fx.rare.push(Effect::CorruptWatch(stream));
-                }
-                self.hub.unreadable(watcher, CORRUPT, &mut actions);
+                self.hub.unreadable(watcher, StreamError::Corrupt, &mut actions)
             }
         }
         self.run_actions(core, reads, actions, fx);
@@ -230,6 +226,9 @@ impl Watches {
                     self.read_done(core, reads, result, fx);
                 }
                 Action::Send { stream, responses } => fx.watch.push((stream, responses)),
+                Action::Failed { stream, error } => {
+                    fx.rare.push(Effect::FailedWatch(stream, error))
+                }
                 Action::Suspended { stream, state } => {
                     probe("a watch stream is suspended");
                     fx.rare.push(Effect::SuspendedWatch(stream, state));

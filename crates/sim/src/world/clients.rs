@@ -6,7 +6,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::txn::{Allowance, TxnError};
 use cored_store::types::KeyRange;
-use cored_store::watch::{StreamId, SuspendedStream, WatchInput};
+use cored_store::watch::{StreamError, StreamId, SuspendedStream, WatchInput};
 use pb::watch_request::RequestUnion;
 
 use super::{CoreIndex, World};
@@ -15,6 +15,7 @@ use crate::settings::Settings;
 use crate::statistics::Name;
 use crate::trace::{Actor, Brief};
 use crate::users::Users;
+use crate::violation::Violation;
 
 /// Clients send no further request while this many have no response, even after a timeout.
 const PENDING_MAX: usize = 40;
@@ -178,6 +179,30 @@ impl World {
         let user = if is_forbidden { Users::former() } else { Users::root() };
         self.input(place, Input::Watch(StreamId(stream), WatchInput::Identified(user)));
         self.input(place, Input::Watch(StreamId(stream), WatchInput::Request(request)));
+    }
+
+    /// Checks that the hub had a reason to end a stream.
+    pub(super) fn watch_failed(
+        &mut self,
+        stream: u64,
+        error: StreamError,
+    ) -> Result<(), Violation> {
+        self.log(Actor::Watch(stream), format_args!("fails: {error:?}"));
+        let has_cause = match error {
+            StreamError::AccessChanged => self.checker.is_watch_forbidden(stream),
+            StreamError::Corrupt => self.is_corrupt || self.has_failed_read,
+            StreamError::NoMemory | StreamError::TooLarge => false,
+        };
+        if !has_cause && self.is_checked() {
+            return Err(Violation::new(format!(
+                "watch {stream} fails without a reason: {error:?}"
+            )));
+        }
+        self.streams.remove(&stream);
+        self.suspending.remove(&stream);
+        self.unreceived.retain(|(_, of, _)| of.0 != stream);
+        self.checker.watch_closed(stream);
+        Ok(())
     }
 
     pub(super) fn receive_a_watch_response(&mut self) {

@@ -386,11 +386,7 @@ impl World {
                 // `Core::run` has noted it.
                 Effect::Serve => {}
                 Effect::Fail(latest, error) => self.fail_requests(place, latest, error)?,
-                Effect::CorruptWatch(stream) => {
-                    let has_cause = self.is_corrupt || self.has_failed_read;
-                    assert!(has_cause, "{who} cannot read intact history");
-                    self.checker.watch_cancel_requested(stream.0);
-                }
+                Effect::FailedWatch(stream, error) => self.watch_failed(stream.0, error)?,
                 Effect::SuspendedWatch(stream, state) => suspended.push((stream, state)),
                 Effect::Recycle(cuts) => {
                     let log = &mut self.members[member].cores[at].log;

@@ -117,6 +117,11 @@ impl Store {
         }
     }
 
+    /// Whether `who` is a user whose token is still valid.
+    pub fn is_logged_in(&self, who: Option<&Principal>) -> bool {
+        who.is_some_and(|who| self.is_token_valid(&who.user, who.revision))
+    }
+
     /// Whether `who` may watch `range` with its current permissions. A watch stream outlives
     /// changes to users and roles, so `who` may be from an earlier auth revision, as long as its
     /// token is still valid.
@@ -124,10 +129,10 @@ impl Store {
         if !self.enabled {
             return true;
         }
-        let Some(Principal { user, revision }) = who else { return false };
-        if !self.is_token_valid(user, *revision) {
+        if !self.is_logged_in(who) {
             return false;
         }
+        let Some(Principal { user, .. }) = who else { return false };
         let now = Principal { user: Arc::clone(user), revision: self.revision };
         // Convert the range to the form of a request. There, a `key` of "\0" is the lowest key, and
         // a `range_end` of "\0" means unbounded.

@@ -45,6 +45,23 @@ pub struct WatcherId {
     pub number: u64,
 }
 
+/// Why the hub has ended a stream.
+///
+/// etcd's Go client closes a watcher that the server cancels without any error, and never retries it.
+/// So only a compaction cancels one. The client resumes the watchers of a stream that has failed for a
+/// transient reason, and reports any other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StreamError {
+    /// The stream's login is no longer valid, or its user may not read a watcher's next event.
+    AccessChanged,
+    /// A watcher needs a value that is corrupt on this member.
+    Corrupt,
+    /// This member cannot hold the events of one revision now.
+    NoMemory,
+    /// The events of one revision do not fit in a message.
+    TooLarge,
+}
+
 /// An event and its recipients on one core.
 #[derive(Clone, Debug)]
 pub struct MatchedEvent {

@@ -212,7 +212,7 @@ fn revoking_a_lease_requires_write_permission_for_all_its_keys() {
 }
 
 #[test]
-fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
+fn a_stream_fails_before_an_event_that_its_user_may_no_longer_read() {
     let mut node = node_with_auth();
     let revision = node.engines[1].control().auth.revision();
     let watch = |key: &str| {
@@ -237,17 +237,23 @@ fn a_watcher_is_canceled_when_its_client_loses_read_permission() {
     node.watch.clear();
     let revoked = Command::UserRevokeRole { user: "ann".into(), role: "r".into() };
     node.change_users(0, ROOT, revoked).expect("revoked");
+    node.settle();
+    assert_eq!(node.failed_streams, [], "the role may be granted again");
     node.put(0, "x", "1");
     node.settle();
     let received = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
-    assert_eq!(received.collect::<Vec<_>>(), [(ann, true, 0), (root, false, 1)]);
+    assert_eq!(received.collect::<Vec<_>>(), [(root, false, 1)]);
+    assert_eq!(node.failed_streams, [(ann, StreamError::AccessChanged)]);
     // These watchers were authorized before the change but arrive after it, whatever their token says.
     for revision in [revision, node.engines[1].control().auth.revision()] {
         node.watch.clear();
+        node.failed_streams.clear();
         let identified = WatchInput::Identified(Principal { user: "ann".into(), revision });
-        node.turn(1, vec![Input::Watch(ann, identified), Input::Watch(ann, watch("x"))]);
+        let inputs = [WatchInput::Open { client: 1, owner: 1 }, identified, watch("x")];
+        node.turn(1, inputs.map(|input| Input::Watch(ann, input)).into());
         node.settle();
-        assert!(matches!(&node.watch[..], [(_, only)] if only.created && only.canceled));
+        assert!(node.watch.is_empty());
+        assert_eq!(node.failed_streams, [(ann, StreamError::AccessChanged)]);
     }
 }
 

@@ -36,7 +36,7 @@ use cored_store::mvcc::build::MemorySink;
 use cored_store::mvcc::checkpoint::{Checkpoint, CheckpointFile, CheckpointLoader, ValueSettings};
 use cored_store::redo::Configuration;
 use cored_store::types::{KeyRange, LeaseId};
-use cored_store::watch::{HubConfig, StreamId, WatchInput};
+use cored_store::watch::{HubConfig, StreamError, StreamId, WatchInput};
 
 use super::*;
 use crate::order::Order;
@@ -60,6 +60,7 @@ struct Node {
     /// The values of [`Effects::failed`].
     failed: Vec<(RequestId, Error)>,
     watch: Vec<(StreamId, pb::WatchResponse)>,
+    failed_streams: Vec<(StreamId, StreamError)>,
     log_events: Vec<LogEvent>,
     build: Option<Box<CheckpointBuild>>,
     /// The number of checkpoint builds requested. The harness runs none by itself.
@@ -146,6 +147,7 @@ impl Node {
             replies: BTreeMap::new(),
             failed: Vec::new(),
             watch: Vec::new(),
+            failed_streams: Vec::new(),
             log_events: Vec::new(),
             build: None,
             builds: 0,
@@ -210,6 +212,7 @@ impl Node {
         for effect in fx.rare {
             match effect {
                 Effect::Fail(upto, error) => self.failed.push((upto, error)),
+                Effect::FailedWatch(stream, error) => self.failed_streams.push((stream, error)),
                 Effect::Removed => self.is_removed = true,
                 Effect::Background(BackgroundWork::Build(build)) => {
                     self.builds += 1;

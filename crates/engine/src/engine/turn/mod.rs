@@ -15,7 +15,9 @@ use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::mvcc::{HeldValues, ReplacedLayers, ValueRead};
 use cored_store::redo::Configuration;
 use cored_store::types::{CoreId, KeyRange, LaneId};
-use cored_store::watch::{HubConfig, MessageRun, StreamId, SuspendedStream, WatchInput};
+use cored_store::watch::{
+    HubConfig, MessageRun, StreamError, StreamId, SuspendedStream, WatchInput,
+};
 
 use crate::engine::message::CoreMessage;
 use crate::engine::peer_message::{NeedsCheckpoint, PeerMessage};
@@ -207,10 +209,8 @@ pub enum Effect {
     Serve,
     /// Fail all of this core's pending client requests with an ID up to and including this one.
     Fail(RequestId, Error),
-    /// A watcher of this stream needs a value that is corrupt, and [`Effects::watch`] has the
-    /// response that cancels the watcher. The drive loop may fail the whole stream instead, so that
-    /// its client resumes at another member.
-    CorruptWatch(StreamId),
+    /// This stream is closed. [`Effects::watch`] has its last responses.
+    FailedWatch(StreamId, StreamError),
     /// This stream is suspended here, and can be resumed on another core from the given state.
     /// [`Effects::watch`] has its last responses from this core.
     SuspendedWatch(StreamId, Box<SuspendedStream>),

@@ -5,14 +5,14 @@
 //!
 //! A client gets a revision in one response, or in fragments with nothing in between, so nothing is
 //! sent until the whole revision is encoded. That can take a lot of memory, so a core does it for
-//! one watcher at a time, and cancels a watcher whose revision does not fit in the member's memory.
+//! one watcher at a time, and fails the stream if a revision does not fit in the member's memory.
 
-use cored_proto::sizes::{self, NO_MEMORY, TOO_LARGE};
+use cored_proto::sizes;
 
 use super::{Action, Hub, send};
 use crate::watch::response::LargeResponse;
 use crate::watch::watcher::Phase;
-use crate::watch::{Event, WatcherId};
+use crate::watch::{Event, StreamError, WatcherId};
 
 /// A revision of up to this size is delivered however little memory is free.
 const GUARANTEED_BYTES: usize = 2 << 20;
@@ -28,8 +28,8 @@ pub(super) struct Assembly {
 impl Hub {
     /// Handles a history read that ended in the middle of the revision it started in, before
     /// sub-revision `next_sub`. Buffers the events and requests the rest. If another watcher's
-    /// revision is being assembled, this watcher waits and starts over later. The watcher is
-    /// canceled if the response becomes too large for a message or for the spare memory.
+    /// revision is being assembled, this watcher waits and starts over later. Its stream
+    /// fails if the response becomes too large for a message or for the spare memory.
     ///
     /// `resumed` is this watcher's assembly from its previous read, if any. The caller took it out
     /// of `self.assembly` with `end_read`. If `self.assembly` is still set, it therefore belongs to
@@ -63,11 +63,11 @@ impl Hub {
         for event in events.iter().filter(|event| wants.accepts(event)) {
             let fits = assembly.response.push(event);
             if !fits {
-                return self.unreadable(watcher, TOO_LARGE, out);
+                return self.unreadable(watcher, StreamError::TooLarge, out);
             }
         }
         if !self.has_memory_for(&assembly.response) {
-            return self.unreadable(watcher, NO_MEMORY, out);
+            return self.unreadable(watcher, StreamError::NoMemory, out);
         }
         debug_assert_eq!(assembly.number, watcher.number, "the assembly of another watcher");
         self.assembly = Some(assembly);
@@ -85,22 +85,21 @@ impl Hub {
     }
 
     /// Completes and sends a large revision. `events` starts with the revision's remaining events;
-    /// events of later revisions are left to the caller. On failure, returns the reason with which
-    /// the watcher must be canceled.
+    /// events of later revisions are left to the caller.
     pub(super) fn complete(
         &mut self,
         index: usize,
         events: &[Event],
         Assembly { mut response, .. }: Assembly,
         out: &mut Vec<Action>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), StreamError> {
         let entry = self.watchers.get_mut(index);
         let revision = entry.next;
         let remaining = events.iter().take_while(|event| event.revision == revision);
         for event in remaining.filter(|event| entry.wants.accepts(event)) {
             let fits = response.push(event);
             if !fits {
-                return Err(TOO_LARGE);
+                return Err(StreamError::TooLarge);
             }
         }
         entry.next = revision.next();

@@ -9,7 +9,7 @@ use super::{Action, Hub, pb, send};
 use crate::mvcc::VersionId;
 use crate::types::Revision;
 use crate::watch::watcher::{Phase, Watcher};
-use crate::watch::{Event, StreamId, WatcherId};
+use crate::watch::{Event, StreamError, StreamId, WatcherId};
 
 /// Limit on the requests in `Hub::reads`: history reads, and the registrations that follow them.
 /// Together with `HubConfig::history_bytes`, it bounds the memory used for history.
@@ -116,9 +116,9 @@ impl Hub {
             let through = next_revision.prev();
             events.retain(|event| event.revision <= through);
             if let Some(assembly) = assembly
-                && let Err(reason) = self.complete(index, &events, assembly, out)
+                && let Err(error) = self.complete(index, &events, assembly, out)
             {
-                return self.unreadable(watcher, reason, out);
+                return self.unreadable(watcher, error, out);
             }
             self.send_history(index, &events, through, out);
         }
@@ -269,14 +269,13 @@ impl Hub {
         self.start_reads(out);
     }
 
-    /// Cancels the watcher with `reason`, because its [`Action::Register`] or [`Action::History`]
-    /// cannot be completed. Either part of the history is corrupt, or a revision is too large for a
-    /// message or for the member's memory.
-    pub fn unreadable(&mut self, watcher: WatcherId, reason: &str, out: &mut Vec<Action>) {
+    /// Fails the watcher's stream, because its [`Action::Register`] or [`Action::History`] cannot be
+    /// completed.
+    pub fn unreadable(&mut self, watcher: WatcherId, error: StreamError, out: &mut Vec<Action>) {
         self.end_read(watcher);
         self.undo_registration(watcher, out);
         if let Some(index) = self.watchers.find(watcher.number) {
-            self.cancel_with_reason(index, reason, out);
+            self.fail(self.watchers.get(index).stream, error, out);
         }
         self.start_reads(out);
     }
@@ -287,11 +286,6 @@ impl Hub {
         if !self.watchers.by_number(watcher.number).is_some_and(Watcher::is_reading) {
             out.push(Action::Unregister { watcher });
         }
-    }
-
-    /// The watcher's stream, unless the watcher has been canceled or has a new number.
-    pub fn stream_of(&self, watcher: WatcherId) -> Option<StreamId> {
-        self.watchers.by_number(watcher.number).map(|entry| entry.stream)
     }
 
     /// Records a compaction. A shard may have reported a later one than this core has applied.
@@ -440,18 +434,13 @@ impl Hub {
         // A stream with a canceled watcher gets no response to a progress request.
         self.progress_requests.remove(&entry.stream);
         let compact_revision = self.compacted.0;
-        let why = pb::WatchResponse { compact_revision, ..pb::WatchResponse::default() };
-        self.send_canceled(index, why, out);
-    }
-
-    pub(super) fn send_canceled(
-        &mut self,
-        index: usize,
-        why: pb::WatchResponse,
-        out: &mut Vec<Action>,
-    ) {
-        let &Watcher { stream, id: watch_id, .. } = self.watchers.get(index);
-        let canceled = pb::WatchResponse { watch_id, canceled: true, ..why };
+        let &mut Watcher { stream, id: watch_id, .. } = entry;
+        let canceled = pb::WatchResponse {
+            watch_id,
+            canceled: true,
+            compact_revision,
+            ..pb::WatchResponse::default()
+        };
         let bytes = self.header(Revision::ZERO).control(&canceled);
         send(&mut self.streams, stream, bytes.into(), out);
     }

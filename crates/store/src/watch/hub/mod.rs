@@ -12,9 +12,10 @@
 //!
 //! This file handles the streams' inputs. `release` sends live events and progress notifications,
 //! `catch_up` reads history and registers watchers, and `assembly` builds the response for a
-//! revision that exceeds one history read. `pins` protects needed history from compaction, and
-//! `suspension` moves a stream to another core.
+//! revision that exceeds one history read. `pins` protects needed history from compaction,
+//! `access` follows changes to users and roles, and `suspension` moves a stream to another core.
 
+mod access;
 mod assembly;
 mod catch_up;
 mod pins;
@@ -32,7 +33,7 @@ use super::round_robin::RoundRobin;
 use super::shares::Shares;
 use super::slots::NumberedSlots;
 use super::watcher::{Phase, Stream, WatchOptions, Watcher};
-use super::{MatchedEvent, MessageRun, StreamId, WatchInput, WatcherId};
+use super::{MatchedEvent, MessageRun, StreamError, StreamId, WatchInput, WatcherId};
 use crate::auth;
 use crate::mvcc::VersionId;
 use crate::tenants::WatcherQuota;
@@ -47,7 +48,6 @@ const NO_WATCH_ID: i64 = -1;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const TOO_MANY: &str = "etcdserver: too many requests";
 const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -140,6 +140,9 @@ pub enum Action {
     /// that core's hub with [`WatchInput::Resume`]. This action follows the stream's last `Send`
     /// from this hub.
     Suspended { stream: StreamId, state: Box<SuspendedStream> },
+    /// The hub has closed the stream, and ignores its further inputs. This action follows its last
+    /// `Send`.
+    Failed { stream: StreamId, error: StreamError },
 }
 
 /// Hub statistics, for metrics and tests.
@@ -216,6 +219,8 @@ pub struct Hub {
     progress_due: BTreeSet<(u64, StreamId)>,
     /// The streams that have received [`WatchInput::Suspend`].
     suspending: Vec<StreamId>,
+    /// The numbers of the live watchers whose users had lost the permission at the last check.
+    denied: BTreeSet<u64>,
     sent_events: u64,
 }
 
@@ -232,8 +237,8 @@ impl Hub {
         self.term = term;
     }
 
-    /// Sets how much more memory the member can use. A watcher is canceled with
-    /// [`NO_MEMORY`](cored_proto::sizes::NO_MEMORY) if a single revision's events need more.
+    /// Sets how much more memory the member can use. A stream fails with
+    /// [`StreamError::NoMemory`] if a single revision's events need more.
     pub fn set_spare_memory_bytes(&mut self, bytes: u64) {
         self.spare_memory_bytes = bytes;
     }
@@ -343,6 +348,13 @@ impl Hub {
         self.start_reads(out);
     }
 
+    fn fail(&mut self, id: StreamId, error: StreamError, out: &mut Vec<Action>) {
+        if self.streams.contains_key(&id) {
+            self.close(id, out);
+            out.push(Action::Failed { stream: id, error });
+        }
+    }
+
     fn request(
         &mut self,
         id: StreamId,
@@ -389,7 +401,8 @@ impl Hub {
         } else if range.is_empty() {
             Some(EMPTY_RANGE)
         } else if !auth.may_watch(stream.principal.as_ref(), &range) {
-            Some(DENIED)
+            // It was admitted with other users and roles, so its client must ask again.
+            return self.fail(stream_id, StreamError::AccessChanged, out);
         } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
             Some(DUPLICATE_ID)
         } else if !stream.account.add_watcher(&range) {
@@ -452,34 +465,6 @@ impl Hub {
         }
     }
 
-    /// Called when permissions are revoked. Cancels the watchers whose clients may no longer read
-    /// their keys. O(watchers).
-    pub fn cancel_forbidden(&mut self, auth: &auth::Store, out: &mut Vec<Action>) {
-        let mut forbidden = Vec::new();
-        for stream in self.streams.values() {
-            for &index in stream.watchers.values() {
-                let Watcher { range, phase, .. } = self.watchers.get(index);
-                if matches!(phase, Phase::Canceled) {
-                    // A compaction has canceled this watcher, and the client has been notified.
-                    continue;
-                }
-                if !auth.may_watch(stream.principal.as_ref(), range) {
-                    forbidden.push(index);
-                }
-            }
-        }
-        for index in forbidden {
-            self.cancel_with_reason(index, DENIED, out);
-        }
-    }
-
-    fn cancel_with_reason(&mut self, index: usize, reason: &str, out: &mut Vec<Action>) {
-        let cancel_reason = reason.to_owned();
-        let canceled = pb::WatchResponse { cancel_reason, ..pb::WatchResponse::default() };
-        self.send_canceled(index, canceled, out);
-        self.drop_watcher(index, out);
-    }
-
     fn cancel(&mut self, id: StreamId, watch_id: i64, watermark: Revision, out: &mut Vec<Action>) {
         let stream = self.streams.get(&id).expect("checked by the caller");
         let Some(&index) = stream.watchers.get(&watch_id) else { return };
@@ -505,6 +490,7 @@ impl Hub {
         let number = self.watchers.number(index);
         let watcher = self.watchers.remove(index);
         self.pins.release(index);
+        self.denied.remove(&number);
         // Unregister only a live watcher. A registration in progress may not have reached every
         // shard yet, so it is undone later, when the shards' reply arrives.
         if matches!(watcher.phase, Phase::Live) {

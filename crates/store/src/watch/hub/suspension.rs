@@ -8,12 +8,12 @@
 use std::collections::VecDeque;
 
 use super::pins::{Pin, WatcherPin};
-use super::{Action, DENIED, Hub, Now};
+use super::{Action, Hub, Now};
 use crate::auth::{self, Principal};
 use crate::tenants::WatcherSlot;
 use crate::types::{KeyRange, Revision};
 use crate::watch::watcher::{Phase, WatchOptions, Watcher};
-use crate::watch::{StreamId, WatchInput};
+use crate::watch::{StreamError, StreamId, WatchInput};
 
 /// Soft limit on the watchers that one call to `Hub::suspend` handles. It stops after the stream
 /// that reaches the limit.
@@ -117,6 +117,13 @@ impl Hub {
         self.note_compaction(now.compacted);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         assert!(stream.watchers.is_empty(), "a stream is resumed before its first request");
+        // Permissions may have been revoked while the stream was in no hub.
+        let is_permitted = |watcher: &SuspendedWatcher| {
+            watcher.is_canceled || auth.may_watch(state.principal.as_ref(), &watcher.range)
+        };
+        if !state.watchers.iter().all(is_permitted) {
+            return self.fail(id, StreamError::AccessChanged, out);
+        }
         stream.add(unread_bytes);
         stream.principal = state.principal;
         stream.next_id = state.next_id;
@@ -127,7 +134,7 @@ impl Hub {
             self.progress_requests.insert(id);
         }
         for watcher in state.watchers {
-            self.resume_watcher(id, watcher, auth, out);
+            self.resume_watcher(id, watcher, out);
         }
         for input in state.deferred {
             self.input(id, input, auth, now, out);
@@ -138,14 +145,11 @@ impl Hub {
         &mut self,
         stream_id: StreamId,
         watcher: SuspendedWatcher,
-        auth: &auth::Store,
         out: &mut Vec<Action>,
     ) {
         let SuspendedWatcher { id, range, wants, start, next, is_canceled, quiet, slot, pin } =
             watcher;
         let stream = self.streams.get_mut(&stream_id).expect("checked by the caller");
-        // Permissions may have been revoked while the watcher was in no hub.
-        let is_permitted = auth.may_watch(stream.principal.as_ref(), &range);
         stream.account.adopt_watcher(&range);
         let index = self.watchers.insert(Watcher {
             stream: stream_id,
@@ -162,9 +166,6 @@ impl Hub {
         stream.watchers.insert(id, index);
         if is_canceled {
             return;
-        }
-        if !is_permitted {
-            return self.cancel_with_reason(index, DENIED, out);
         }
         if let Some(pin) = pin {
             self.pins.import(index, pin);

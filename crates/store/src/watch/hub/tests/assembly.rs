@@ -1,13 +1,11 @@
 //! The memory of large revisions and large events.
 
-use cored_proto::sizes::NO_MEMORY;
-
 use super::*;
 
 #[test]
-fn a_watcher_is_canceled_if_a_revision_does_not_fit_in_memory() {
+fn a_stream_fails_if_a_revision_does_not_fit_in_memory() {
     let value = "v".repeat(1 << 20);
-    // The number of events that are read until the watcher is canceled, or 20.
+    // The number of events that are read until the stream fails, or 20.
     let read_events = |fragment, spare_mib: u64| {
         let mut harness = Harness::at(5);
         harness.hub.set_spare_memory_bytes(spare_mib << 20);
@@ -15,7 +13,8 @@ fn a_watcher_is_canceled_if_a_revision_does_not_fit_in_memory() {
         harness.response();
         for sub in 0..20 {
             let Some(&Action::History { watcher, .. }) = harness.actions.front() else {
-                assert_eq!(harness.response().cancel_reason, NO_MEMORY);
+                let error = StreamError::NoMemory;
+                assert_eq!(harness.action(), Action::Failed { stream: S, error });
                 return sub;
             };
             harness.action();

@@ -685,7 +685,8 @@ fn an_event_missing_its_prev_kv_is_reread_from_history() {
     assert_eq!(harness.action(), Action::Unregister { watcher: with_previous });
     let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(6));
-    harness.call(|hub, _, out| hub.unreadable(read, "corrupt", out));
-    assert_eq!(harness.response().cancel_reason, "corrupt");
+    harness.call(|hub, _, out| hub.unreadable(read, StreamError::Corrupt, out));
+    assert_eq!(harness.action(), Action::Unregister { watcher: plain });
+    assert_eq!(harness.action(), Action::Failed { stream: S, error: StreamError::Corrupt });
     harness.assert_idle();
 }

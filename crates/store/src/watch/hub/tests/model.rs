@@ -385,7 +385,7 @@ impl World {
                 Action::Send { stream, responses } => {
                     responses.into_messages().for_each(|bytes| self.send(stream, bytes))
                 }
-                Action::Suspended { .. } => unreachable!("no stream moves"),
+                Action::Suspended { .. } | Action::Failed { .. } => unreachable!("{action:?}"),
                 Action::Unregister { watcher } => {
                     self.stalls += 1;
                     for shard in &mut self.shards {

@@ -48,7 +48,7 @@ impl Clients {
         self.hub.advance(self.now, &mut out);
         while let Some(action) = out.pop() {
             match action {
-                Action::Suspended { .. } => unreachable!("no stream moves"),
+                Action::Suspended { .. } | Action::Failed { .. } => unreachable!("{action:?}"),
                 Action::History { watcher, .. } => {
                     let events = vec![put("a", 5, &"x".repeat(1000))];
                     self.hub.history(watcher, events, (Revision(6), 0), &mut out);
