@@ -353,8 +353,12 @@ fn empty_members_wait_for_init_which_restores_once_however_often_it_runs() {
 #[test]
 fn init_gives_volumes_time_to_appear_and_returns_once_every_member_has_joined() {
     let mut cluster = start(3);
-    let mount_time = Period::of(Duration::from_secs(5));
     restart_all_empty(&mut cluster);
+    // The member that creates the cluster has waited long enough, but another has not.
+    drop(request_init(&cluster, 0, InitData::Offered));
+    let mount_time = Period::of(Duration::from_secs(5));
+    wipe(&mut cluster, 2);
+    cluster.restart(2);
     assert!(cluster.init(&[]).expect("it succeeds").contains("Created"));
     assert!(mount_time.is_over());
     assert!((0..3).all(|at| has_identity(&cluster, at)));
@@ -386,6 +390,26 @@ fn init_is_rejected_while_a_member_has_old_files_or_other_flags() {
     cluster.restart_with(2, |command| _ = command.arg("--initial-cluster-token=other"));
     wait_for_rejection(&cluster, 0, "m2 has another");
     assert!((0..3).all(|at| !has_identity(&cluster, at)));
+}
+
+#[test]
+fn init_is_rejected_unless_all_endpoints_are_empty_and_have_the_same_flags() {
+    let mut cluster = start(3);
+    (0..3).for_each(|at| wipe(&mut cluster, at));
+    let alone = format!("--initial-cluster={}", roster(&cluster, &[0]));
+    cluster.restart_with(0, |command| _ = command.arg(alone));
+    (1..3).for_each(|at| cluster.restart(at));
+    let error = cluster.init(&[]).expect_err("rejected");
+    assert!(error.contains("has another --initial-cluster"), "{error}");
+
+    for at in 1..3 {
+        cluster.members[at].process.kill();
+        fs::write(cluster.members[at].place.member().join("identity"), "garbage").expect("written");
+        cluster.restart(at);
+    }
+    let error = cluster.init(&[]).expect_err("rejected");
+    assert!(error.contains("has files of an earlier member"), "{error}");
+    assert!(!has_identity(&cluster, 0));
 }
 
 #[test]

@@ -133,6 +133,8 @@ enum Progress {
 enum Step {
     Exists(String),
     Pending(String),
+    /// This member needs only time, which does not count toward the timeout.
+    Starting(String),
     Continue,
 }
 
@@ -149,7 +151,7 @@ impl Run {
         loop {
             let mut steps = Vec::new();
             if self.members.is_empty() {
-                steps = self.ask_endpoints().await;
+                steps = self.ask_endpoints().await?;
             } else {
                 for member in self.members.clone() {
                     steps.push(self.ask(&member).await?);
@@ -160,30 +162,57 @@ impl Run {
             let can_end = is_complete || self.progress == Progress::None;
             let mut reasons = Vec::new();
             for step in steps {
-                match step {
+                let reason = match step {
                     Step::Exists(text) if can_end => return Ok(text),
-                    Step::Pending(text) if !reasons.contains(&text) => reasons.push(text),
-                    Step::Exists(_) | Step::Pending(_) | Step::Continue => {}
+                    Step::Exists(_) | Step::Continue => continue,
+                    Step::Pending(text) => text,
+                    Step::Starting(name) => {
+                        self.since = Instant::now();
+                        format!("{name} is starting")
+                    }
+                };
+                if !reasons.contains(&reason) {
+                    reasons.push(reason);
                 }
             }
             self.wait(reasons.join("; ")).await?;
         }
     }
 
-    /// Takes the first endpoint for the only known member, once all have responded and none has a
-    /// cluster.
-    async fn ask_endpoints(&mut self) -> Vec<Step> {
+    /// Takes one endpoint for the only known member, once all have responded and none has a cluster.
+    ///
+    /// That member asks only those in its own flags, which may be outdated. So all endpoints must be
+    /// empty and have the same flags, unless one has begun already.
+    async fn ask_endpoints(&mut self) -> Result<Vec<Step>, Failure> {
         let endpoints = &self.client.settings().endpoints;
         let found = cored_follow::all(endpoints.iter().map(|it| self.find_member(it))).await;
         let (members, steps): (Vec<_>, Vec<_>) = found.into_iter().partition(Result::is_ok);
-        if steps.is_empty() {
-            self.members = members.into_iter().flatten().take(1).collect();
-            self.since = Instant::now();
+        if !steps.is_empty() {
+            return Ok(steps.into_iter().filter_map(Result::err).collect());
         }
-        steps.into_iter().filter_map(Result::err).collect()
+        let members: Vec<_> = members.into_iter().flatten().collect();
+        let has_begun =
+            |(_, state): &&(Member, PeerState)| matches!(state, PeerState::Early { .. });
+        let (first, first_state) = members.iter().find(has_begun).unwrap_or(&members[0]);
+        for (Member { name, .. }, state) in &members {
+            match (first_state, state) {
+                (PeerState::Early { .. }, _) => {}
+                (PeerState::Empty { cluster: a, .. }, PeerState::Empty { cluster: b, .. }) => {
+                    if a != b {
+                        let flags = "--initial-cluster or --initial-cluster-token";
+                        return Err(self
+                            .failure(&format!("{name} has another {flags} than {}", first.name)));
+                    }
+                }
+                _ => return Err(self.failure(&format!("{name} has files of an earlier member"))),
+            }
+        }
+        self.members = vec![first.clone()];
+        self.since = Instant::now();
+        Ok(Vec::new())
     }
 
-    async fn find_member(&self, endpoint: &str) -> Result<Member, Step> {
+    async fn find_member(&self, endpoint: &str) -> Result<(Member, PeerState), Step> {
         let client = self.client.only(endpoint);
         let within = client.settings().dial_timeout;
         let page = match timeout(within, client.page(cored_conditions::PATH)).await {
@@ -205,7 +234,13 @@ impl Run {
             PeerState::Member { cluster } => {
                 return Err(Step::Exists(format!("{endpoint} is in cluster {cluster:x}")));
             }
-            _ => return Ok(Member { name: endpoint.to_owned(), peer_ur_ls, ..<_>::default() }),
+            PeerState::Starting => return Err(Step::Starting(endpoint.to_owned())),
+            state => {
+                return Ok((
+                    Member { name: endpoint.to_owned(), peer_ur_ls, ..<_>::default() },
+                    state,
+                ));
+            }
         };
         // A cluster that serves needs no access to its peer ports, and may run an earlier release.
         let request = MemberListRequest { linearizable: true };
@@ -236,6 +271,7 @@ impl Run {
                 self.members = info.configuration.members;
                 return Ok(Step::Continue);
             }
+            PeerState::Starting => return Ok(Step::Starting(name.clone())),
             PeerState::Unknown(why) => return Ok(Step::Pending(format!("{name} {why}"))),
             PeerState::Empty { .. } | PeerState::Used => {}
         }

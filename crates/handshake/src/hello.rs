@@ -52,7 +52,7 @@ pub enum Kind {
     Used,
     /// An empty applicant that a member of some cluster is dialing.
     Dialed,
-    /// A member that does not know its term yet.
+    /// A member that does not know its term yet, or an applicant whose volume may yet be mounted.
     Starting,
     /// A member that has the cluster's first membership, and term 0.
     InTermZero,

@@ -38,6 +38,8 @@ pub enum PeerState {
     Member {
         cluster: u64,
     },
+    /// It will know soon: it has yet to read its term, or its volume may yet be mounted.
+    Starting,
     /// Why it cannot tell now, as the rest of a sentence that starts with the member's name.
     Unknown(String),
 }
@@ -69,7 +71,7 @@ impl PeerState {
             (Kind::Empty, _) => PeerState::Empty { cluster: reply.cluster, member: reply.from },
             (Kind::Used, _) => PeerState::Used,
             (Kind::Dialed, _) => unknown("is being dialed by a member of an existing cluster"),
-            (Kind::Starting, _) => unknown("is starting"),
+            (Kind::Starting, _) => PeerState::Starting,
             _ if reply.verdict() == Err(Rejection::Applicant) => {
                 unknown("runs a release that has no `cluster init`")
             }
@@ -114,6 +116,7 @@ impl Applicant {
                     }
                 }
                 PeerState::Used => rejected.push(format!("{name} has files of an earlier member")),
+                PeerState::Starting => pending.push(format!("{name} is starting")),
                 PeerState::Unknown(why) => pending.push(format!("{name} {why}")),
             }
         }

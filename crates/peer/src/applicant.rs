@@ -20,7 +20,7 @@ use super::listen::{Acceptor, Listener, Service};
 use super::member_list::MemberList;
 use super::socket::Connection;
 
-/// For this long after its start, an applicant neither replaces a member nor founds a cluster, because
+/// For this long after its start, an applicant neither replaces a member nor counts as empty, because
 /// its volume may be about to be mounted. A later mount loses no data that is on the volume, but a
 /// member that has been replaced meanwhile must be replaced once more.
 const MOUNT_TIME: Duration = Duration::from_secs(5);
@@ -99,6 +99,10 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn may_be_mounted(&self) -> bool {
+        self.started.elapsed() < MOUNT_TIME
+    }
+
     fn reply(&self, theirs: &Hello) -> Hello {
         let mut state = self.state();
         if theirs.data_identity.incarnation != 0 {
@@ -109,6 +113,8 @@ impl Shared {
         let recently = Duration::from_millis(self.timeouts.election_ms);
         if own.kind == Kind::Empty && state.dialed.is_some_and(|at| at.elapsed() < recently) {
             own.kind = Kind::Dialed;
+        } else if self.may_be_mounted() && matches!(own.kind, Kind::Empty | Kind::Used) {
+            own.kind = Kind::Starting;
         }
         own
     }
@@ -117,21 +123,17 @@ impl Shared {
         let own = self.reply(theirs);
         connection.send_hello(&own)?;
         own.check_version(theirs)?;
-        let may_be_mounted = self.started.elapsed() < MOUNT_TIME;
         if theirs.kind == Kind::Init {
             let members = self.state().applicant.first().configuration.members.clone();
-            let mut request = InitRequest::receive(connection, members)?;
-            if may_be_mounted {
-                request.reply(&InitReply::Busy)?;
-            } else if let Err(
-                TrySendError::Full(mut request) | TrySendError::Disconnected(mut request),
-            ) = self.requests.try_send(request)
+            let request = InitRequest::receive(connection, members)?;
+            if let Err(TrySendError::Full(mut request) | TrySendError::Disconnected(mut request)) =
+                self.requests.try_send(request)
             {
                 request.reply(&InitReply::Busy)?;
             }
         } else if theirs.kind == Kind::Join && theirs.from != 0 {
             let info = ClusterInfo::decode(&connection.read_framed()?)?;
-            if may_be_mounted && self.state().applicant.would_replace(&info) {
+            if self.may_be_mounted() && self.state().applicant.would_replace(&info) {
                 return Ok(());
             }
             let application = self.state().applicant.receive_invitation(info);

@@ -45,7 +45,7 @@ pub enum InitReply {
         token: String,
         lanes: Option<u16>,
     },
-    /// It is serving another request, or its volume may still be mounted.
+    /// It is serving another request.
     Busy,
     Failed(InitError),
 }
