@@ -124,7 +124,14 @@ impl Recorder {
     ) -> Result<Recorder, Failure> {
         let files = directory.files()?;
         let last = files.last_changes()?.expect("the archive has a change file");
-        let clusters = last.clusters();
+        let mut clusters = last.clusters();
+        // An idle source that was upgraded has stated its incarnation ID only to a users file.
+        if let Some(number) = files.users.last() {
+            let source = files.open_users(*number)?.clusters().source;
+            if clusters.source.admits(source) {
+                clusters.source = clusters.source.or(source);
+            }
+        }
         let end =
             Moment { revision: last.extent.last, time_ms: last.extent.latest_ms.min(now_ms()) };
         if last.link.is_none() {

@@ -205,15 +205,16 @@ fn users_are_those_of_the_restore_point_and_in_doubt_protect_the_data() {
     assert_eq!(at(RestoreTarget::End), (true, false));
 }
 
+fn resume(directory: Directory) -> Recorder {
+    let schedule = Schedule { keep: None, snapshot_every: Duration::from_secs(60) };
+    let out = Printer::new(Format::Simple, false);
+    Recorder::resume(directory, Storage::Archive, schedule, out).expect("valid files")
+}
+
 #[test]
 fn an_archiver_resumes_only_the_users_of_its_current_source() {
     let archive = archive("10=2");
     let directory = || Directory::open(archive.path()).expect("not locked");
-    let resume = || {
-        let schedule = Schedule { keep: None, snapshot_every: Duration::from_secs(60) };
-        let out = Printer::new(Format::Simple, false);
-        Recorder::resume(directory(), Storage::Archive, schedule, out).expect("valid files")
-    };
     let auth_revision = |recorder: &Recorder| recorder.users().expect("it keeps users").revision();
     let mut backup = Backup::default();
     backup.control.change(&Control::Auth(Auth { revision: 7, ..Auth::default() }));
@@ -223,13 +224,27 @@ fn an_archiver_resumes_only_the_users_of_its_current_source() {
     directory().add_users(&file, CLUSTERS).expect("written");
     fs::remove_file(directory().files().expect("a list").snapshot(1)).expect("removed");
 
-    let mut recorder = resume();
+    let mut recorder = resume(directory());
     assert_eq!(auth_revision(&recorder), 7);
     // It stops before the first snapshot of a cluster that was restored from an earlier point.
     recorder.skip_to(ClusterIdentity { incarnation: 8, ..SOURCE }, 100).expect("written");
     recorder.persist().expect("written");
     drop(recorder);
-    assert!(auth_revision(&resume()) < 7);
+    assert!(auth_revision(&resume(directory())) < 7);
+}
+
+#[test]
+fn an_archiver_resumes_with_an_incarnation_that_only_its_users_have() {
+    let path = tempfile::tempdir().expect("a temporary directory");
+    let directory = Directory::open(path.path()).expect("a new archive");
+    let first = ClusterIdentity { incarnation: 0, ..SOURCE };
+    let mut writer = directory.begin(Clusters { source: first, first }, 2, 0).expect("a file");
+    writer.changes(&changes(2, "a"), 0).expect("written");
+    directory.end(&mut writer).expect("written");
+    let at = Moment { revision: 2, time_ms: 0 };
+    let file = UsersFile { after: at, before: at, users: None, snapshots: Vec::new() };
+    directory.add_users(&file, Clusters { source: SOURCE, first }).expect("written");
+    assert_eq!(resume(directory).clusters().source, SOURCE);
 }
 
 #[test]
