@@ -51,6 +51,10 @@ pub use probe::probe_peer;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// How many tokens one call tries. A change to the users can outdate any of them, but a standby rejects
+/// every token of a login that only its source accepts.
+const LOGINS_MAX: usize = 10;
+
 /// The default flow-control window of a call, sized for high-latency links.
 const WINDOW_BYTES: u32 = 4 << 20;
 
@@ -184,24 +188,43 @@ impl Client {
 
     /// Makes a unary call, waiting at most `command_timeout`.
     pub async fn call<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
-        let deadline = Instant::now() + self.settings.command_timeout;
+        self.call_until(request, Some(Instant::now() + self.settings.command_timeout)).await
+    }
+
+    /// Makes a unary call with no deadline. Only connecting and logging in can time out.
+    pub async fn call_without_deadline<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
+        self.call_until(request, None).await
+    }
+
+    async fn call_until<C: Call>(
+        &self,
+        request: &C,
+        deadline: Option<Instant>,
+    ) -> Result<C::Response, Error> {
+        let mut logins = 0;
         loop {
-            let mut stream = self.start(C::PATH, None, deadline).await?;
+            let connected_by = deadline.unwrap_or(Instant::now() + self.settings.command_timeout);
+            let mut stream = self.start(C::PATH, None, connected_by).await?;
             let responded = unary(&mut stream, request, self.settings.send_bytes_max);
-            match timeout_at(deadline, responded).await {
+            let response = match deadline {
+                Some(deadline) => timeout_at(deadline, responded).await,
+                None => Ok(responded.await),
+            };
+            let error = match response {
+                Ok(Err(error)) if self.prepare_retry(&error, C::IS_READ) => error,
+                Ok(done) => return done,
                 Err(_) => {
                     // Its member may have lost its quorum, or be paused.
                     self.note_failure(&stream, &Error::Silent);
                     return Err(Error::Deadline { last: None });
                 }
-                Ok(Err(error)) if self.prepare_retry(&error, C::IS_READ) => {
-                    if Instant::now() + RETRY_DELAY >= deadline {
-                        return Err(error);
-                    }
-                    sleep(RETRY_DELAY).await;
-                }
-                Ok(done) => return done,
+            };
+            logins += usize::from(!error.is_transient());
+            let is_late = deadline.is_some_and(|it| Instant::now() + RETRY_DELAY >= it);
+            if is_late || logins == LOGINS_MAX {
+                return Err(error);
             }
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -210,27 +233,6 @@ impl Client {
     pub async fn read_without_retries<C: Call>(&self, read: &C) -> Result<C::Response, Error> {
         let response = timeout(self.settings.command_timeout, self.read_once(read)).await;
         response.map_err(connection::timed_out)?
-    }
-
-    /// Makes a unary call with no deadline. Only connecting and logging in can time out.
-    pub async fn call_without_deadline<C: Call>(&self, request: &C) -> Result<C::Response, Error> {
-        let mut first_denial = None;
-        loop {
-            let mut stream = self.open(C::PATH).await?;
-            match unary(&mut stream, request, self.settings.send_bytes_max).await {
-                Err(error) if self.prepare_retry(&error, C::IS_READ) => {
-                    // A standby rejects every token of a login that only its source accepts.
-                    if !error.is_transient() {
-                        let since = *first_denial.get_or_insert_with(Instant::now);
-                        if since.elapsed() >= self.settings.command_timeout {
-                            return Err(error);
-                        }
-                    }
-                    sleep(RETRY_DELAY).await;
-                }
-                done => return done,
-            }
-        }
     }
 
     /// Starts a streaming call. Fails if no endpoint is reachable within `command_timeout`, or if
