@@ -57,6 +57,13 @@ pub(super) fn reason_to_apply(config: &Config, failure: &Failure) -> Option<Stri
     }
 }
 
+/// Tells the member's directory from one that takes its place. A restart passes it on before the reason
+/// why the data is unusable, because a volume can be mounted during that restart.
+pub(super) fn directory_id(config: &Config) -> Option<String> {
+    let (device, inode) = staging::file_id(&config.member_dir()).ok()?;
+    Some(format!("{device}:{inode}"))
+}
+
 /// Whether the directory has no ID, and is not the incomplete one of a single member, which no leader
 /// would ever invite.
 pub(super) fn needs_id(config: &Config) -> Result<bool, Error> {
@@ -104,8 +111,11 @@ pub(super) fn create_directory(
     let first = Members { directory_id: data_dir::random(), ..first };
     let mut locks = staging::lock(config)?;
     let files = DataFiles::list(config)?;
-    let earlier_data = match unusable_data {
-        Some(why) => Some(format!("it cannot use its data: {why}")),
+    let earlier_data = match unusable_data.as_deref().and_then(|it| it.split_once(' ')) {
+        Some((judged, _)) if directory_id(config).as_deref() != Some(judged) => {
+            return Err(restart_to_read());
+        }
+        Some((_, why)) => Some(format!("it cannot use its data: {why}")),
         None if !files.is_empty() || staging::has_old_data(config) => {
             Some("its data directory or --wal-dir has files of an earlier member".to_owned())
         }
@@ -228,8 +238,12 @@ fn restart_if_changed(config: &Config, files: &DataFiles) -> Result<(), Failure>
     if DataFiles::list(config).is_ok_and(|now| now == *files) {
         return Ok(());
     }
+    Err(restart_to_read())
+}
+
+fn restart_to_read() -> Failure {
     tracing::warn!("the data files have changed; restarting to read them");
-    Err(super::restart_process(None))
+    super::restart_process(None)
 }
 
 #[cfg(test)]

@@ -131,10 +131,13 @@ pub fn prepare() {
 /// Runs a member until it is stopped by a signal or fails. Must be called once, after [`prepare`].
 /// Acknowledged writes are durable even if this returns an error.
 pub fn run(config: Config) -> Result<(), Failure> {
+    let first_seen = applicant::directory_id(&config);
     let Err(failure) = run_member(config.clone()) else { return Ok(()) };
     let Some(why) = applicant::reason_to_apply(&config, &failure) else { return Err(failure) };
     tracing::warn!(error = why, "this member cannot use its data; restarting to get a new ID");
-    Err(restart_process(Some(&why)))
+    // A directory that did not exist then was created by this process, and watched since.
+    let judged = first_seen.or_else(|| applicant::directory_id(&config)).unwrap_or_default();
+    Err(restart_process(Some(&format!("{judged} {why}"))))
 }
 
 /// Only returns on failure. See [`worker::restart`].

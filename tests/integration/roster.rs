@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use cored_config::UNUSABLE_DATA_VARIABLE;
 use cored_config::tls::{Pair, Tls};
 use cored_peer::{InitCall, InitData, InitReply};
 use serde_json::{Value, json};
@@ -531,6 +532,17 @@ fn a_volume_is_used_although_it_covers_the_data_of_a_removed_member() {
     mount(&cluster, 0, &volume);
     cluster.wait_ready(0);
     put(&cluster, 0, "with a quorum");
+}
+
+#[test]
+fn a_volume_that_is_mounted_during_a_restart_does_not_inherit_the_verdict_on_the_covered_data() {
+    let mut cluster = start(1);
+    put(&cluster, 0, "kept");
+    cluster.members[0].process.kill();
+    let verdict = "1:1 its member was removed";
+    cluster.restart_with(0, |command| _ = command.env(UNUSABLE_DATA_VARIABLE, verdict));
+    cluster.wait_ready(0);
+    assert_value(&cluster, "kept");
 }
 
 #[test]

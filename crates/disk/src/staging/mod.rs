@@ -423,7 +423,8 @@ fn old_numbers(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(names(directory)?.iter().filter_map(|name| name.strip_prefix(OLD)?.parse().ok()).collect())
 }
 
-fn file_id(path: &Path) -> io::Result<(u64, u64)> {
+/// The device and inode numbers.
+pub fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
