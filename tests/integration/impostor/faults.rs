@@ -109,19 +109,21 @@ impl World {
             self.hold(2000, 9000);
             return Some(init);
         }
-        // Before 0.6, one member is restored if the others wait.
+        // Before 0.6, one member is restored if the others wait. The restore listens at its peer URL,
+        // which must therefore not be a relay's.
+        let name = self.members[0].name.clone();
+        let url = format!("http://127.0.0.1:{}", self.members[0].host.place.peer);
+        let list = format!("{name}={url},{}", roster(&self.members[1..]));
+        let identity = identity_flags(&name, &url, &list);
         for Machine { host, .. } in &mut self.members {
             host.flags.push("--initial-cluster-state=existing".into());
+            host.flags.push(format!("--initial-cluster={list}"));
         }
+        self.members[0].host.flags.extend(identity.clone());
         self.members[1..].iter_mut().for_each(|it| it.host.start());
-        let first = &self.members[0];
         let mut restore = coredctl();
         restore.args(["snapshot", "restore", "--bootstrap", "--lanes=2"]).arg(backup);
-        // It listens at its peer URL, which must therefore not be a relay's.
-        let url = format!("http://127.0.0.1:{}", first.host.place.peer);
-        let list = format!("{}={url},{}", first.name, roster(&self.members[1..]));
-        restore.args(identity_flags(&first.name, &url, &list));
-        restore.arg("--data-dir").arg(first.host.place.data());
+        restore.args(identity).arg("--data-dir").arg(self.members[0].host.place.data());
         self.run("the first member is restored", &mut restore);
         None
     }
