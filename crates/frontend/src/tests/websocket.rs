@@ -54,6 +54,10 @@ fn receive(stream: &mut TcpStream) -> (u8, Vec<u8>) {
         let mut long = [0; 2];
         stream.read_exact(&mut long).expect("a length");
         len = u16::from_be_bytes(long).into();
+    } else if len == 127 {
+        let mut long = [0; 8];
+        stream.read_exact(&mut long).expect("a length");
+        len = u64::from_be_bytes(long) as usize;
     }
     let mut payload = vec![0; len];
     stream.read_exact(&mut payload).expect("a payload");

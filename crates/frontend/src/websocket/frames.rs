@@ -94,47 +94,24 @@ fn unmask(bytes: &mut [u8], mask: &mut [u8; 4]) {
     mask.rotate_left(bytes.len() % 4);
 }
 
-/// Encodes each line of a response as one text message. A line that spans chunks is fragmented.
-#[derive(Debug, Default)]
-pub(super) struct Encoder {
-    in_message: bool,
-}
-
-impl Encoder {
-    /// Appends the frames for a chunk of the response. `is_end` marks the last chunk.
-    pub(super) fn encode(&mut self, text: &[u8], is_end: bool, out: &mut Vec<u8>) {
-        for line in text.split_inclusive(|byte| *byte == b'\n') {
-            let complete = line.strip_suffix(b"\n");
-            self.fragment(complete.unwrap_or(line), complete.is_some() || is_end, out);
-        }
-    }
-
-    /// Completes the current message, for a response whose last chunk was not marked as such.
-    pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
-        if self.in_message {
-            self.fragment(b"", true, out);
-        }
-    }
-
-    fn fragment(&mut self, text: &[u8], is_final: bool, out: &mut Vec<u8>) {
-        let data = if self.in_message { Data::Continue } else { Data::Text };
-        put_frame(OpCode::Data(data), is_final, text, out);
-        self.in_message = !is_final;
-    }
+/// Appends the header of a frame with `len_bytes` of a text message.
+pub(super) fn text_header(len_bytes: usize, is_first: bool, is_final: bool, out: &mut Vec<u8>) {
+    let data = if is_first { Data::Text } else { Data::Continue };
+    put_header(OpCode::Data(data), is_final, len_bytes, out);
 }
 
 pub(super) fn control(control: Control, payload: &[u8], out: &mut Vec<u8>) {
-    put_frame(OpCode::Control(control), true, payload, out);
+    put_header(OpCode::Control(control), true, payload.len(), out);
+    out.extend_from_slice(payload);
 }
 
 pub(super) fn close(code: CloseCode, out: &mut Vec<u8>) {
     control(Control::Close, &u16::from(code).to_be_bytes(), out);
 }
 
-fn put_frame(opcode: OpCode, is_final: bool, payload: &[u8], out: &mut Vec<u8>) {
+fn put_header(opcode: OpCode, is_final: bool, len_bytes: usize, out: &mut Vec<u8>) {
     let header = FrameHeader { opcode, is_final, ..FrameHeader::default() };
-    header.format(payload.len() as u64, out).expect("a Vec grows");
-    out.extend_from_slice(payload);
+    header.format(len_bytes as u64, out).expect("a Vec grows");
 }
 
 #[cfg(test)]
@@ -218,27 +195,5 @@ mod tests {
         ] {
             assert_eq!(decode(&[&frame]), Err(Violation), "{frame:?}");
         }
-    }
-
-    #[test]
-    fn each_line_of_a_response_is_a_message() {
-        let (mut encoder, mut out) = (Encoder::default(), Vec::new());
-        encoder.encode(b"a\nbc\n", false, &mut out);
-        assert_eq!(out, b"\x81\x01a\x81\x02bc");
-        out.clear();
-        encoder.encode(b"whole", true, &mut out);
-        assert_eq!(out, b"\x81\x05whole");
-        out.clear();
-        encoder.encode(b"in", false, &mut out);
-        encoder.encode(b" parts", false, &mut out);
-        encoder.finish(&mut out);
-        encoder.finish(&mut out);
-        assert_eq!(out, b"\x01\x02in\x00\x06 parts\x80\x00");
-        out.clear();
-        encoder.encode(&[b'x'; 0x1_0000], true, &mut out);
-        assert_eq!(out[..10], *b"\x81\x7f\0\0\0\0\0\x01\0\0");
-        out.clear();
-        close(CloseCode::Normal, &mut out);
-        assert_eq!(out, b"\x88\x02\x03\xe8");
     }
 }

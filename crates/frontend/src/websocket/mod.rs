@@ -11,6 +11,7 @@
 
 mod frames;
 mod inbox;
+mod outbox;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use cored_api::status::{Code, Status};
 use futures_lite::future::or;
 use http::header::{
@@ -31,18 +32,17 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode, Version};
-use http_body::Body as _;
 use sha1::{Digest as _, Sha1};
-use tungstenite::protocol::frame::coding::{CloseCode, Control};
+use tungstenite::protocol::frame::coding::CloseCode;
 
 use super::body::{Body, with_reservation};
 use super::close_reason::CloseReason;
 use super::footprint::HYPER_BYTES;
 use super::shutdown::{Stage, Ticket};
-use super::socket::{BUFFERED_MAX, Socket};
+use super::socket::Socket;
 use super::{ConnectionInfo, Front, Service, endpoints, json};
-use frames::Encoder;
 use inbox::Inbox;
+use outbox::Outbox;
 
 /// How long to wait for the client's close frame after sending ours.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,16 +133,18 @@ pub(super) async fn serve<C: Service>(
     ticket: &mut Ticket,
 ) -> Result<(), CloseReason> {
     let inbox = Inbox::new(socket.clone(), &early);
+    let outbox = Outbox::new(&socket, &inbox);
     let session = async {
         let Upgrade { path, parts } = upgrade;
         let request = inbox.clone();
         let respond = async {
             let response = json::respond(front, origin, &path, parts, request).await;
-            send(&socket, with_reservation(response, &origin.memory).await.into_body()).await?;
+            let body = with_reservation(response, &origin.memory).await.into_body();
+            outbox.send(body, origin.memory.partial_request()).await?;
             Ok(inbox.close_code().unwrap_or(CloseCode::Normal))
         };
-        let code = or(or(respond, inbox.listen()), keep_alive(front, &inbox, &socket)).await?;
-        socket.push(|out| frames::close(code, out));
+        let code = or(or(respond, inbox.listen()), keep_alive(front, &inbox, &outbox)).await?;
+        outbox.close(code);
         let closed = async { inbox.listen().await.map(drop) };
         let timeout = async {
             front.clock.sleep(CLOSE_TIMEOUT).await;
@@ -163,38 +165,17 @@ pub(super) async fn serve<C: Service>(
         let input_bytes = socket.input_bytes() + inbox.buffer_bytes();
         origin.footprint.charge_buffers(input_bytes.saturating_sub(HYPER_BYTES))?;
         // A client that does not read gets no further pongs, which bounds the send buffer.
-        while socket.poll_send(cx).map_err(CloseReason::Socket)?.is_ready()
-            && let Some(ping) = inbox.take_ping()
-        {
-            socket.push(|out| frames::control(Control::Pong, &ping, out));
-        }
+        while socket.poll_send(cx).map_err(CloseReason::Socket)?.is_ready() && outbox.pong() {}
         polled
     })
     .await
-}
-
-/// Sends a response body, with backpressure from the client.
-async fn send<C>(socket: &Socket<Front<C>>, mut body: Body) -> io::Result<()> {
-    let mut encoder = Encoder::default();
-    while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        let Ok(mut data) = frame.map_err(io::Error::other)?.into_data() else { continue };
-        while data.has_remaining() {
-            let part = &data.chunk()[..data.chunk().len().min(BUFFERED_MAX)];
-            let is_end = part.len() == data.remaining() && body.is_end_stream();
-            socket.push(|out| encoder.encode(part, is_end, out));
-            data.advance(part.len());
-            poll_fn(|cx| socket.poll_send(cx)).await?;
-        }
-    }
-    socket.push(|out| encoder.finish(out));
-    Ok(())
 }
 
 /// Pings the client whenever it has been idle for an interval. Fails if it does not respond.
 async fn keep_alive<C>(
     front: &Front<C>,
     inbox: &Inbox<Front<C>>,
-    socket: &Socket<Front<C>>,
+    outbox: &Outbox<'_, C>,
 ) -> io::Result<CloseCode> {
     let interval = front.config.limits.keepalive_interval;
     let timeout = front.config.limits.keepalive_timeout;
@@ -203,10 +184,10 @@ async fn keep_alive<C>(
     }
     loop {
         front.clock.sleep(interval).await;
-        if inbox.take_activity() {
+        // A client that stalls in the middle of a frame is closed for its unread response instead.
+        if inbox.take_activity() || !outbox.ping() {
             continue;
         }
-        socket.push(|out| frames::control(Control::Ping, b"", out));
         front.clock.sleep(timeout).await;
         if !inbox.take_activity() {
             return Err(io::ErrorKind::TimedOut.into());
