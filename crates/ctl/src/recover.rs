@@ -8,7 +8,7 @@ use clap::Args;
 use cored_client::Down;
 use cored_disk::survivor::Survivor;
 use cored_follow::survey::{ProbeResult, Seen, survey};
-use cored_proto::etcdserverpb::{Member, StatusRequest};
+use cored_proto::etcdserverpb::{Member, StatusRequest, StatusResponse};
 
 use crate::client::{Client, Endpoint};
 use crate::failure::{Code, Failure};
@@ -205,11 +205,12 @@ async fn compare_running(context: &Context) -> Outcome {
         if running.insert(header.member_id) {
             let member = members.iter().find(|it| it.id == header.member_id);
             let name = member.map_or_else(|| result.url.clone(), label);
+            let revision = header.revision;
+            let entries = log_entries(&status);
             out.line(format_args!(
-                "{name} has no leader, revision {}, and {} log entries",
-                header.revision, status.raft_index
+                "{name} has no leader, revision {revision}, and {entries} log entries"
             ))?;
-            survivors.push(((status.raft_index, header.revision), name));
+            survivors.push(((entries, revision), name));
         }
     }
     let Some(((_, revision), best)) = survivors.iter().max() else {
@@ -229,4 +230,12 @@ async fn compare_running(context: &Context) -> Outcome {
          2. On the machine of {best}, run: coredctl recover DATA-DIR",
         possible_loss(*revision)
     ))
+}
+
+/// From 0.6 on, `raftIndex` includes the revision, which says nothing about the length of the logs.
+fn log_entries(status: &StatusResponse) -> u64 {
+    if status.cored_version.is_empty() || status.cored_version.starts_with("0.5.") {
+        return status.raft_index;
+    }
+    status.raft_index.saturating_sub(status.header.unwrap_or_default().revision.cast_unsigned())
 }

@@ -169,9 +169,11 @@ impl Api {
             version: ETCD_VERSION.to_owned(),
             db_size: status.db_bytes,
             leader: status.leader,
-            raft_index: status.raft_index,
+            // An entry has many revisions here. In etcd it has at most one, and OpenShift therefore takes
+            // the index for an upper bound of the revision when it restores a cluster.
+            raft_index: status.raft_index + revision.0.cast_unsigned(),
             raft_term: status.raft_term,
-            raft_applied_index: status.raft_applied_index,
+            raft_applied_index: status.raft_applied_index + revision.0.cast_unsigned(),
             errors,
             db_size_in_use: status.db_in_use_bytes,
             is_learner,

@@ -224,7 +224,9 @@ fn status_reports_version_sizes_and_leader() {
     assert_eq!(status.header, header(1));
     assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.3", "3.7.0"));
     assert_eq!((status.db_size, status.db_size_in_use), (4096, 1024));
-    assert_eq!((status.raft_index, status.raft_applied_index, status.raft_term), (12, 11, TERM));
+    let revision = status.header.expect("a header").revision.cast_unsigned();
+    assert_eq!((status.raft_index, status.raft_applied_index), (12 + revision, 11 + revision));
+    assert_eq!(status.raft_term, TERM);
     assert_eq!((status.leader, status.db_size_quota), (IDENTITY.member_id, 2 << 30));
     assert_eq!(status.errors, Vec::<String>::new());
     assert_eq!(status.downgrade_info, Some(pb::DowngradeInfo::default()));
