@@ -13,14 +13,15 @@ use cored_api::http::endpoints::Page;
 use cored_api::shares::response_memory::Reservation;
 use futures_lite::future::yield_now;
 use http::header::{
-    ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS as NOSNIFF,
+    ALLOW, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue,
+    X_CONTENT_TYPE_OPTIONS as NOSNIFF,
 };
 use http::{Method as Verb, Request, Response, StatusCode};
 use sha2::{Digest, Sha256};
 
 use super::body::Body;
 use super::receiving::{IncomingBody, discard};
-use super::{ConnectionInfo, Front, Service, cross_site, grpc};
+use super::{ConnectionInfo, Front, Service, cross_site, grpc, gzip};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
@@ -73,11 +74,16 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
     // A connection's credit is checked once per poll, and nothing else here need wait. One poll could
     // therefore render a page for each of many pipelined requests.
     yield_now().await;
-    let held = origin.memory.reserve(expected_bytes(path)).await;
+    let compresses = path == "/metrics" && gzip::is_accepted(request.headers());
+    let encoder_bytes = if compresses { gzip::ENCODER_BYTES } else { 0 };
+    let held = origin.memory.reserve(expected_bytes(path) + encoder_bytes).await;
     let page = |content_type, body| Some(Page { status: 200, content_type, body });
     let page = match path {
         "/" => page(HTML, Bytes::from_static(INDEX_HTML.as_bytes())),
         // Any HTTP method is accepted, as in etcd.
+        "/metrics" if compresses => {
+            page(PROMETHEUS, gzip::deflate((front.config.metrics)().into()).await)
+        }
         "/metrics" => page(PROMETHEUS, (front.config.metrics)().into()),
         "/debug/vars" => page(JSON, (front.config.vars)().into()),
         _ => {
@@ -107,6 +113,11 @@ pub(super) async fn respond<C: Service, B: IncomingBody>(
             *response.status_mut() = StatusCode::from_u16(page.status).unwrap_or_default();
             let content_type = HeaderValue::from_static(page.content_type);
             response.headers_mut().insert(CONTENT_TYPE, content_type);
+            if compresses {
+                response
+                    .headers_mut()
+                    .insert(CONTENT_ENCODING, HeaderValue::from_static(gzip::NAME));
+            }
             if path == "/" {
                 response.headers_mut().insert(CONTENT_SECURITY_POLICY, INDEX_POLICY.clone());
             } else if !(path.starts_with("/livez") || path.starts_with("/readyz")) {

@@ -1,5 +1,6 @@
 //! gzip support for clients that send `grpc-encoding: gzip`. As in etcd, their unary responses are
 //! compressed too, unless they are chunked. Stream messages are not: most are too small to benefit.
+//! `/metrics` is compressed for an HTTP client that accepts it.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use cored_api::status::{Code, Status};
 use cored_net::runtime;
 use flate2::Compression;
 use flate2::write::{GzDecoder, GzEncoder};
+use http::header::{ACCEPT_ENCODING, HeaderMap};
 
 pub(super) const NAME: &str = "gzip";
 
@@ -22,6 +24,16 @@ const DECODER_BYTES: usize = 80 << 10;
 
 /// How long to run before yielding to other tasks.
 const TIME_SLICE: Duration = Duration::from_micros(500);
+
+/// Whether the `Accept-Encoding` of an HTTP request allows gzip (RFC 9110, section 12.5.3).
+pub(super) fn is_accepted(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|coding| {
+        let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
+        let weight = weight.split_once('=').and_then(|(_, it)| it.trim().parse::<f32>().ok());
+        name.trim().eq_ignore_ascii_case(NAME) && weight.is_some_and(|weight| weight > 0.0)
+    })
+}
 
 pub(super) async fn deflate(message: Bytes) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
