@@ -41,7 +41,8 @@ pub(super) fn listeners(config: &Config) -> Result<Vec<Listener>, Failure> {
                 Listener::unix(Path::new(&url.host), offer, security)
             } else {
                 let address = url.address().expect("checked with the flags");
-                bind(address, config.reuse_port)
+                let serves = if offer == Protocols::Monitoring { "metrics" } else { "clients" };
+                bind(address, config.reuse_port, serves)
                     .and_then(|socket| Listener::tcp(socket, offer, security))
             };
             listeners.push(listener.map_err(|source| failed(url, source))?);
@@ -63,7 +64,7 @@ pub(super) fn listen_for_members(
     let may_skip = members <= 1 || !config.listen_peer_urls.iter().all(Url::is_local);
     let listen = |url: &Url| {
         let socket = match url.address() {
-            Some(address) => bind(address, config.reuse_port),
+            Some(address) => bind(address, config.reuse_port, "peers"),
             None => Err(io::Error::other("members can only connect over TCP")),
         };
         let socket = socket.map_err(|source| failed(url, source))?;
@@ -86,7 +87,7 @@ pub(super) fn listen_for_members(
 
 /// Listens on `address` as Go does: `0.0.0.0` and `[::]` both mean every address of both families,
 /// whatever `net.ipv6.bindv6only` says. On a host without IPv6 they mean every IPv4 address.
-fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+fn bind(address: SocketAddr, reuse_port: bool, serves: &str) -> io::Result<TcpListener> {
     let listen = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         if address.is_ipv6() {
@@ -98,7 +99,12 @@ fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
         }
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
-        Ok::<_, io::Error>(socket.into())
+        let listener = TcpListener::from(socket);
+        if address.port() == 0 {
+            let address = listener.local_addr()?;
+            tracing::info!(%address, serves, "listening on a port that the system has chosen");
+        }
+        Ok::<_, io::Error>(listener)
     };
     if !address.ip().to_canonical().is_unspecified() {
         return listen(address);
