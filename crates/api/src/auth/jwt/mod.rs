@@ -179,18 +179,14 @@ impl Jwt {
         };
         let derived = own.map(|own| ParsedPublicKey::new(verification, own));
         let derived = derived.transpose().expect("the public part of a valid key is valid");
-        let jwt = |verifier| Jwt { method, signer, verifier: Verifier::Key(verifier), ttl };
-        match (derived, given) {
-            (None, None) => Err(Error::NoKey),
-            (Some(key), None) | (None, Some(key)) => Ok(jwt(key)),
-            (Some(_), Some(given)) => {
-                let jwt = jwt(given);
-                let matches = jwt
-                    .sign("", 0, Binding::default())
-                    .is_ok_and(|token| jwt.verify(&token).is_some());
-                if matches { Ok(jwt) } else { Err(Error::Mismatch) }
-            }
+        if let (Some(signer), Some(given)) = (&signer, &given) {
+            let message = b"any message";
+            given
+                .verify_sig(message, signer.sign(message).as_ref())
+                .map_err(|_| Error::Mismatch)?;
         }
+        let key = given.or(derived).ok_or(Error::NoKey)?;
+        Ok(Jwt { method, signer, verifier: Verifier::Key(key), ttl })
     }
 
     /// Whether signatures need a key pair. An HMAC costs about as much as reading the token.

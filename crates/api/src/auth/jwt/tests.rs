@@ -197,6 +197,8 @@ fn unusable_keys_are_rejected_with_etcds_messages() {
     assert_eq!(error(&options("none", None, None)), "auth: invalid auth signature method");
     assert_eq!(error(&options("ES256", None, None)), "auth: missing key data");
     assert_eq!(error(&options("HS256", None, public.as_deref())), "auth: missing key data");
+    let matching = options("ES256", Some(&private), public.as_deref());
+    assert!(Jwt::open(&JwtOptions { ttl: Duration::ZERO, ..matching }).is_ok(), "at any lifetime");
     let mixed = options("ES256", Some(&private), other.as_deref());
     assert_eq!(error(&mixed), "auth: public and private keys don't match");
     let text = error(&options("RS256", Some(&private), None));
