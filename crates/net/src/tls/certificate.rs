@@ -1,4 +1,4 @@
-//! Parses a certificate as Go's `crypto/x509` does, and checks signatures with its key. Chains are
+//! Parses a certificate, modeled on Go's `crypto/x509`, and checks signatures with its key. Chains are
 //! validated in [`chain`](super::chain).
 
 use std::collections::HashSet;

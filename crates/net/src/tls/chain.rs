@@ -1,5 +1,6 @@
 //! Validates certificate chains by the rules of Go's `crypto/x509` (`Certificate.Verify` in Go
-//! 1.26), so that cored accepts exactly the certificates that etcd accepts, except for weak keys.
+//! 1.26), so that the certificates that work with etcd work here, except for weak keys. The verdicts
+//! can differ for malformed chains.
 //!
 //! The webpki crate is not used for this because it implements the stricter browser rules. It
 //! rejects version 1 certificates (`openssl x509 -req`), leaves with `CA:TRUE`
