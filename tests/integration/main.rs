@@ -13,6 +13,7 @@ mod cluster;
 mod cluster_faults;
 mod conditions;
 mod costs;
+mod differences;
 mod drop_in;
 mod dump;
 mod errors;

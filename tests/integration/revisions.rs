@@ -19,6 +19,7 @@ fn client_of(server: &Server) -> Rc<Client> {
 
 fn client_at(ports: &[u16]) -> Rc<Client> {
     let settings = Settings {
+        choose_proxy: None,
         endpoints: ports.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
         tls: None,
         server_name: None,

@@ -45,7 +45,7 @@ pub use cored_config::discovery::Credentials;
 pub use cored_proto::call::{
     Call, ClusterIdentity, Down, Error, RANGE_STREAM, Reason, Response, UNAVAILABLE,
 };
-pub use endpoint::{Endpoint, Socket};
+pub use endpoint::{ChooseProxy, Endpoint, Proxy, Socket};
 pub use pin::ClusterPin;
 pub use probe::probe_peer;
 
@@ -64,12 +64,14 @@ pub type Avoided = watch::Receiver<Vec<bool>>;
 /// Connection settings. The default has no TLS and no user, and its timeouts and sizes must be set.
 #[derive(Clone, Default)]
 pub struct Settings {
-    /// `host:port`, with or without `http://` or `https://`. At least one.
+    /// In the forms of [`Endpoint::new`]. At least one.
     pub endpoints: Vec<String>,
+    /// Without it, all connections are direct.
+    pub choose_proxy: Option<ChooseProxy>,
     pub tls: Option<tls::Files>,
     /// Overrides the host name that server certificates are verified against.
     pub server_name: Option<String>,
-    /// Whether endpoints without a scheme (`http://` or `https://`) use TLS.
+    /// Whether endpoints with `unix:`, or without a scheme, use TLS.
     pub tls_by_default: bool,
     /// The user to authenticate as, if the cluster has authentication enabled.
     pub credentials: Option<Credentials>,
@@ -338,10 +340,8 @@ impl Client {
 
     fn endpoint(&self, endpoint: &str) -> Result<Endpoint, Error> {
         let settings = &self.settings;
-        let is_secure = match endpoint.split_once("://") {
-            Some((scheme, _)) => scheme == "https",
-            None => settings.tls_by_default,
-        };
+        let is_secure =
+            requires_tls(endpoint) || settings.tls_by_default && !endpoint.starts_with("http://");
         let tls = match &settings.tls {
             None if is_secure => {
                 return Err(Error::Endpoint(format!("{endpoint:?}: TLS requires --cacert")));
@@ -353,6 +353,11 @@ impl Client {
         };
         let mut endpoint = Endpoint::new(endpoint, tls)?;
         endpoint.server_name.clone_from(&settings.server_name);
+        if let Some(choose) = settings.choose_proxy
+            && !endpoint.is_unix_socket()
+        {
+            endpoint.proxy = choose(&endpoint.address).map_err(Error::Endpoint)?;
+        }
         Ok(endpoint)
     }
 
@@ -400,6 +405,11 @@ impl Client {
             _ => Err(Error::Page { path: path.to_owned(), status: status.to_owned() }),
         }
     }
+}
+
+/// Whether the scheme of an endpoint demands TLS.
+pub fn requires_tls(endpoint: &str) -> bool {
+    endpoint.starts_with("https://") || endpoint.starts_with("unixs:")
 }
 
 /// Creates a runtime on which a thread can use a [`Client`].

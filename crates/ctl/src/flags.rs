@@ -176,6 +176,7 @@ impl Context {
             tls_by_default: secure.is_requested(),
             server_name: secure.server_name,
             endpoints,
+            choose_proxy: Some(crate::proxy::from_environment),
             credentials: match token {
                 Some(_) => None,
                 None => credentials(
@@ -251,7 +252,7 @@ impl TlsFlags {
 
     /// Returns the validated TLS files, or `None` if no endpoint uses TLS.
     pub fn files(&self, endpoints: &[String]) -> Result<Option<Files>, Failure> {
-        let is_https = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
+        let is_https = endpoints.iter().any(|endpoint| cored_client::requires_tls(endpoint));
         if !self.is_requested() && !is_https {
             return Ok(None);
         }

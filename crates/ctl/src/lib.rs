@@ -38,6 +38,7 @@ mod print;
 mod probe;
 mod process;
 mod progress;
+mod proxy;
 mod readable;
 mod terminal;
 

@@ -1,11 +1,11 @@
 //! Reads certificates, keys and revocation lists from files.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use cored_config::tls::{Pair, Tls};
 use rustls::CertificateError;
@@ -29,8 +29,18 @@ pub(super) fn stamp(path: &Path) -> FileStamp {
     Some((found.mtime(), found.mtime_nsec(), found.size(), found.ino()))
 }
 
+/// Files are read again for new connections, but a pipe yields its content only once, so that is kept.
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    fs::read(path).map_err(|source| Error::Open { path: path.to_owned(), source })
+    static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+    let failed = |source| Error::Open { path: path.to_owned(), source };
+    if path.is_file() {
+        return fs::read(path).map_err(failed);
+    }
+    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    if !pipes.contains_key(path) {
+        pipes.insert(path.to_owned(), fs::read(path).map_err(failed)?);
+    }
+    Ok(pipes[path].clone())
 }
 
 fn invalid_file(path: &Path, why: impl ToString) -> Error {
