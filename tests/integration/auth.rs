@@ -237,7 +237,7 @@ fn a_watcher_gets_no_event_without_the_permission_and_is_never_canceled_for_that
         WatchStream::open(&server, &log_in(server.port(), "bob", "bob's").expect("logged in"));
     assert_eq!(stream.create("m/", "m0").cancel_reason, DENIED_WATCH);
 
-    // A new login is due at once, even if the password is the same.
+    // A new login is due immediately, even if the password is the same.
     assert!(!stream.create("a/", "a0").canceled);
     let change = pb::AuthUserChangePasswordRequest {
         name: "bob".into(),

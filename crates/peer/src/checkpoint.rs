@@ -11,7 +11,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::cluster::Members;
 use cored_store::format_version::Release;
 
-use super::connect::connect;
+use super::dial::connect;
 use super::socket::Connection;
 use super::spare::Spare;
 

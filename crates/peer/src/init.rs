@@ -19,7 +19,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::redo::Reader;
 use cored_store::redo::fields::Field;
 
-use super::connect::connect;
+use super::dial::connect;
 use super::socket::Connection;
 
 /// What the new cluster starts with.

@@ -13,7 +13,7 @@ use cored_handshake::{self as handshake, Exchange, Rejection, check_application}
 use cored_proto::etcdserverpb as pb;
 use cored_store::cluster;
 
-use super::connect::connect;
+use super::dial::connect;
 use super::error::Error;
 use super::events::{Event, EventQueues};
 use super::member_list::MemberList;

@@ -14,7 +14,7 @@ use cored_config::tls::Tls;
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{ClusterInfo, Greeter, Hello, Kind, PeerState};
 
-use super::connect::connect;
+use super::dial::connect;
 use super::error::Error;
 use super::socket::Connection;
 

@@ -12,6 +12,7 @@
 //!
 //! frame                one turn's messages, checksummed
 //! socket               socket options, TLS, and the hellos of `cored_handshake`
+//! dial                 opens one connection
 //! connect, listen      threads that dial and accept connections
 //! spare                connections to a peer that cannot be dialed
 //! peer                 what the cores share with the thread that dials a peer
@@ -40,6 +41,7 @@ mod applicant;
 mod checkpoint;
 mod connect;
 mod connection_limit;
+mod dial;
 mod error;
 mod events;
 mod frame;

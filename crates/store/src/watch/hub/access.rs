@@ -1,8 +1,8 @@
 //! What a change to users and roles does to open streams. No watcher gets an event that its user may
 //! not read, and a user who keeps the permission keeps the watcher.
 //!
-//! A stream whose login is no longer valid fails at once, so that its client logs in and resumes. A
-//! watcher whose user lacks the permission fails its stream only when it has an event to get, because
+//! A stream whose login is no longer valid fails immediately, so that its client logs in and resumes.
+//! A watcher whose user lacks the permission fails its stream only when it has an event to get, because
 //! administrators replace a permission by revoking it and then granting another.
 
 use super::{Action, Hub};
