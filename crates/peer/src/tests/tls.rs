@@ -73,21 +73,6 @@ fn members_exchange_messages_over_tls() {
 }
 
 #[test]
-fn members_exchange_messages_over_tls_if_only_one_can_dial() {
-    run(async {
-        let signer = Signer::new();
-        let (first, second) = (signer.member("first"), signer.member("second"));
-        let ((listener_1, url_1), (listener_2, _)) =
-            (secure_listener(&first), secure_listener(&second));
-        let urls = [&url_1, &"https://127.0.0.1:1".to_owned()];
-        let mut one = TestMember::start_with(&members(1, &urls), 2, 11, listener_1, first);
-        let mut two = TestMember::start_with(&members(2, &urls), 1, 12, listener_2, second);
-        connected(&mut one, &mut two).await;
-        talk(&mut one, &mut two).await;
-    });
-}
-
-#[test]
 fn an_unauthenticated_member_is_rejected() {
     run(async {
         let (signer, stranger) = (Signer::new(), Signer::new());
@@ -110,11 +95,9 @@ fn an_unauthenticated_member_is_rejected() {
             ("it trusts another one", &first, &trusting_others, false),
         ] {
             println!("{why}");
-            // The second member listens without TLS, so only connections to the first one are
-            // tested.
-            let ((listener_1, url_1), (listener_2, url_2)) =
-                (secure_listener(listening), listener());
-            let urls = [&url_1, &url_2];
+            // The second member cannot be dialed, so only connections to the first one are tested.
+            let ((listener_1, url_1), (listener_2, _)) = (secure_listener(listening), listener());
+            let urls = [&url_1, &"https://127.0.0.1:1".to_owned()];
             let mut one =
                 TestMember::start_with(&members(1, &urls), 1, 11, listener_1, listening.clone());
             let listener_2 = Listener { socket: listener_2, tls: None };
@@ -122,9 +105,10 @@ fn an_unauthenticated_member_is_rejected() {
             let mut two = TestMember::start_with(&members(2, &urls), 1, 12, listener_2, connecting);
             if is_member {
                 connected(&mut one, &mut two).await;
+                talk(&mut one, &mut two).await;
             } else {
                 until([&mut one, &mut two], |[_, two]| two.has_lost(1)).await;
-                assert!(!two.is_connected(), "{why}");
+                assert!(!one.is_connected() && !two.is_connected(), "{why}");
             }
         }
     });
