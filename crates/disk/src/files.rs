@@ -1,8 +1,8 @@
 //! File operations: durable directories, unnamed files and disk usage.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
 /// Only the owner may read a member's files.
@@ -54,12 +54,11 @@ pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Creates an unnamed file in `directory`, creating the directory if needed. A crash leaves nothing
-/// behind.
+/// Creates an unnamed file in `directory`, creating the directory if needed. Without `O_TMPFILE`, as
+/// in gVisor and on NFS, the file has a name until this returns. A crash leaves no data behind.
 pub fn unnamed(directory: &Path) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory)?;
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).mode(FILE_MODE).custom_flags(libc::O_TMPFILE).open(directory)
+    tempfile::tempfile_in(directory)
 }
 
 /// The disk space used by a file, or recursively by a directory.
