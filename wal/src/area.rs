@@ -54,6 +54,12 @@ impl Area {
         self.start.as_ptr().wrapping_add(from)
     }
 
+    /// Returns the memory after what was handed out to the OS, and so discards the bytes there. No
+    /// read is in flight, because the disk owns the area during those.
+    pub(crate) fn release_remainder(&mut self) {
+        self.memory.release_after(self.handed_out);
+    }
+
     /// Copies `bytes` to offset `from`.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn fill(&mut self, from: usize, bytes: &[u8]) {
@@ -113,13 +119,6 @@ impl ReceivedPart<'_> {
         let range = self.area.handed_out..to;
         self.area.handed_out = to;
         Bytes::from_owner(Part { memory: Arc::clone(&self.area.memory), range })
-    }
-
-    /// Returns the memory after offset `at` to the OS, and so discards the bytes there. All reads
-    /// must have completed.
-    pub(crate) fn release_after(&mut self, at: usize) {
-        assert!(at >= self.area.handed_out, "bytes that were handed out cannot be released");
-        self.area.memory.release_after(at);
     }
 }
 

@@ -180,9 +180,12 @@ pub(crate) fn recover<D: Disk>(
             read_upto.is_none()
         };
         let read = disk.read_through(header.segment, unread, &mut on_data);
-        let (read, filled) = read.map_err(|source| {
+        let (read, mut filled) = read.map_err(|source| {
             Error::io("read", segment::file_name(options.log, header.segment), 0, source)
         })?;
+        if reader.entered {
+            filled.release_remainder();
+        }
         area = Some(filled);
         match read_upto {
             Some(read_upto) => {
@@ -326,7 +329,6 @@ impl SegmentReader {
                     Some(gap) => *tail = gap,
                     None => tail.search(&Window::of(arrived), &header, self.at),
                 }
-                arrived.release_after(self.at as usize);
             }
             chain.hand_out(arrived, self.at, found, visit);
         } else if has_read_enough {
