@@ -418,27 +418,26 @@ impl Disk for DirectDisk {
             |name: &str, error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
         self.files.clear();
         self.spares.files.clear();
-        for name in self.directory.names()? {
-            let Some((log, segment, suffix)) = segment::parse_name(&name) else {
-                continue;
-            };
-            if log != self.log {
-                continue;
-            }
+        let names = self.directory.names()?;
+        let parsed = names.iter().filter_map(|name| Some((name, segment::parse_name(name)?)));
+        let own: Vec<_> = parsed.filter(|(_, (log, ..))| *log == self.log).collect();
+        let oldest = own.iter().find(|(_, (.., suffix))| *suffix == "wal").map(|(_, it)| it.1);
+        for (name, (_, segment, suffix)) in own {
             let result = match suffix {
-                "wal" => self.adopt(&name).map(|handle| {
+                "wal" => self.adopt(name).map(|handle| {
                     self.files.insert(segment, handle);
                 }),
-                "spare" if self.spares.has_room(0) => {
-                    self.adopt(&name).map(|SegmentHandle { file, bytes }| {
+                // A spare's files are named after its number, which no later segment may have.
+                "spare" if Some(segment) < oldest && self.spares.has_room(0) => {
+                    self.adopt(name).map(|SegmentHandle { file, bytes }| {
                         let name = name.clone();
                         self.spares.files.push(Spare { segment, name, bytes, file });
                     })
                 }
-                "spare" | "new" => self.directory.remove(&name),
+                "spare" | "new" => self.directory.remove(name),
                 _ => Ok(()),
             };
-            result.map_err(|error| named(&name, error))?;
+            result.map_err(|error| named(name, error))?;
         }
         // The previous process may have left directory changes that are not durable. Syncing them
         // takes a journal commit, so do it concurrently with reading.
