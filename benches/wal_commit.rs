@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend};
+use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Rings};
 use cored_wal::{Log, Options};
 use criterion::{Criterion, criterion_main};
 
@@ -16,12 +16,13 @@ fn commit(criterion: &mut Criterion) {
     let scratch = tempfile::TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let directory = Directory::open(scratch.path().join("wal")).expect("it opens");
     let mut group = criterion.benchmark_group("wal_commit");
-    for (number, way) in [(0, IoBackend::Ring), (1, IoBackend::Threads)] {
+    let ring = IoBackend::Rings(Rings::new(1).expect("io_uring is available"));
+    for (number, name, way) in [(0, "Ring", ring), (1, "Threads", IoBackend::Threads)] {
         let options = Options { log: number, ..Options::default() };
         let disk = DirectDisk::open(&directory, number, way).expect("the backend is supported");
         let (mut log, _) = Log::open(disk, options, |_| {}).expect("a new log");
         for writers in [1, 64] {
-            group.bench_function(format!("{way:?}, {writers} writers"), |bencher| {
+            group.bench_function(format!("{name}, {writers} writers"), |bencher| {
                 bencher.iter_custom(|records| write(&mut log, writers, records));
             });
         }

@@ -1,9 +1,8 @@
-//! Starts a core's thread, whose executor runs the drive loop, the API and the client front end.
+//! Starts a core's tasks: the drive loop, the API and the client front end.
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::thread;
 use std::time::Duration;
 
 use cored_api::request_queue::{self, RequestQueue};
@@ -28,9 +27,9 @@ use cored_wal::disk::direct::DirectDisk;
 
 use super::conditions::{self, CoordinatorWatch};
 use super::core::{self, Parts};
+use super::core_threads::{CoreThread, Exit};
 use super::corruption_check;
 use super::event_log;
-use super::failure::Failure;
 use super::limits::ClientPools;
 use super::mesh::Mesh;
 use super::profile;
@@ -51,8 +50,6 @@ const WATCH_HISTORY_BYTES: usize = 1 << 20;
 const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct CoreSetup {
-    /// The CPU it is pinned to, if any.
-    pub cpu: Option<usize>,
     pub engine: Setup,
     pub log: CoreLog<DirectDisk>,
     pub mesh: Mesh<CoreMessage>,
@@ -65,30 +62,21 @@ pub(super) struct CoreSetup {
     pub reserve: DiskReserve,
 }
 
-/// Spawns a core's thread, which sends [`Event::Ended`] when it exits.
+/// Runs a core on `thread`, which sends [`Event::Ended`] when it exits.
 pub(super) fn start(
+    thread: CoreThread,
     shared: Arc<Shared>,
     setup: CoreSetup,
     events: Sender<Event>,
-) -> Result<(), Failure> {
+) {
     let core = setup.engine.core;
-    let cpu = setup.cpu;
     let log = shared.identity.logs.start + core.0;
-    let failed = move |what: &str| {
-        let what = format!("{what} core {}", core.0);
-        |source| Failure::System { what, source }
-    };
-    let main = move || {
-        let live = live(&shared, setup, events.clone());
-        let result = runtime::run(shared.io.sockets(), cpu, live);
-        let result = result.map_err(failed("run an executor for")).and_then(|result| {
-            result.map_err(|source| cored_disk::Error::Log { log, source }.into())
-        });
+    thread.run(async move || {
+        let result = live(&shared, setup, events.clone()).await;
+        let result = result.map_err(|source| cored_disk::Error::Log { log, source }.into());
         // The receiver is only dropped when the process exits.
-        let _ = events.send(Event::Ended(core, result));
-    };
-    let thread = thread::Builder::new().name(format!("core-{}", core.0)).spawn(main);
-    thread.map(drop).map_err(failed("start a thread for"))
+        Box::new(move || drop(events.send(Event::Ended(core, result)))) as Exit
+    });
 }
 
 async fn live(

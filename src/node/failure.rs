@@ -22,10 +22,12 @@ pub enum Failure {
     System { what: String, source: io::Error },
     #[error(
         "io_uring is not available: {source}. It needs Linux 5.11 or newer, sysctl \
-         kernel.io_uring_disabled=0, and in a container a seccomp profile that allows \
-         io_uring_setup, io_uring_enter and io_uring_register"
+         kernel.io_uring_disabled=0, in a container a seccomp profile that allows io_uring_setup, \
+         io_uring_enter and io_uring_register, and enough locked memory for all processes of this \
+         user. RLIMIT_MEMLOCK is {memlock_bytes} bytes: raise it with 'ulimit -l', systemd's \
+         LimitMEMLOCK=, or Docker's --ulimit memlock="
     )]
-    Uring { source: io::Error },
+    Uring { source: io::Error, memlock_bytes: u64 },
     /// A resource limit is too low.
     #[error("{what} is {limit}, but {needed} is required: raise it with {remedy}")]
     Limit { what: &'static str, limit: u64, needed: u64, remedy: &'static str },

@@ -1,12 +1,15 @@
-//! Chooses the I/O backends for sockets and logs: io_uring, or epoll and threads where it is
-//! unavailable.
+//! Chooses the I/O backends for sockets and logs: io_uring if all the rings that the member will ever
+//! use can be created, and otherwise epoll and threads.
+
+use std::io;
 
 use cored_config::Io;
 use cored_net::runtime::Driver;
-use cored_wal::disk::direct::IoBackend;
+use cored_os::Resource;
+use cored_wal::disk::direct::{IoBackend, Rings};
 
+use super::core_threads::CoreThread;
 use super::failure::Failure;
-use super::limits;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IoMethods {
@@ -15,41 +18,51 @@ pub(crate) enum IoMethods {
     Threads,
 }
 
-impl IoMethods {
+/// The chosen methods, and everything that they need from the kernel.
+pub(super) struct IoSetup {
+    pub methods: IoMethods,
+    pub logs: IoBackend,
+    pub cores: Vec<CoreThread>,
+}
+
+impl IoSetup {
     /// Chooses according to `--io`, and logs the result. Fails if `--io` requires io_uring and it
     /// is unavailable.
-    pub(crate) fn choose(requested: Io) -> Result<IoMethods, Failure> {
+    pub(super) fn choose(requested: Io, cores: u16) -> Result<IoSetup, Failure> {
+        // If a buffer that glommio registers is part of a huge page, all of that is locked.
+        let huge_pages = cored_os::allow_huge_pages(false);
         let (io, uring_error) = match requested {
-            Io::Auto => match limits::uring() {
-                Ok(()) => (IoMethods::Uring, None),
-                Err(why) => (IoMethods::Threads, Some(why)),
+            Io::Auto => match IoSetup::uring(cores) {
+                Ok(io) => (io, None),
+                Err(why) => (IoSetup::threads(cores)?, Some(why)),
             },
-            Io::Uring => {
-                limits::uring()?;
-                (IoMethods::Uring, None)
-            }
-            Io::Threads => (IoMethods::Threads, None),
+            Io::Uring => (IoSetup::uring(cores)?, None),
+            Io::Threads => (IoSetup::threads(cores)?, None),
         };
-        let (sockets, logs) = io.names();
+        cored_os::allow_huge_pages(huge_pages);
+        let (sockets, logs) = io.methods.names();
         let why = uring_error.map(tracing::field::display);
         tracing::info!(sockets, logs, why, "selected the I/O methods");
         Ok(io)
     }
 
-    pub(crate) fn sockets(self) -> Driver {
-        match self {
-            IoMethods::Uring => Driver::Uring,
-            IoMethods::Threads => Driver::Epoll,
-        }
+    fn uring(cores: u16) -> Result<IoSetup, Failure> {
+        let memlock_bytes = cored_os::raise(Resource::Memlock);
+        let failed = |source| Failure::Uring { source, memlock_bytes };
+        // The logs' rings come first, because glommio's buffers take whatever locked memory is left.
+        let logs = IoBackend::Rings(Rings::new(cores).map_err(failed)?);
+        let cores = CoreThread::spawn_all(Driver::Uring, cores).map_err(failed)?;
+        Ok(IoSetup { methods: IoMethods::Uring, logs, cores })
     }
 
-    pub(crate) fn log(self) -> IoBackend {
-        match self {
-            IoMethods::Uring => IoBackend::Ring,
-            IoMethods::Threads => IoBackend::Threads,
-        }
+    fn threads(cores: u16) -> Result<IoSetup, Failure> {
+        let failed = |source: io::Error| Failure::System { what: "start the cores".into(), source };
+        let cores = CoreThread::spawn_all(Driver::Epoll, cores).map_err(failed)?;
+        Ok(IoSetup { methods: IoMethods::Threads, logs: IoBackend::Threads, cores })
     }
+}
 
+impl IoMethods {
     /// The names of the methods for sockets and for logs.
     pub(crate) fn names(self) -> (&'static str, &'static str) {
         match self {

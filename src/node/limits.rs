@@ -1,13 +1,9 @@
-//! Checks machine and process limits at startup: io_uring, locked memory, file descriptors and
-//! CPUs. Otherwise the executors would fail later with more obscure errors.
-
-use std::io;
-use std::path::Path;
+//! Checks machine and process limits at startup: file descriptors and CPUs. Otherwise the executors
+//! would fail later with more obscure errors.
 
 use cored_api::shares::Pools;
 use cored_disk::logs;
-use cored_net::runtime::MEMLOCK_BYTES;
-use cored_os::{Resource, kernel, probe_uring, raise};
+use cored_os::{Resource, kernel, raise};
 
 use super::failure::Failure;
 
@@ -78,26 +74,6 @@ pub(super) fn client_connections(
     let reserved = FILES + FILES_PER_CORE * u64::from(cores) + peer_files as u64 + segments;
     let connections = machine.nofile.saturating_sub(reserved).max(machine.nofile / 2);
     usize::try_from(connections).unwrap_or(usize::MAX)
-}
-
-/// Checks that io_uring is usable, and raises the locked-memory limit to its maximum.
-pub(crate) fn uring() -> Result<(), Failure> {
-    probe_uring().map_err(|source| Failure::Uring { source })?;
-    // glommio reads the CPU list from this file, and panics if it is missing.
-    if !Path::new("/sys/devices/system/cpu/online").exists() {
-        let source = io::Error::new(io::ErrorKind::NotFound, "/sys is not mounted");
-        return Err(Failure::Uring { source });
-    }
-    let limit = raise(Resource::Memlock);
-    if limit < MEMLOCK_BYTES {
-        return Err(Failure::Limit {
-            what: "the limit on locked memory (RLIMIT_MEMLOCK, bytes)",
-            limit,
-            needed: MEMLOCK_BYTES,
-            remedy: "'ulimit -l', systemd's LimitMEMLOCK=, or Docker's --ulimit memlock=",
-        });
-    }
-    Ok(())
 }
 
 /// The leader holds several copies of a write's response within one turn. The governor cannot react

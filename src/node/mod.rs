@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! run               the main thread: starts everything, then waits for signals and core exits
-//! executor          a core's thread                   core       a core's drive loop
+//! executor          a core's tasks                    core       a core's drive loop
+//! core_threads      the threads on which those run
 //! mesh              messages between cores            shutdown   the stages of a graceful shutdown
 //! shared            the state that all cores share, and the events for the main thread
 //! barrier           where the cores wait for each other to change their role
@@ -32,6 +33,7 @@ mod barrier;
 pub(crate) mod bootstrap;
 pub(crate) mod conditions;
 mod core;
+mod core_threads;
 mod corruption_check;
 pub mod dev;
 pub(crate) mod discovery;
@@ -90,9 +92,10 @@ use crate::background::backups::Backups;
 use crate::background::worker::{self, Background};
 use crate::standby;
 use barrier::Barrier;
+use core_threads::CoreThread;
 use executor::CoreSetup;
 use governor::Governor;
-use io_methods::IoMethods;
+use io_methods::{IoMethods, IoSetup};
 use mesh::{CoreWaker, Mesh};
 use shared::{Event, Shared};
 use shutdown::Shutdown;
@@ -150,7 +153,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let (events, received) = mpsc::channel();
     let has_started = receive_signals(&events)?;
     let machine = limits::check(config.cores)?;
-    let io = IoMethods::choose(config.io)?;
+    let io = IoSetup::choose(config.io, config.cores)?;
     // Replaying the logs may take minutes, and a port conflict should be reported immediately.
     let probes = serve_probes(&config)?;
     let issuer = Arc::new(auth::issuer(&config)?);
@@ -163,7 +166,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let (reserve, reserve_thread) = open_reserve(&config, &data_dir);
 
     let StoredState { data_dir, checkpoints, logs, members, took } =
-        StoredState::read(data_dir, &config, io, &peer_tls, &reserve)?;
+        StoredState::read(data_dir, &config, &io.logs, &peer_tls, &reserve)?;
     banner(&config, data_dir.identity(), &machine);
     tracing::info!(records = logs.records, bytes = logs.bytes, ?took, "read the logs");
 
@@ -198,7 +201,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
         logins: Arc::new(Logins::new(limits.all_streams_max)),
         limits,
         members,
-        io,
+        io: io.methods,
         signatures: auth::start_signing(&config, &issuer)?,
         issuer,
         audit,
@@ -210,7 +213,7 @@ fn run_member(config: Config) -> Result<(), Failure> {
     let links = start_links(&shared, uploads, peer_listeners, &peer_tls, bell())?;
     let (clients, incoming) = Clients::start(&shared, probes, tls)?;
     start_governor(governor, &shared, &incoming, bell())?;
-    let connections = meshes.into_iter().zip(links).zip(incoming);
+    let connections = meshes.into_iter().zip(links).zip(incoming).zip(io.cores);
     has_started.store(true, SeqCst);
     start_cores(&shared, logs, connections, background, requests, reserve, events)?;
     supervise(&shared, clients, &received)
@@ -383,11 +386,11 @@ impl Clients {
     }
 }
 
-/// Starts one thread per core and hands each its share of the recovered state.
+/// Starts the cores, and hands each its share of the recovered state.
 fn start_cores(
     shared: &Arc<Shared>,
     logs: Logs<DirectDisk>,
-    connections: impl Iterator<Item = ((Mesh<CoreMessage>, LinksSetup), Incoming)>,
+    connections: impl Iterator<Item = (((Mesh<CoreMessage>, LinksSetup), Incoming), CoreThread)>,
     background: Background,
     mut requests: Option<standby::EngineRequests>,
     reserve: DiskReserve,
@@ -397,11 +400,9 @@ fn start_cores(
         .map_err(system("start the thread that reads the disk's limits"))?;
     conditions::start(shared).map_err(system("start the threads that watch the member"))?;
     let mut background = Some(background);
-    let places = limits::assign_cpus(shared.config.cores, &cored_os::cpus(), limits::usable_cpus());
-    let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter().zip(places);
-    for (((engine, log), cpu), ((mesh, links_setup), incoming)) in cores.zip(connections) {
+    let cores = logs.into_cores(&executor::engine_settings(shared)).into_iter();
+    for ((engine, log), (((mesh, links_setup), incoming), thread)) in cores.zip(connections) {
         let setup = CoreSetup {
-            cpu,
             engine,
             log,
             mesh,
@@ -412,7 +413,7 @@ fn start_cores(
             engine_requests: requests.take(),
             reserve: reserve.clone(),
         };
-        executor::start(Arc::clone(shared), setup, events.clone())?;
+        executor::start(thread, Arc::clone(shared), setup, events.clone());
     }
     Ok(())
 }

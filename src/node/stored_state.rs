@@ -18,11 +18,10 @@ use cored_disk::staging::Stage;
 use cored_engine::replay::{CheckpointState, InitialState};
 use cored_store::cluster::Members;
 use cored_store::mvcc::checkpoint::{Checkpoint, ValueSettings};
-use cored_wal::disk::direct::DirectDisk;
+use cored_wal::disk::direct::{DirectDisk, IoBackend};
 
 use super::conditions::set_startup_step;
 use super::failure::Failure;
-use super::io_methods::IoMethods;
 use super::{applicant, bootstrap, join};
 use crate::background::force_new_cluster;
 use crate::standby;
@@ -47,7 +46,7 @@ impl StoredState {
     pub(super) fn read(
         data_dir: DataDirectory,
         config: &Config,
-        io: IoMethods,
+        io: &IoBackend,
         peer_tls: &Arc<Tls>,
         reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
@@ -67,7 +66,7 @@ impl StoredState {
     fn load(
         mut data_dir: DataDirectory,
         config: &Config,
-        io: IoMethods,
+        io: &IoBackend,
         peer_tls: &Arc<Tls>,
         reserve: &DiskReserve,
     ) -> Result<StoredState, Failure> {
@@ -112,7 +111,7 @@ impl StoredState {
         let checkpoint = checkpoints.checkpoint().cloned();
         // As in etcd, the flag has no effect on a member's first startup.
         let is_forced = config.force_new_cluster && data_dir.has_data();
-        let directory = WalDirectory::open(&config.wal_dir, io.log())?;
+        let directory = WalDirectory::open(&config.wal_dir, io.clone())?;
         let mut open =
             || open_logs(&mut data_dir, config, &directory, &state, checkpoint.as_ref(), is_forced);
         let logs = match open() {
@@ -153,13 +152,13 @@ fn repair(
     error: &cored_disk::Error,
     data_dir: &mut DataDirectory,
     config: &Config,
-    io: IoMethods,
+    io: &IoBackend,
     peer_tls: &Arc<Tls>,
 ) -> Result<bool, Failure> {
     let fs = Arc::new(OsFileSystem);
     let mut checkpoints = Checkpoints::open_for_repair(fs, data_dir.path(), data_dir.identity())?;
     // The logs may have a later membership than the checkpoint.
-    let directory = WalDirectory::open(&config.wal_dir, io.log())?;
+    let directory = WalDirectory::open(&config.wal_dir, io.clone())?;
     let logs = data_dir.startup(config, &directory, &checkpoints.state()?, None).open()?;
     let members = data_dir.members(config, &logs.recovery.start)?;
     logs.close(data_dir.identity())?;

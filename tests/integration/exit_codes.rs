@@ -69,11 +69,10 @@ fn missing_system_resources_exit_with_10_or_11() {
     assert_exits(&mut uring, 10, rejected);
     let mut memory = place.command();
     seccomp::lower_limit(memory.args(["--io", "uring"]), Resource::Memlock, 64 << 10);
-    let (code, text) = run(&mut memory);
-    // The machine on which the tests run may not allow io_uring at all.
-    let is_reported =
-        code == Some(11) && text.contains("RLIMIT_MEMLOCK") || text.contains(rejected);
-    assert!(is_reported, "{code:?}: {text}");
+    assert_exits(&mut memory, 10, "RLIMIT_MEMLOCK is 65536 bytes");
+    let mut rings = place.command();
+    seccomp::rings_above(rings.args(["--io", "uring"]), 16);
+    assert_exits(&mut rings, 10, "io_uring is not available");
 }
 
 #[test]

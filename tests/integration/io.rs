@@ -106,6 +106,33 @@ fn a_small_limit_of_locked_memory_is_accepted() {
 }
 
 #[test]
+fn a_member_falls_back_if_only_some_of_its_rings_can_be_created() {
+    if common::is_other_server() {
+        return;
+    }
+    // The logs' rings have 16 entries, and those of the cores more.
+    for entries in [1, 16] {
+        let server = Server::start_with(|command| seccomp::rings_above(command, entries));
+        assert_threads(&server);
+        server.put("k", "v");
+    }
+}
+
+#[test]
+fn a_standby_is_seeded_on_a_file_system_without_unnamed_files() {
+    if common::is_other_server() {
+        return;
+    }
+    let source = Server::start();
+    source.put("k", "v");
+    let standby = Server::start_with(|command| {
+        command.arg(format!("--follow=http://127.0.0.1:{}", source.place.client));
+        seccomp::unnamed_files(command);
+    });
+    assert_eq!(standby.get("k").as_deref(), Some("v"));
+}
+
+#[test]
 fn writes_are_retried_when_the_kernel_is_out_of_memory() {
     let mut server = Server::start_with(|command| {
         command.env("CORED_IO", "auto");

@@ -13,6 +13,6 @@ mod memory;
 
 pub use clock::{Clock, monotonic_ns, timestamp, unix_ms};
 pub use disk_limits::{WriteLimits, WriteLimitsMeter};
-pub use machine::{allow_huge_pages, cpus, kernel, probe_uring, raise};
+pub use machine::{allow_huge_pages, cpus, kernel, raise};
 pub use memory::{MemoryMeter, MemoryUse, memory_bytes};
 pub use rustix::process::Resource;

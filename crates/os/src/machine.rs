@@ -1,8 +1,5 @@
 //! Probes the CPUs, kernel and resource limits that this process has.
 
-use std::io;
-
-use io_uring::IoUring;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::system::uname;
 use rustix::thread::{self, CpuSet};
@@ -24,15 +21,6 @@ pub fn allow_huge_pages(allowed: bool) -> bool {
     // On failure, the setting is unchanged.
     let _ = thread::disable_transparent_huge_pages(!allowed);
     before
-}
-
-/// Creates a ring to check that io_uring is permitted and has the features of Linux 5.11.
-pub fn probe_uring() -> io::Result<()> {
-    if IoUring::new(1)?.params().is_feature_ext_arg() {
-        Ok(())
-    } else {
-        Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old"))
-    }
 }
 
 /// Raises a limit of this process to its hard limit, and returns the new value.

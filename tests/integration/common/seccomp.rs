@@ -6,7 +6,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use libc::{
-    BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter, sock_fprog,
+    BPF_ABS, BPF_JEQ, BPF_JGT, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter,
+    sock_fprog,
 };
 use rustix::process::{Resource, Rlimit, setrlimit};
 
@@ -33,6 +34,35 @@ pub fn uring(command: &mut Command) {
         filter.push(fail_with(libc::EPERM));
     }
     install(command, filter);
+}
+
+/// Rejects rings with more than this many entries, like a limit on locked memory that runs out.
+pub fn rings_above(command: &mut Command, entries: u32) {
+    install(
+        command,
+        vec![
+            instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, NUMBER),
+            instruction(BPF_JMP | BPF_JEQ | BPF_K, 0, 3, libc::SYS_io_uring_setup as u32),
+            instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, FIRST),
+            instruction(BPF_JMP | BPF_JGT | BPF_K, 0, 1, entries),
+            fail_with(libc::ENOMEM),
+        ],
+    );
+}
+
+/// Rejects O_TMPFILE, like gVisor and NFS.
+pub fn unnamed_files(command: &mut Command) {
+    let flag = libc::O_TMPFILE & !libc::O_DIRECTORY;
+    install(
+        command,
+        vec![
+            instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, NUMBER),
+            instruction(BPF_JMP | BPF_JEQ | BPF_K, 0, 3, libc::SYS_openat as u32),
+            instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, THIRD),
+            instruction(BPF_JMP | BPF_JSET | BPF_K, 0, 1, flag as u32),
+            fail_with(libc::EOPNOTSUPP),
+        ],
+    );
 }
 
 /// Rejects O_DIRECT, like a file system without direct I/O.

@@ -10,13 +10,28 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread;
 
-use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium};
+use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend, Medium, Rings};
 use cored_wal::{Error, Log, Options, RecoverySummary};
 use tempfile::TempDir;
 
 /// A directory on the build's file system, since the usual temporary directory may be a tmpfs.
-fn scratch() -> TempDir {
+pub(super) fn scratch() -> TempDir {
     TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory for the test")
+}
+
+#[derive(Clone, Copy)]
+enum Way {
+    Ring,
+    Threads,
+}
+
+impl Way {
+    fn backend(self) -> IoBackend {
+        match self {
+            Way::Ring => IoBackend::Rings(Rings::new(1).expect("a ring")),
+            Way::Threads => IoBackend::Threads,
+        }
+    }
 }
 
 /// Runs each test with both I/O backends.
@@ -26,14 +41,14 @@ macro_rules! with_both_backends {
             $(#[test]
             fn $test() {
                 if super::may_use_io_uring() {
-                    super::$test(super::IoBackend::Ring);
+                    super::$test(super::Way::Ring);
                 }
             })*
         }
         mod threads {
             $(#[test]
             fn $test() {
-                super::$test(super::IoBackend::Threads);
+                super::$test(super::Way::Threads);
             })*
         }
     };
@@ -74,16 +89,16 @@ fn may_use_io_uring() -> bool {
     false
 }
 
-fn small() -> Options {
+pub(super) fn small() -> Options {
     Options { segment_bytes: 64 << 10, group_bytes_max: 8 << 10, salt: 7, ..Options::default() }
 }
 
 fn open(
     directory: &Arc<Directory>,
-    way: IoBackend,
+    way: Way,
     options: &Options,
 ) -> (Log<DirectDisk>, RecoverySummary, Vec<Vec<u8>>) {
-    let disk = DirectDisk::open(directory, options.log, way).expect("a disk");
+    let disk = DirectDisk::open(directory, options.log, way.backend()).expect("a disk");
     let mut records = Vec::new();
     let (log, recovered) = Log::open(disk, options.clone(), |record| {
         if !record.carry {
@@ -94,7 +109,7 @@ fn open(
     (log, recovered, records)
 }
 
-fn names(directory: &Directory) -> Vec<String> {
+pub(super) fn names(directory: &Directory) -> Vec<String> {
     let entries = fs::read_dir(directory.path()).expect("readable");
     let mut names: Vec<String> =
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -108,7 +123,7 @@ fn wait(log: &Log<DirectDisk>) {
 }
 
 /// Waits for all background operations to complete, calling `after_step` after each step.
-fn wait_until_idle(log: &mut Log<DirectDisk>, mut after_step: impl FnMut()) {
+pub(super) fn wait_until_idle(log: &mut Log<DirectDisk>, mut after_step: impl FnMut()) {
     while log.is_busy() {
         wait(log);
         log.complete().unwrap();
@@ -116,7 +131,7 @@ fn wait_until_idle(log: &mut Log<DirectDisk>, mut after_step: impl FnMut()) {
     }
 }
 
-fn records_survive_many_segments_and_reopening(way: IoBackend) {
+fn records_survive_many_segments_and_reopening(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("a/wal")).unwrap();
     let mut expected: Vec<Vec<u8>> = Vec::new();
@@ -138,7 +153,7 @@ fn records_survive_many_segments_and_reopening(way: IoBackend) {
     assert!(names(&directory).len() > 20, "too few segments");
 }
 
-fn the_eventfd_signals_a_completion(way: IoBackend) {
+fn the_eventfd_signals_a_completion(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -155,21 +170,21 @@ fn the_eventfd_signals_a_completion(way: IoBackend) {
     assert_eq!(log.in_flight(), 0);
 }
 
-fn a_directory_belongs_to_one_process(way: IoBackend) {
+fn a_directory_belongs_to_one_process(way: Way) {
     let scratch = scratch();
     let path = scratch.path().join("wal");
     let directory = Directory::open(&path).unwrap();
     let error = Directory::open(&path).unwrap_err();
     assert!(matches!(error, Error::Locked { .. }));
     assert!(error.to_string().contains("another process is using it"), "{error}");
-    let disk = DirectDisk::open(&directory, 0, way).unwrap();
+    let disk = DirectDisk::open(&directory, 0, way.backend()).unwrap();
     drop(directory);
     assert!(Directory::open(&path).is_err(), "a disk keeps it locked");
     drop(disk);
     Directory::open(&path).expect("free again");
 }
 
-fn files_are_readable_only_by_their_owner(way: IoBackend) {
+fn files_are_readable_only_by_their_owner(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("deep/wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -184,7 +199,7 @@ fn files_are_readable_only_by_their_owner(way: IoBackend) {
     }
 }
 
-fn logs_share_a_directory_and_are_found_again(way: IoBackend) {
+fn logs_share_a_directory_and_are_found_again(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     assert_eq!(directory.logs().unwrap(), []);
@@ -204,7 +219,7 @@ fn logs_share_a_directory_and_are_found_again(way: IoBackend) {
     assert!(directory.path().join("somebody's").exists(), "a foreign file was removed");
 }
 
-fn retired_segments_are_reused_and_few_are_kept(way: IoBackend) {
+fn retired_segments_are_reused_and_few_are_kept(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -233,7 +248,7 @@ fn retired_segments_are_reused_and_few_are_kept(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn spares_that_are_too_small_are_removed(way: IoBackend) {
+fn spares_that_are_too_small_are_removed(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let growing = Options { segment_bytes: 512 << 10, ..small() };
@@ -253,7 +268,7 @@ fn spares_that_are_too_small_are_removed(way: IoBackend) {
 
 /// The removal of the old file must not overlap the creation of the new one, since both would use
 /// the same temporary name.
-fn a_segment_that_has_become_too_small_is_created_again(way: IoBackend) {
+fn a_segment_that_has_become_too_small_is_created_again(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -266,7 +281,7 @@ fn a_segment_that_has_become_too_small_is_created_again(way: IoBackend) {
     let second = directory.path().join("00000-000000000002.wal");
     assert_eq!(fs::metadata(&second).unwrap().len(), 64 << 10);
     // The removal of another spare must not be mistaken for that of the segment.
-    fs::write(directory.path().join("00000-000000000090.spare"), vec![9; 64 << 10]).unwrap();
+    fs::write(directory.path().join("00000-000000000000.spare"), vec![9; 64 << 10]).unwrap();
 
     let larger = Options { segment_bytes: 128 << 10, ..small() };
     let (mut log, ..) = open(&directory, way, &larger);
@@ -278,7 +293,7 @@ fn a_segment_that_has_become_too_small_is_created_again(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn a_log_that_has_become_idle_keeps_no_spares(way: IoBackend) {
+fn a_log_that_has_become_idle_keeps_no_spares(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -296,7 +311,7 @@ fn a_log_that_has_become_idle_keeps_no_spares(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn retired_segments_beyond_the_spare_limit_are_removed(way: IoBackend) {
+fn retired_segments_beyond_the_spare_limit_are_removed(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -317,7 +332,7 @@ fn retired_segments_beyond_the_spare_limit_are_removed(way: IoBackend) {
 
 /// A log near the end of its 17th segment, with segments large enough that freeing one takes many
 /// steps.
-fn with_large_segments(directory: &Arc<Directory>, way: IoBackend) -> Log<DirectDisk> {
+fn with_large_segments(directory: &Arc<Directory>, way: Way) -> Log<DirectDisk> {
     let large = Options { segment_bytes: 8 << 20, group_bytes_max: 4 << 20, ..small() };
     let (mut log, ..) = open(directory, way, &large);
     while log.offset().segment < 17 || log.offset().offset_bytes < 6 << 20 {
@@ -335,7 +350,7 @@ fn removed_files(directory: &Directory) -> Vec<(u64, u64)> {
     sizes.filter(|(_, len)| *len == 8 << 20).collect()
 }
 
-fn removed_files_free_their_blocks_in_small_chunks(way: IoBackend) {
+fn removed_files_free_their_blocks_in_small_chunks(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -351,7 +366,7 @@ fn removed_files_free_their_blocks_in_small_chunks(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn a_new_segment_does_not_wait_for_removed_files(way: IoBackend) {
+fn a_new_segment_does_not_wait_for_removed_files(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -368,7 +383,7 @@ fn a_new_segment_does_not_wait_for_removed_files(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn on_a_full_disk_files_are_removed_immediately(way: IoBackend) {
+fn on_a_full_disk_files_are_removed_immediately(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let mut log = with_large_segments(&directory, way);
@@ -385,27 +400,33 @@ fn on_a_full_disk_files_are_removed_immediately(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn leftovers_of_an_interrupted_preparation_are_removed(way: IoBackend) {
+fn leftovers_of_an_interrupted_preparation_are_removed(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
+    while log.offset().segment < 10 {
+        log.append(0, 1, &[&[5; 7000]]);
+        log.flush().unwrap();
+    }
     log.append(0, 1, &[b"kept"]);
+    log.flush().unwrap();
+    assert_eq!(log.recycle_below(10).unwrap(), 9);
     log.close().unwrap();
     let file = |name: &str| directory.path().join(name);
-    fs::write(file("00000-000000000002.new"), vec![1; 5000]).unwrap();
+    fs::write(file("00000-000000000011.new"), vec![1; 5000]).unwrap();
     fs::write(file("00000-000000000000.new"), b"a probe").unwrap();
-    for number in 90..99 {
+    for number in 1..10 {
         fs::write(file(&format!("00000-{number:012}.spare")), vec![9; 64 << 10]).unwrap();
     }
     let (log, _, records) = open(&directory, way, &small());
-    assert_eq!(records, [b"kept"]);
+    assert_eq!(records.last().unwrap(), b"kept");
     let files = names(&directory);
     assert!(!files.iter().any(|name| name.ends_with(".new")), "{files:?}");
     assert_eq!(files.iter().filter(|name| name.ends_with(".spare")).count(), 6);
     log.close().unwrap();
 }
 
-fn the_eventfd_signals_completions(way: IoBackend) {
+fn the_eventfd_signals_completions(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -423,7 +444,7 @@ fn the_eventfd_signals_completions(way: IoBackend) {
     log.close().unwrap();
 }
 
-fn a_log_opened_on_one_thread_runs_on_another(way: IoBackend) {
+fn a_log_opened_on_one_thread_runs_on_another(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     for round in 0..10_usize {
@@ -447,7 +468,7 @@ fn a_log_opened_on_one_thread_runs_on_another(way: IoBackend) {
     }
 }
 
-fn a_truncated_file_is_rejected_with_its_name(way: IoBackend) {
+fn a_truncated_file_is_rejected_with_its_name(way: Way) {
     let scratch = scratch();
     let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -457,7 +478,7 @@ fn a_truncated_file_is_rejected_with_its_name(way: IoBackend) {
     for bytes in [0, 100, 4096, 4097, 60_000] {
         let content = fs::read(&path).unwrap();
         fs::write(&path, &content[..bytes]).unwrap();
-        let disk = DirectDisk::open(&directory, 0, way).unwrap();
+        let disk = DirectDisk::open(&directory, 0, way.backend()).unwrap();
         let error = Log::open(disk, small(), |_| {}).unwrap_err();
         assert!(
             matches!(&error, Error::Corrupt { file, .. } if file == "00000-000000000001.wal"),
@@ -506,30 +527,39 @@ fn forbid(call: i64, flags: u32, errno: i32) {
 }
 
 #[test]
-fn unavailable_system_calls_are_named_in_the_error() {
-    for (way, call, errno, words) in [
-        (
-            IoBackend::Ring,
-            libc::SYS_io_uring_setup,
-            libc::ENOSYS,
-            "io_uring (this kernel has none)",
-        ),
-        (IoBackend::Ring, libc::SYS_io_uring_setup, libc::EPERM, "io_uring (forbidden"),
-        (IoBackend::Ring, libc::SYS_io_uring_setup, libc::ENOMEM, "memlock"),
-        (IoBackend::Threads, libc::SYS_pwritev2, libc::EINVAL, "a durable write does not work"),
-    ] {
-        let scratch = scratch();
-        let directory = Directory::open(scratch.path().join("wal")).unwrap();
-        let error = thread::spawn(move || {
-            forbid(call, 0, errno);
-            DirectDisk::open(&directory, 0, way).unwrap_err()
-        });
-        let error = error.join().unwrap();
-        assert!(matches!(error, Error::Unsupported { .. }), "{error}");
-        let text = error.to_string();
-        assert!(text.contains(words), "{text}");
-        assert!(text.contains(&scratch.path().display().to_string()), "{text}");
+fn a_file_system_without_durable_writes_is_named_in_the_error() {
+    let scratch = scratch();
+    let directory = Directory::open(scratch.path().join("wal")).unwrap();
+    let error = thread::spawn(move || {
+        forbid(libc::SYS_pwritev2, 0, libc::EINVAL);
+        DirectDisk::open(&directory, 0, IoBackend::Threads).unwrap_err()
+    });
+    let error = error.join().unwrap();
+    assert!(matches!(error, Error::Unsupported { .. }), "{error}");
+    let text = error.to_string();
+    assert!(text.contains("a durable write does not work"), "{text}");
+    assert!(text.contains(&scratch.path().display().to_string()), "{text}");
+}
+
+#[test]
+fn logs_reuse_the_rings_that_were_created_for_them() {
+    if !may_use_io_uring() {
+        return;
     }
+    let scratch = scratch();
+    let directory = Directory::open(scratch.path().join("wal")).unwrap();
+    let rings = Way::Ring.backend();
+    let run = move || {
+        forbid(libc::SYS_io_uring_setup, 0, libc::ENOMEM);
+        // Opening a disk fails if it uses threads.
+        forbid(libc::SYS_pwritev2, 0, libc::EINVAL);
+        let first = DirectDisk::open(&directory, 0, rings.clone()).unwrap();
+        let second = DirectDisk::open(&directory, 1, rings.clone());
+        assert!(matches!(second, Err(Error::Unsupported { .. })), "{second:?}");
+        drop(first);
+        DirectDisk::open(&directory, 1, rings).unwrap();
+    };
+    thread::spawn(run).join().unwrap();
 }
 
 #[test]
@@ -542,19 +572,19 @@ fn the_log_works_without_o_direct_or_rwf_dsync() {
         let scratch = scratch();
         let run = move || {
             forbid(call, flags, errno);
-            assert_eq!(write_and_reopen(scratch.path(), IoBackend::Threads), medium);
+            assert_eq!(write_and_reopen(scratch.path(), Way::Threads), medium);
         };
         thread::spawn(run).join().unwrap();
     }
 }
 
-fn a_log_works_on_tmpfs(way: IoBackend) {
+fn a_log_works_on_tmpfs(way: Way) {
     let scratch = TempDir::new_in("/dev/shm").expect("a directory in memory");
     assert_eq!(write_and_reopen(scratch.path(), way), Medium::Memory);
 }
 
 /// Writes some segments, recycles them, reopens the log, and returns the medium.
-fn write_and_reopen(path: &Path, way: IoBackend) -> Medium {
+fn write_and_reopen(path: &Path, way: Way) -> Medium {
     let directory = Directory::open(path.join("wal")).unwrap();
     for round in 0..3 {
         let (mut log, _, records) = open(&directory, way, &small());
@@ -567,14 +597,14 @@ fn write_and_reopen(path: &Path, way: IoBackend) -> Medium {
         log.recycle_below(until - 1).unwrap();
         log.close().unwrap();
     }
-    DirectDisk::open(&directory, 0, way).unwrap().medium()
+    DirectDisk::open(&directory, 0, way.backend()).unwrap().medium()
 }
 
 const CHILD: &str = "CORED_WAL_TEST_DIRECTORY";
 
 /// Not a test, but the child process that the next test kills. It appends forever and prints the
 /// durable sequence.
-fn child_that_appends_until_it_is_killed(way: IoBackend) {
+fn child_that_appends_until_it_is_killed(way: Way) {
     let Ok(path) = std::env::var(CHILD) else { return };
     let directory = Directory::open(path).unwrap();
     let (mut log, ..) = open(&directory, way, &small());
@@ -591,12 +621,12 @@ fn child_that_appends_until_it_is_killed(way: IoBackend) {
     }
 }
 
-fn acknowledged_records_survive_sigkill(way: IoBackend) {
+fn acknowledged_records_survive_sigkill(way: Way) {
     let scratch = scratch();
     let path = scratch.path().join("wal");
     let child = match way {
-        IoBackend::Ring => "direct::ring::child_that_appends_until_it_is_killed",
-        IoBackend::Threads => "direct::threads::child_that_appends_until_it_is_killed",
+        Way::Ring => "direct::ring::child_that_appends_until_it_is_killed",
+        Way::Threads => "direct::threads::child_that_appends_until_it_is_killed",
     };
     let mut reported = 0;
     for round in 1..12 {
@@ -628,7 +658,7 @@ fn acknowledged_records_survive_sigkill(way: IoBackend) {
 }
 
 /// A thread that issues a write can end up waiting for its flush.
-fn the_submitting_thread_issues_no_write(way: IoBackend) {
+fn the_submitting_thread_issues_no_write(way: Way) {
     let written = || {
         let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
         counters.lines().find(|line| line.starts_with("write_bytes")).map(str::to_owned)

@@ -1,6 +1,6 @@
 //! Tests the log. Records reported durable must be recovered in order, or opening must fail with
-//! the location of the corruption. `direct` uses real files. The other tests use a simulated disk,
-//! with one module for each kind of failure.
+//! the location of the corruption. `direct` and `opening` use real files. The other tests use a
+//! simulated disk, with one module for each kind of failure.
 
 mod corruption;
 mod crashes;
@@ -10,4 +10,5 @@ mod failures;
 mod full;
 mod idle;
 mod model;
+mod opening;
 mod recycling;

@@ -63,7 +63,7 @@ impl LogDirectory for WalDirectory {
     }
 
     fn disk(&self, log: u16) -> Result<DirectDisk, cored_wal::Error> {
-        let disk = DirectDisk::open(&self.directory, log, self.backend)?;
+        let disk = DirectDisk::open(&self.directory, log, self.backend.clone())?;
         self.warning.call_once(|| warn_about_medium(disk.medium(), self.path()));
         Ok(disk)
     }

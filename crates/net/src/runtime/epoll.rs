@@ -7,7 +7,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::{Builder, LocalOptions};
@@ -24,12 +23,7 @@ thread_local! {
 /// Runs `main` on a new runtime, exempt from tokio's cooperative budget. When that budget is used
 /// up, even a ready future returns `Pending`. [`Timer::set`] polls its timer only once, so it could
 /// miss an expiry.
-pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Output> {
-    if let Some(cpu) = cpu {
-        let mut cpus = CpuSet::new();
-        cpus.set(cpu);
-        sched_setaffinity(None, &cpus)?;
-    }
+pub(super) fn run<F: Future>(main: F) -> io::Result<F::Output> {
     let runtime = Builder::new_current_thread()
         .enable_io()
         .enable_time()

@@ -28,15 +28,11 @@ use slab::Slab;
 use super::add_idle_time;
 use super::ring::{EventFd, Ring};
 
-/// The smallest RLIMIT_MEMLOCK under which glommio creates an executor. It suffices for any number
-/// of cores: if the limit is too low to register an executor's I/O buffers with the kernel, glommio
-/// uses them unregistered.
-pub const MEMLOCK_BYTES: u64 = 512 << 10;
-
 /// A century. glommio's preempt timer is set to this, because glommio may sleep when it fires.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// glommio's own rings and I/O buffers are unused, so they are as small as it allows.
+/// glommio's own rings and I/O buffers are unused, so they are as small as it allows: three rings of
+/// two pages, with each of which it registers 64 KiB if the limit on locked memory permits that.
 const UNUSED_RING_ENTRIES: usize = 8;
 
 /// While tasks keep each other runnable, the poller checks for I/O and timers at this interval.
@@ -87,8 +83,9 @@ pub fn prepare() {
     let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
 }
 
-pub(super) fn run<F: Future>(cpu: Option<usize>, main: F) -> io::Result<F::Output> {
-    let glommio = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
+pub(super) fn run<F: Future>(main: F) -> io::Result<F::Output> {
+    // To pin the thread itself, glommio would read `/sys`, and panic if that is not mounted.
+    let glommio = LocalExecutorBuilder::new(Placement::Unbound)
         .preempt_timer(NEVER)
         .io_memory(0)
         .ring_depth(UNUSED_RING_ENTRIES)

@@ -22,9 +22,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustix::net::{Shutdown, shutdown};
+use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
-pub use glommio::{MEMLOCK_BYTES, prepare};
+pub use glommio::prepare;
 
 /// How an executor waits for sockets, timers and files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,10 +58,15 @@ fn current() -> Driver {
 /// thread to `cpu`, if given. Fails if the executor cannot be created or the thread cannot be
 /// pinned.
 pub fn run<F: Future>(driver: Driver, cpu: Option<usize>, main: F) -> io::Result<F::Output> {
+    if let Some(cpu) = cpu {
+        let mut cpus = CpuSet::new();
+        cpus.set(cpu);
+        sched_setaffinity(None, &cpus)?;
+    }
     DRIVER.set(Some(driver));
     match driver {
-        Driver::Uring => glommio::run(cpu, main),
-        Driver::Epoll => epoll::run(cpu, main),
+        Driver::Uring => glommio::run(main),
+        Driver::Epoll => epoll::run(main),
     }
 }
 

@@ -50,6 +50,9 @@ impl Ring {
         // With this flag (Linux 5.19), a completion does not interrupt a busy core.
         let ring = IoUring::builder().setup_coop_taskrun().build(ENTRIES);
         let ring = ring.or_else(|_| IoUring::new(ENTRIES))?;
+        if !ring.params().is_feature_ext_arg() {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old"));
+        }
         Ok(Ring { ring: RefCell::new(ring), operations: RefCell::default() })
     }
 

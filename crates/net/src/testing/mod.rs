@@ -8,12 +8,13 @@ use std::future::poll_fn;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::task::{Poll, Waker};
 
 use cored_config::tls::{Pair, Tls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use crate::runtime::{Driver, MEMLOCK_BYTES, spawn};
+use crate::runtime::{Driver, run, spawn};
 
 /// The driver for other modules' tests: `CORED_TEST_IO` (`uring` or `threads`) if set, otherwise
 /// io_uring where available.
@@ -28,9 +29,13 @@ pub fn driver() -> Driver {
 
 /// The drivers that work on this machine, the preferred one first.
 pub fn drivers() -> Vec<Driver> {
-    let has_uring = cored_os::probe_uring().is_ok()
-        && cored_os::raise(cored_os::Resource::Memlock) >= MEMLOCK_BYTES;
-    if has_uring { vec![Driver::Uring, Driver::Epoll] } else { vec![Driver::Epoll] }
+    // On a new thread, because the caller's may already be running an executor.
+    static HAS_URING: LazyLock<bool> = LazyLock::new(|| {
+        cored_os::raise(cored_os::Resource::Memlock);
+        let ran = std::thread::spawn(|| run(Driver::Uring, None, async {})).join();
+        ran.expect("no panic").is_ok()
+    });
+    if *HAS_URING { vec![Driver::Uring, Driver::Epoll] } else { vec![Driver::Epoll] }
 }
 
 /// Spawns a task and returns a future for its result.

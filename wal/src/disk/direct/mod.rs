@@ -32,10 +32,10 @@ mod spares;
 mod threads;
 
 pub use directory::{Directory, FileLock};
+pub use ring::Rings;
 
 use job::{Job, Outcome, RunningJob, Spare};
 use operation::{Backend, Operation, eventfd};
-use ring::Ring;
 use spares::Spares;
 use threads::Threads;
 
@@ -50,9 +50,10 @@ const READ_BYTES: usize = 1 << 20;
 /// The operation ID of the background job. Write IDs start at 1.
 const JOB: u64 = 0;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub enum IoBackend {
-    Ring,
+    /// io_uring. A log that finds all rings in use gets threads.
+    Rings(Rings),
     /// A thread pool making blocking system calls, for when io_uring is missing or forbidden.
     Threads,
 }
@@ -117,14 +118,12 @@ struct Write {
 
 impl DirectDisk {
     /// Opens the disk for `log` in `directory`, testing it with a temporary probe file.
-    ///
-    /// Fails with [`Error::Unsupported`] if io_uring is requested but unavailable, or if the file
-    /// system does not support durable writes.
+    /// Fails with [`Error::Unsupported`] if the file system does not support durable writes.
     pub fn open(directory: &Arc<Directory>, log: u16, io: IoBackend) -> Result<DirectDisk, Error> {
         let failed = |error| Error::io("start threads for", directory.name(), 0, error);
         let backend: Box<dyn Backend> = match io {
-            IoBackend::Ring => Box::new(Ring::new(&directory.name())?),
-            IoBackend::Threads => Box::new(Threads::new(log).map_err(failed)?),
+            IoBackend::Rings(rings) if let Some(ring) = rings.lend() => Box::new(ring),
+            _ => Box::new(Threads::new(log).map_err(failed)?),
         };
         let medium = if directory.is_in_memory() { Medium::Memory } else { Medium::Direct };
         let mut disk = DirectDisk {

@@ -1,19 +1,18 @@
 //! The io_uring backend: one ring per log, with an eventfd that signals completions.
 //!
 //! No buffers or files are registered with the kernel, so only the ring itself can count toward the
-//! memlock limit. The ring is set up without the `*_TASKRUN` flags, so completions appear without a
+//! memlock limit. A ring is set up without the `*_TASKRUN` flags, so completions appear without a
 //! system call and the ring can be created on one thread and used on another.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use io_uring::{IoUring, Probe, opcode, squeue, types};
 
 use super::operation::{Backend, CREATE_FLAGS, FILE_MODE, Operation};
-use crate::error::Error;
 
 /// Submission queue size: enough for two writes and a background job, or for the recovery reads.
 const ENTRIES: u32 = 16;
@@ -24,53 +23,92 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a blocking call to `next` sleeps before it retries a rejected submission.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The opcodes that a log needs, with the Linux version that introduced each.
-const REQUIRED_OPCODES: [(u8, &str); 7] = [
-    (opcode::Read::CODE, "io_uring read (Linux 5.6)"),
-    (opcode::Write::CODE, "io_uring write (Linux 5.6)"),
-    (opcode::Fsync::CODE, "io_uring fsync (Linux 5.1)"),
-    (opcode::OpenAt::CODE, "io_uring openat (Linux 5.6)"),
-    (opcode::Fallocate::CODE, "io_uring fallocate (Linux 5.6)"),
-    (opcode::RenameAt::CODE, "io_uring renameat (Linux 5.11)"),
-    (opcode::UnlinkAt::CODE, "io_uring unlinkat (Linux 5.11)"),
+/// The opcodes that a log needs. Linux 5.11 has them all.
+const REQUIRED_OPCODES: [u8; 7] = [
+    opcode::Read::CODE,
+    opcode::Write::CODE,
+    opcode::Fsync::CODE,
+    opcode::OpenAt::CODE,
+    opcode::Fallocate::CODE,
+    opcode::RenameAt::CODE,
+    opcode::UnlinkAt::CODE,
 ];
 
-pub(super) struct Ring {
+/// A fixed number of rings. Each open log borrows one.
+///
+/// They are created once, because creating one can fail at any time: the memlock limit is shared by
+/// all processes of a user, and a closed ring counts toward it until the kernel gets to free it.
+#[derive(Clone)]
+pub struct Rings(Arc<Mutex<Vec<Instance>>>);
+
+struct Instance {
     ring: IoUring,
     wake: OwnedFd,
+}
+
+/// A borrowed ring.
+pub(super) struct Ring {
+    /// `None` only while it is dropped.
+    instance: Option<Instance>,
+    lender: Rings,
     /// Started operations whose completion has not been returned yet, submitted or still queued.
     in_flight: usize,
     /// When the kernel started rejecting submissions.
     rejected_since: Option<Instant>,
 }
 
-impl Ring {
-    /// Fails with [`Error::Unsupported`] if io_uring is missing or forbidden, or lacks a required
-    /// opcode.
-    pub(super) fn new(directory: &str) -> Result<Ring, Error> {
-        let unsupported = |what| {
-            let directory = directory.to_string();
-            move |source| Error::Unsupported { what, directory, source: Arc::new(source) }
-        };
-        let ring = IoUring::new(ENTRIES).map_err(|source| unsupported(reason(&source))(source))?;
+impl Rings {
+    /// Fails if io_uring is missing, forbidden or too old, or if the rings exceed a limit.
+    pub fn new(count: u16) -> io::Result<Rings> {
+        let instances = (0..count).map(|_| Instance::new()).collect::<io::Result<_>>()?;
+        Ok(Rings(Arc::new(Mutex::new(instances))))
+    }
+
+    /// Returns `None` if all are in use.
+    pub(super) fn lend(&self) -> Option<Ring> {
+        let instance = Some(self.unused().pop()?);
+        Some(Ring { instance, lender: self.clone(), in_flight: 0, rejected_since: None })
+    }
+
+    fn unused(&self) -> MutexGuard<'_, Vec<Instance>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Instance {
+    fn new() -> io::Result<Instance> {
+        let ring = IoUring::new(ENTRIES)?;
         let mut probe = Probe::new();
-        let probed = ring.submitter().register_probe(&mut probe);
-        probed.map_err(unsupported("io_uring (Linux 5.11 or newer)"))?;
-        for (code, what) in REQUIRED_OPCODES {
-            if !probe.is_supported(code) {
-                return Err(unsupported(what)(io::ErrorKind::Unsupported.into()));
-            }
+        ring.submitter().register_probe(&mut probe)?;
+        if !REQUIRED_OPCODES.iter().all(|code| probe.is_supported(*code)) {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old"));
         }
-        let wake = super::eventfd().map_err(unsupported("eventfd"))?;
-        let registered = ring.submitter().register_eventfd(wake.as_raw_fd());
-        registered.map_err(unsupported("io_uring with an eventfd"))?;
-        Ok(Ring { ring, wake, in_flight: 0, rejected_since: None })
+        let wake = super::eventfd()?;
+        ring.submitter().register_eventfd(wake.as_raw_fd())?;
+        // A seccomp profile can forbid this call alone.
+        ring.submit()?;
+        Ok(Instance { ring, wake })
+    }
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        // The next log must not receive this one's completions.
+        if self.in_flight == 0 {
+            self.lender.unused().extend(self.instance.take());
+        }
+    }
+}
+
+impl Ring {
+    fn ring(&mut self) -> &mut IoUring {
+        &mut self.instance.as_mut().expect("not dropped").ring
     }
 
     /// Submits the queued operations and waits for `want` completions; may return early. An
     /// operation that the kernel rejects stays queued, and [`Backend::next`] resubmits it.
     fn submit(&mut self, want: usize) -> io::Result<()> {
-        let entered = self.ring.submit_and_wait(want);
+        let entered = self.ring().submit_and_wait(want);
         self.check(entered)
     }
 
@@ -100,7 +138,7 @@ impl Backend for Ring {
         // would not block either, but its CPU overhead is more than twice that of `ASYNC`.
         let entry = entry(operation).flags(squeue::Flags::ASYNC).user_data(id);
         // SAFETY: guaranteed by the caller.
-        unsafe { self.ring.submission().push(&entry) }.map_err(io::Error::other)?;
+        unsafe { self.ring().submission().push(&entry) }.map_err(io::Error::other)?;
         self.in_flight += 1;
         self.submit(0)?;
         // If the kernel rejected the submission, retry once now. Later retries happen only in
@@ -110,12 +148,13 @@ impl Backend for Ring {
 
     fn next(&mut self, wait: bool) -> io::Result<Option<(u64, io::Result<usize>)>> {
         loop {
-            if let Some(entry) = self.ring.completion().next() {
+            let completed = self.ring().completion().next();
+            if let Some(entry) = completed {
                 self.in_flight -= 1;
                 return Ok(Some((entry.user_data(), result(entry.result()))));
             }
             if !wait || self.in_flight == 0 {
-                let has_unsubmitted = !self.ring.submission().is_empty();
+                let has_unsubmitted = !self.ring().submission().is_empty();
                 if has_unsubmitted {
                     self.submit(0)?;
                 }
@@ -133,7 +172,7 @@ impl Backend for Ring {
     }
 
     fn wake_fd(&self) -> BorrowedFd<'_> {
-        self.wake.as_fd()
+        self.instance.as_ref().expect("not dropped").wake.as_fd()
     }
 }
 
@@ -168,16 +207,4 @@ fn entry(operation: Operation) -> squeue::Entry {
 
 fn result(value: i32) -> io::Result<usize> {
     usize::try_from(value).map_err(|_| io::Error::from_raw_os_error(-value))
-}
-
-fn reason(error: &io::Error) -> &'static str {
-    match error.raw_os_error() {
-        Some(libc::ENOSYS) => "io_uring (this kernel has none)",
-        Some(libc::EPERM | libc::EACCES) => {
-            "io_uring (forbidden: see kernel.io_uring_disabled and the container's seccomp profile)"
-        }
-        Some(libc::ENOMEM) => "io_uring (not enough memory, or the memlock limit is too low)",
-        Some(libc::EMFILE | libc::ENFILE) => "io_uring (too many open files)",
-        _ => "io_uring",
-    }
 }
