@@ -351,6 +351,7 @@ fn storage_use(shared: &Shared) -> StorageUse {
         index_bytes_max: memory.index_bytes_max,
         memory_limit_bytes: used.limit_bytes,
         memory_used_bytes: used.used_bytes,
+        heap_live_bytes: crate::allocator::live_bytes(),
         is_memory_full: shared.order.usage().is_memory_full(),
         segment_bytes,
         garbage_bytes: segment_bytes.saturating_sub(live_bytes),

@@ -67,5 +67,6 @@ pub struct StorageUse {
     pub cache_bytes: u64,
     pub memory_limit_bytes: u64,
     pub memory_used_bytes: u64,
+    pub heap_live_bytes: u64,
     pub is_memory_full: bool,
 }

@@ -324,6 +324,9 @@ metrics! {
             |it| it.value(it.facts.storage.memory_limit_bytes as f64);
         Gauge "cored_memory_used_bytes" "The part of it that is in use, with the cache."
             |it| it.value(it.facts.storage.memory_used_bytes as f64);
+        // It excludes fragmentation and free pages, so only data, load or a leak make it grow.
+        Gauge "cored_heap_live_bytes" "Bytes that are allocated and not freed, with the cache."
+            |it| it.value(it.facts.storage.heap_live_bytes as f64);
         Gauge "cored_memory_full" "1 while the memory of this member is full."
             |it| it.value(it.facts.storage.is_memory_full.into());
         Gauge "cored_segment_bytes" "Size of the files with large values."

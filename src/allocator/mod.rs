@@ -1,6 +1,8 @@
 //! The server's allocator. It allocates and frees many buffers of a few KiB. glibc's allocator
 //! searches and coalesces free lists for each, which took a seventh of a JSON request's CPU time.
 
+mod live;
+
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -9,10 +11,13 @@ use std::thread::Thread;
 
 use mimalloc::MiMalloc;
 
+pub(crate) use live::live_bytes;
+
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut u8;
     fn mi_malloc_small(size: usize) -> *mut u8;
     fn mi_malloc_aligned(size: usize, align: usize) -> *mut u8;
+    fn mi_free(block: *mut u8);
     /// Any thread may call it at any time.
     safe fn mi_collect(force: bool);
 }
@@ -51,8 +56,8 @@ fn is_mapped(size: usize) -> bool {
     size > LARGE_BYTES_MIN && size <= LARGE_BYTES_MAX && MAPS_LARGE_BLOCKS.load(Relaxed)
 }
 
-/// Blocks up to this size, which is the most that `mi_malloc_small` accepts, are not counted. There
-/// are too many, and they add up slowly.
+/// Blocks up to this size, which is the most that `mi_malloc_small` accepts, do not count toward the
+/// [`Trigger`]. There are too many, and they add up slowly.
 const UNCOUNTED_BYTES_MAX: usize = 128 * size_of::<usize>();
 
 /// A thread reports what it has allocated in batches of this size, so that cores rarely write to the
@@ -120,9 +125,34 @@ fn alloc_counted(size: usize, align: usize) -> *mut u8 {
     count(size);
     let align = if is_mapped(size) { align.max(MAPPED_ALIGN) } else { align };
     // SAFETY: the functions accept any size, and the alignment is a power of two.
-    unsafe {
+    let block = unsafe {
         if align <= align_of::<usize>() { mi_malloc(size) } else { mi_malloc_aligned(size, align) }
-    }
+    };
+    note_live(block, size as isize)
+}
+
+/// Counts `bytes` as live, unless the allocation of `block` has failed.
+fn note_live(block: *mut u8, bytes: isize) -> *mut u8 {
+    if block.is_null() { block } else { live::add_then(bytes, || block) }
+}
+
+/// Not inlined, like [`free`], so that the counting adds no code to the thousands of callers. It
+/// ignores a failure, on which the process aborts.
+///
+/// # Safety
+/// `size` is at most [`UNCOUNTED_BYTES_MAX`].
+#[inline(never)]
+unsafe fn alloc_small(size: usize) -> *mut u8 {
+    // SAFETY: the function accepts sizes up to 128 words.
+    live::add_then(size as isize, move || unsafe { mi_malloc_small(size) })
+}
+
+/// # Safety
+/// `block` comes from mimalloc, and is no longer used.
+#[inline(never)]
+unsafe fn free(block: *mut u8, size: usize) {
+    // SAFETY: the caller upholds the same contract.
+    live::add_then(-(size as isize), move || unsafe { mi_free(block) });
 }
 
 /// mimalloc. Its crate passes every allocation to `mi_malloc_aligned`, which takes twice as long as
@@ -137,8 +167,8 @@ unsafe impl GlobalAlloc for Allocator {
         if layout.size() > UNCOUNTED_BYTES_MAX || layout.align() > align_of::<usize>() {
             return alloc_counted(layout.size(), layout.align());
         }
-        // SAFETY: the function accepts sizes up to 128 words.
-        unsafe { mi_malloc_small(layout.size()) }
+        // SAFETY: the size was checked above.
+        unsafe { alloc_small(layout.size()) }
     }
 
     #[inline]
@@ -149,13 +179,13 @@ unsafe impl GlobalAlloc for Allocator {
             layout = layout.align_to(MAPPED_ALIGN).unwrap_or(layout);
         }
         // SAFETY: the caller upholds the same contract.
-        unsafe { MiMalloc.alloc_zeroed(layout) }
+        note_live(unsafe { MiMalloc.alloc_zeroed(layout) }, layout.size() as isize)
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller upholds the same contract.
-        unsafe { MiMalloc.dealloc(block, layout) }
+        unsafe { free(block, layout.size()) }
     }
 
     #[inline]
@@ -165,7 +195,8 @@ unsafe impl GlobalAlloc for Allocator {
                 count(size);
             }
             // SAFETY: the caller upholds the same contract.
-            return unsafe { MiMalloc.realloc(block, layout, size) };
+            let new = unsafe { MiMalloc.realloc(block, layout, size) };
+            return note_live(new, size as isize - layout.size() as isize);
         }
         let new = alloc_counted(size, layout.align());
         if !new.is_null() {
@@ -173,7 +204,7 @@ unsafe impl GlobalAlloc for Allocator {
             // no longer uses the old one.
             unsafe {
                 new.copy_from_nonoverlapping(block, layout.size().min(size));
-                MiMalloc.dealloc(block, layout);
+                free(block, layout.size());
             }
         }
         new
@@ -182,10 +213,39 @@ unsafe impl GlobalAlloc for Allocator {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use super::*;
+
+    /// Only these tests use the allocator, and one at a time, so they see exact counts.
+    static TURN: Mutex<()> = Mutex::new(());
+
+    #[test]
+    fn live_bytes_are_exact_across_threads_that_have_exited() {
+        let _turn = TURN.lock();
+        set_limit(128 << 20);
+        let layout = |size| Layout::from_size_align(size, 1).expect("a valid layout");
+        let before = live_bytes();
+        let sizes = [1, 1000, 5000, 256 << 10, 1 << 20];
+        for (old, new) in sizes.into_iter().flat_map(|old| sizes.map(|new| (old, new))) {
+            // SAFETY: no size is zero, and each block is resized with its layout.
+            let allocate = move || unsafe {
+                let resized = Allocator.realloc(Allocator.alloc(layout(old)), layout(old), new);
+                [resized, Allocator.alloc_zeroed(layout(new))].map(<*mut u8>::expose_provenance)
+            };
+            let blocks = std::thread::spawn(allocate).join().expect("no panic");
+            assert_eq!(live_bytes(), before + 2 * new as u64, "{old} to {new}");
+            for block in blocks.map(std::ptr::with_exposed_provenance_mut) {
+                // SAFETY: each block is freed once, with its layout.
+                unsafe { Allocator.dealloc(block, layout(new)) };
+            }
+            assert_eq!(live_bytes(), before);
+        }
+    }
 
     #[test]
     fn large_blocks_of_a_small_member_are_mapped_separately() {
+        let _turn = TURN.lock();
         set_limit(128 << 20);
         let small = Layout::new::<[u8; 1000]>();
         for size in [LARGE_BYTES_MIN + 1, 256 << 10, LARGE_BYTES_MAX] {
@@ -209,6 +269,7 @@ mod tests {
 
     #[test]
     fn allocating_the_given_amount_unparks_the_thread() {
+        let _turn = TURN.lock();
         let (armed, is_armed) = std::sync::mpsc::channel();
         let parked = std::thread::spawn(move || {
             TRIGGER.arm(4 << 20);
@@ -228,6 +289,7 @@ mod tests {
 
     #[test]
     fn blocks_have_their_alignment() {
+        let _turn = TURN.lock();
         for (size, align) in (1..200).flat_map(|size| [1, 8, 16, 64].map(|align| (size, align))) {
             let layout = Layout::from_size_align(size, align).expect("a valid layout");
             // SAFETY: the size is not zero, and each block is freed once, with its layout.
