@@ -1,13 +1,21 @@
 //! A generational slab. An entry can be looked up by its index, or by its number, which combines
 //! the index with a generation. Renumbering an entry invalidates its earlier numbers.
 
-/// A number's low bits are the index, and the rest is the generation.
+/// A number's low bits are the index, and the rest is the generation. That wraps around, because
+/// one slot can be reused 2⁴⁰ times in a few years. No number is kept for that long.
 const INDEX_BITS: u32 = 24;
 
 #[derive(Debug)]
 struct NumberedSlot<T> {
-    generation: u64,
+    number: u64,
     entry: Option<T>,
+}
+
+impl<T> NumberedSlot<T> {
+    fn renumber(&mut self) -> u64 {
+        self.number = self.number.wrapping_add(1 << INDEX_BITS);
+        self.number
+    }
 }
 
 #[derive(Debug)]
@@ -27,13 +35,13 @@ impl<T> NumberedSlots<T> {
         let index = match self.free.pop() {
             Some(index) => index,
             None => {
-                self.slots.push(NumberedSlot { generation: 0, entry: None });
+                self.slots.push(NumberedSlot { number: self.slots.len() as u64, entry: None });
                 self.slots.len() - 1
             }
         };
         assert!(index < 1 << INDEX_BITS, "more than 2^{INDEX_BITS} entries");
         let slot = &mut self.slots[index];
-        slot.generation += 1;
+        slot.renumber();
         debug_assert!(slot.entry.is_none(), "a free slot is occupied");
         slot.entry = Some(entry);
         index
@@ -41,13 +49,11 @@ impl<T> NumberedSlots<T> {
 
     /// Gives the entry at `index` a new number, invalidating the old one.
     pub(super) fn renumber(&mut self, index: usize) -> u64 {
-        let slot = &mut self.slots[index];
-        slot.generation += 1;
-        slot.generation << INDEX_BITS | index as u64
+        self.slots[index].renumber()
     }
 
     pub(super) fn number(&self, index: usize) -> u64 {
-        self.slots[index].generation << INDEX_BITS | index as u64
+        self.slots[index].number
     }
 
     /// The entry's index, or `None` if `number` is stale.
@@ -55,11 +61,7 @@ impl<T> NumberedSlots<T> {
     pub(super) fn find(&self, number: u64) -> Option<usize> {
         let index = (number & ((1 << INDEX_BITS) - 1)) as usize;
         let slot = self.slots.get(index)?;
-        if slot.generation == number >> INDEX_BITS && slot.entry.is_some() {
-            Some(index)
-        } else {
-            None
-        }
+        if slot.number == number && slot.entry.is_some() { Some(index) } else { None }
     }
 
     /// The entry, or `None` if `number` is stale.
@@ -113,5 +115,15 @@ mod tests {
         let third = slots.renumber(b);
         assert_eq!(slots.find(third).map(|index| *slots.get_mut(index)), Some('b'));
         assert_eq!(slots.find(u64::MAX), None);
+    }
+
+    #[test]
+    fn a_slot_is_still_found_after_its_last_generation() {
+        let mut slots = NumberedSlots::default();
+        let [_, index] = ['a', 'b'].map(|entry| slots.insert(entry));
+        slots.slots[index].number |= u64::MAX << INDEX_BITS;
+        let last = slots.number(index);
+        let next = slots.renumber(index);
+        assert_eq!((slots.find(last), slots.find(next)), (None, Some(index)));
     }
 }

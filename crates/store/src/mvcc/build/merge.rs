@@ -115,7 +115,9 @@ impl<'a> Build<'a> {
             None => &[],
         };
         let is_used = |segment: &SegmentRef| merge.moves.used.contains(&segment.number);
-        let segments = old_segments.iter().copied().chain(new_segments).filter(is_used).collect();
+        let segments = old_segments.iter().copied().chain(new_segments).filter(is_used);
+        let mut segments: Vec<SegmentRef> = segments.collect();
+        segments.sort_by_key(|segment| segment.number);
         Ok(Contents { blocks: merge.builder.finish()?, segments, format: Format::Current })
     }
 

@@ -4,6 +4,8 @@
 //! values of a segment tend to become garbage together. *Cleaning* a segment copies its live values
 //! to a new one, so that the old file can be deleted.
 
+use std::collections::BTreeSet;
+
 use super::super::checkpoint::{Checkpoint, ReadError, SegmentId, SegmentRef, ValueSettings};
 use super::super::value::{PLACE_BYTES, Place, Value};
 use super::super::version::{VersionId, VersionRef};
@@ -22,20 +24,24 @@ pub(super) struct SegmentWriter {
     open: SegmentRef,
     open_values: u64,
     written: Vec<SegmentRef>,
+    /// The numbers of the previous checkpoint's segments.
+    taken: BTreeSet<u32>,
 }
 
 impl SegmentWriter {
     /// The new segments are numbered after the highest segment number in `previous`, or from 1 if
-    /// there is none.
+    /// there is none. After [`SegmentRef::NUMBER_MAX`], they take the lowest free numbers.
     pub(super) fn new(settings: &ValueSettings, previous: Option<&Checkpoint>) -> SegmentWriter {
-        let last = previous.and_then(|checkpoint| checkpoint.segments().keys().next_back());
-        let number = last.map_or(1, |last| last + 1);
+        let segments = previous.into_iter().flat_map(Checkpoint::segments);
+        let taken: BTreeSet<u32> = segments.map(|(number, _)| *number).collect();
+        let number = next_number(taken.last().copied().unwrap_or(0), &taken);
         let open = SegmentRef { number, id: None, file: 0, offset: 0, len: 0, crc: 0 };
         SegmentWriter {
             full_bytes: settings.segment_bytes,
             open,
             open_values: 0,
             written: Vec::new(),
+            taken,
         }
     }
 
@@ -118,8 +124,8 @@ impl SegmentWriter {
             let FileOffset { file, offset } = sink.end_segment()?;
             self.open_values = 0;
             self.written.push(SegmentRef { file, offset, ..self.open });
-            self.open =
-                SegmentRef { number: self.open.number + 1, id: None, len: 0, crc: 0, ..self.open };
+            let number = next_number(self.open.number, &self.taken);
+            self.open = SegmentRef { number, id: None, len: 0, crc: 0, ..self.open };
         }
         Ok(())
     }
@@ -128,6 +134,11 @@ impl SegmentWriter {
         self.end_segment(sink)?;
         Ok(self.written)
     }
+}
+
+fn next_number(after: u32, taken: &BTreeSet<u32>) -> u32 {
+    let mut numbers = (after.saturating_add(1)..=SegmentRef::NUMBER_MAX).chain(1..after);
+    numbers.find(|number| !taken.contains(number)).expect("no disk holds that many segments")
 }
 
 /// The places of the values that a build has written.

@@ -127,6 +127,9 @@ pub struct SegmentRef {
 }
 
 impl SegmentRef {
+    /// A busy member with small segments gets here within years, and then reuses free numbers.
+    pub const NUMBER_MAX: u32 = (1 << 31) - 1;
+
     pub fn file_id(&self) -> FileId {
         FileId { checkpoint: self.file, segment: Some(self.number) }
     }

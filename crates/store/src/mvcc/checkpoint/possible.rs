@@ -3,11 +3,10 @@
 //! down every startup.
 
 use super::super::version::VersionRef;
-use super::{Checkpoint, ReadError};
+use super::{Checkpoint, ReadError, SegmentRef};
 use crate::types::{KeyRange, Revision};
 
-/// A build numbers its segments after the highest one, and a write its changes from 0. Both stay far
-/// below this, so that counting on cannot overflow.
+/// A write numbers its changes from 0. They stay far below this, so that counting on cannot overflow.
 const COUNT_LIMIT: u32 = 1 << 31;
 
 /// The values are verified in this many passes over the index, each for a share of the segments. That
@@ -28,7 +27,7 @@ impl Checkpoint {
     pub fn check_index(&self) -> Result<(), &'static str> {
         let segments = &self.contents.segments;
         if !segments.is_sorted_by(|a, b| a.number < b.number)
-            || segments.last().is_some_and(|last| last.number >= COUNT_LIMIT)
+            || segments.last().is_some_and(|last| last.number > SegmentRef::NUMBER_MAX)
         {
             return Err("the segments have invalid numbers");
         }
