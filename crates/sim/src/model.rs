@@ -122,6 +122,7 @@ impl ControlModel {
             Control::Map { .. } => return Err("only checkpoints contain a whole range map".into()),
             Control::Move { .. }
             | Control::Member(_)
+            | Control::Forget(_)
             | Control::Origin(_)
             | Control::Limits(_)
             | Control::LeaseOwner { .. }

@@ -27,7 +27,7 @@ const V0_6: Release = Release::new(0, 6);
 pub type Formats = &'static [(Release, u8)];
 
 /// The tags of log records: writes, control records and memberships (the module `redo`).
-pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23), (V0_6, 24)];
+pub const RECORDS: Formats = &[(V0_1, 10), (V0_2, 14), (V0_3, 21), (V0_5, 23), (V0_6, 25)];
 
 /// Peer message tags (the engine's `codec`).
 pub const MESSAGES: Formats = &[(V0_2, 12), (V0_3, 13), (V0_5, 16)];
@@ -111,6 +111,11 @@ impl Release {
 
     /// Whether this release knows the record of a cluster's origin.
     pub fn has_origin(self) -> bool {
+        self >= V0_6
+    }
+
+    /// Whether this release knows the record that drops the names of former members.
+    pub fn forgets_members(self) -> bool {
         self >= V0_6
     }
 

@@ -35,7 +35,8 @@ pub struct ControlState {
     pub auth: Arc<auth::Store>,
     /// The tenants' limits, per user and per key prefix.
     pub limits: tenants::Table,
-    /// Member names and client URLs, by member ID.
+    /// Member names and client URLs, by member ID. The next membership change that completes drops
+    /// those of former members.
     pub published: BTreeMap<u64, pb::Member>,
     /// The names and peer URLs of the members that the cluster should have. Empty once the
     /// membership matches.
@@ -130,6 +131,7 @@ impl ControlState {
             Control::Member(member) => {
                 self.published.insert(member.id, member.clone());
             }
+            Control::Forget(members) => self.published.retain(|id, _| !members.contains(id)),
             Control::Map { version, ranges } => {
                 self.map = RangeMap::new(*version, ranges.clone());
             }

@@ -61,6 +61,8 @@ pub enum Control {
     },
     /// A member's name and client URLs.
     Member(pb::Member),
+    /// Drops the names and client URLs of these former members.
+    Forget(Vec<u64>),
     /// The names and peer URLs of the members that the cluster should have. Empty once the
     /// membership matches.
     Roster(Vec<pb::Member>),
@@ -98,6 +100,7 @@ crate::variants! { Control {
     22 Standby(change),
     23 Roster(members),
     24 Origin(identity),
+    25 Forget(members),
 } }
 
 crate::fields! { ClusterIdentity { cluster_id, incarnation } }
@@ -188,6 +191,10 @@ pub(super) fn show_control(
         Control::Member(member) => {
             let urls = member.client_ur_ls.join(" ");
             write!(out, "member at {at}: {:x}, name {:?}, URLs [{urls}]", member.id, member.name)
+        }
+        Control::Forget(members) => {
+            write!(out, "former members at {at}: ")?;
+            list(out, members.iter(), |out, member| write!(out, "{member:x}"))
         }
     }
 }

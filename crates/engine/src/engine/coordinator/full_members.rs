@@ -98,6 +98,10 @@ impl SpaceReports {
         self.since_ms = now_ms;
     }
 
+    pub fn retain(&mut self, is_kept: impl Fn(u64) -> bool) {
+        self.reported.retain(|member, _| is_kept(*member));
+    }
+
     pub fn is_disk_full(&self, member: u64) -> bool {
         self.reported.get(&member).is_some_and(|(report, _)| report.is_disk_full)
     }

@@ -70,7 +70,7 @@ pub(super) struct Leadership {
 ///   such an operation runs.
 /// - No keys are handed over while the shards are being frozen or swapped.
 pub(super) struct Coordinator {
-    /// By member ID, the cored release of this member and of every peer that it has connected to.
+    /// By member ID, the cored release of this member and of the others that it has connected to.
     pub(super) releases: BTreeMap<u64, Release>,
     pub(super) leading: Leadership,
     pub(super) members: MemberChanges,
@@ -142,6 +142,14 @@ impl Coordinator {
         self.operations.leave();
         self.moves.leave();
         self.awaited_large = None;
+    }
+
+    /// Drops what is known about peers that are no longer members.
+    pub(super) fn forget_former_members(&mut self, core: &Core) {
+        let is_kept = |id: u64| id == core.members.id || !core.members.voters.excludes(id);
+        self.releases.retain(|id, _| is_kept(*id));
+        self.members.directory_ids.retain(|id, _| is_kept(*id));
+        self.leading.spaces.retain(is_kept);
     }
 
     /// Whether no work remains at shutdown.

@@ -11,7 +11,7 @@ use super::proposals::Proposals;
 use crate::engine::message::moves::RangeMove;
 use crate::engine::message::operations::Want;
 use crate::engine::message::{Message, Origin};
-use crate::lane::{Cut, Cuts, ELECTION_TICKS, Group};
+use crate::lane::{Cut, Cuts, ELECTION_TICKS, Group, Voters};
 use crate::request::Request;
 use crate::route::{Claim, ClaimId, Latches};
 use crate::shard::Shard;
@@ -111,6 +111,11 @@ impl LaneState {
         self.latches = Latches::default();
         self.proposals.leave();
         self.silent_ticks.clear();
+    }
+
+    pub fn configure(&mut self, voters: &Voters) {
+        self.group.configure(voters);
+        self.silent_ticks.retain(|member, _| !voters.excludes(*member));
     }
 
     /// Tracks the write just appended to this turn's batch of records; see [`Proposals::add`].

@@ -106,7 +106,10 @@ impl Engine {
         core.members = Membership::new(core.members.id, configuration);
         let voters = &core.members.voters;
         for state in core.lanes.iter_mut() {
-            state.group.configure(voters);
+            state.configure(voters);
+        }
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.forget_former_members(core);
         }
         core.want_turn();
         for member in previous_peers {

@@ -352,6 +352,7 @@ impl MemberChanges {
             let body = ReplyBody::Members(members);
             core.respond(origin, Ok(Reply { revision, body }), fx);
         }
+        forget_published(core);
         self.proceed(core, fx);
     }
 
@@ -373,6 +374,16 @@ impl MemberChanges {
             }
         }
         configuration.directory_ids.len() > before
+    }
+}
+
+/// Drops what former members have published. A configuration cannot do that, because it has no
+/// position, and the control state must be the same on all members at each position (R13).
+fn forget_published(core: &mut Core) {
+    let published = core.control.published.keys().copied();
+    let former: Vec<u64> = published.filter(|id| core.members.voters.excludes(*id)).collect();
+    if !former.is_empty() && core.release().forgets_members() {
+        core.log_control(Control::Forget(former));
     }
 }
 

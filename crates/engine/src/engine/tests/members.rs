@@ -126,3 +126,26 @@ fn only_a_member_is_published() {
     assert_eq!(publish(2), Some(MemberError::NotFound.into()));
     assert_eq!(publish(1), None);
 }
+
+#[test]
+fn a_removed_member_leaves_nothing_in_the_engine() {
+    let mut node = Node::new(1, 1);
+    let release = |member| Input::Release { member, release: Release::OWN };
+    let directory = |member| Input::DirectoryId { member, directory_id: 70 + member };
+    node.turn(0, vec![release(1), directory(1)]);
+    node.tick(100);
+    let learner = pb::Member { id: 2, is_learner: true, ..Default::default() };
+    node.call(0, Request::Members(MemberChange::Add(learner))).expect("a new member");
+    node.turn(0, vec![release(2), directory(2)]);
+    for id in [1, 2] {
+        let member = pb::Member { id, name: format!("m{id}"), ..Default::default() };
+        node.call(0, Request::Publish(member)).expect("a member");
+    }
+    node.call(0, Request::Members(MemberChange::Remove(2))).expect("removed");
+    node.settle();
+    let Engine { core, coordinator, .. } = &node.engines[0];
+    let coordinator = coordinator.as_ref().expect("core 0");
+    assert!(core.control.published.keys().eq(&[1]));
+    assert!(coordinator.releases.keys().eq(&[1]));
+    assert!(coordinator.members.directory_ids.keys().eq(&[1]));
+}
