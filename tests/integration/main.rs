@@ -51,6 +51,7 @@ mod staging;
 mod standby_faults;
 mod standby_history;
 mod start_stop;
+mod ten_years;
 mod tenants;
 mod tls;
 mod upgrade;

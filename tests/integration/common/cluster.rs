@@ -52,6 +52,12 @@ impl Cluster {
         Cluster::launch(places, peers, "http", member_flags, |_| ())
     }
 
+    /// Like [`Cluster::start`], with existing directories.
+    pub fn start_all_in(places: Vec<ServerSetup>) -> Cluster {
+        let peers = places.iter().map(|place| place.peer).collect();
+        Cluster::launch(places, peers, "http", |_| vec![LONG_ELECTION_TIMEOUT.to_owned()], |_| ())
+    }
+
     /// Like [`Cluster::start`], with this peer URL scheme and extra flags for each member.
     pub fn start_with(scheme: &str, flags: impl Fn(usize) -> Vec<String>) -> Cluster {
         Cluster::start_three(&super::binary(), scheme, flags)

@@ -277,3 +277,21 @@ fn a_revocation_does_not_wait_for_a_checkpoint() {
     assert_eq!(node.replies.get(&(0, 101)).map(Result::is_ok), Some(true));
     assert_eq!(node.all(1), "");
 }
+
+/// The counters that a restart resets. `tests/integration/ten_years.rs` has those on the disk.
+#[test]
+fn requests_and_leases_work_after_ten_years_without_a_restart() {
+    let mut node = Node::new(2, 2);
+    node.next = (1 << 48) - 2;
+    // 17 years: the clock passes a multiple of 2³² ms while the lease lives.
+    node.tick((1 << 39) - 1000);
+    node.move_range("m", None, 1);
+    node.settle();
+    let grant = Request::LeaseGrant { id: LeaseId(i64::MAX), ttl_s: 5, user: None };
+    node.call(1, grant).expect("a lease");
+    node.put_leased(0, "x", "1", i64::MAX).expect("a put");
+    node.tick(4000);
+    assert_eq!(node.all(1), "x=1@2");
+    node.tick(2000);
+    assert_eq!(node.all(1), "");
+}
