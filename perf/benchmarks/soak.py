@@ -1,138 +1,450 @@
-"""Checks that cored's memory and disk usage stay flat under a long mixed load, and that nothing is lost.
+"""Checks that nothing grows in members on which everything churns, while their data stays bounded.
 
-One member serves puts, compare-and-swaps, deletes, watches and leases, with a compaction every minute and a checkpoint
-every 32 MiB of WAL. All acknowledged writes are then read back, and the data directory is verified.
+Each round churns connections, TLS, logins, leases, watchers, keys, users, members, leaders and backups at full speed. It then
+deletes its data and samples the idle members, which are in the same state after every round. Two of the three members live
+through the whole run, and the third is replaced again and again. The run fails if a resource grows, or a write is lost.
+
+The log of slow requests covers an hour, and takes a few MiB when it is full. So only the samples after the first hour are
+compared. A shorter run cannot tell whether a growing heap is a leak.
+
+Requests fail during elections, and on a busy machine. Only those that succeed are counted.
 """
 
+import collections
 import concurrent.futures
+import contextlib
+import http.client
+import itertools
+import json
 import os
-import pathlib
+import random
+import shutil
+import ssl
+import statistics
 import subprocess
+import threading
 import time
+import urllib.request
 
-from common.report import bullets, goal, number, ratio, table
-from common.servers import Servers
-from common.system import disk_mib, memory_mib
-from harness import b64, until
+from common.report import bullets, table
+from common.servers import TlsServers
+from common.system import disk_mib, memory_mib, thread_names
+from harness import b64, until, url
 
 TITLE = "A soak test"
-DURATION = "20 minutes"
+DURATION = "two hours"
 NEEDS = "nothing else"
 
-SERVER_FLAGS = {"checkpoint_wal_bytes": 32 << 20, "auto_compaction_retention": "1m", "log_level": "info"}
+LEADER, FOLLOWER, REPLACED = range(3)
+SURVIVORS = {"leader": LEADER, "follower": FOLLOWER}
+SERVER_FLAGS = {
+    "cores": 2, "checkpoint_wal_bytes": 8 << 20, "bcrypt_cost": 4, "auth_token_ttl": 5,
+    # Certificates are still verified, but name no user, which the JSON gateway would reject.
+    "client_cert_auth": "false",
+}  # fmt: skip
+PASSWORD = "secret"
+# Only a cluster that is stuck takes this long for a step.
+TIMEOUT_S = 300
+REQUEST_TIMEOUT_S = 30
+SETTLE_INTERVAL_S = 1.5
+WARM_UP_S = 3600
+# These threads are started on demand, up to a limit, so their number shows only the largest burst so far.
+THREAD_POOLS = ("read-values", "iou-wrk")
+
+Resource = collections.namedtuple("Resource", "label slack")
+# The slack is what a resource may gain without a leak: tables and pools keep the size of the largest burst so far.
 RESOURCES = {
-    "rss_mib": "Resident memory (MiB)",
-    "uncached_mib": "Anonymous memory without the cache (MiB)",
-    "disk_mib": "Disk (MiB)",
-    "threads": "Threads",
-    "files": "Open files",
+    "heap": Resource("Live heap (KiB)", 256),
+    "resident": Resource("Resident memory (KiB)", 16 << 10),
+    "disk": Resource("Disk (KiB)", 64 << 10),
+    "files": Resource("Open files", 2),
+    "threads": Resource("Threads", 2),
+    "series": Resource("Metric series", 0),
 }
-SAMPLES_PER_QUARTER = 30
-# The limit for the last quarter's peak / the second's. The first quarter is the warm-up.
-GROWTH_MAX = 1.1
-LEASES_PER_S = 20
-TTL_S = 5
-# How much later than its TTL a lease may expire.
-GRACE_S = 10
+
+Sample = collections.namedtuple("Sample", "at_s churn members")
 
 
 def add_flags(parser):
-    parser.add_size("--minutes", float, default=20, quick=0.05, help="the length of the load")
+    parser.add_size("--minutes", float, default=120, quick=0, help="the length of the run, which has at least four rounds")
+    parser.add_size("--round-seconds", float, default=30, quick=3, help="the churn between two samples")
 
 
 def run(options, report):
-    seconds = 60 * options.minutes
-    quarters = []
+    started = time.monotonic()
+    samples = []
     findings = []
-    # On an error, the server is killed first, which makes the pool's loads fail.
-    with concurrent.futures.ThreadPoolExecutor() as pool, Servers("cored", options.cored, 1, options.loadgen, **SERVER_FLAGS) as servers:
-        loads = {load.__name__: pool.submit(load, servers, seconds) for load in (writes, watches, keepalives, leases)}
-        with report.step("sampling"):
-            quarters = [sample(servers, seconds / 4) for _ in range(4)]
-        for name, load in loads.items():
-            with report.step(name):
-                findings.append(load.result())
+    with Soak(options) as soak:
+        with report.step("churn"):
+            soak.enable_auth()
+            while len(samples) < 4 or time.monotonic() < started + 60 * options.minutes:
+                soak.churn(options.round_seconds)
+                samples.append(soak.sample())
+                print(f"round {len(samples)}: {samples[-1].members}", flush=True)
+        findings.append(f"{len(samples)} rounds took {(time.monotonic() - started) / 60:.1f} minutes.")
+        findings.append(f"{soak.failures:,} operations of the churn failed.")
         with report.step("verification"):
-            findings.append(verify(servers))
-    body = f"One member for {options.minutes:g} minutes.\n\n{bullets(findings)}"
-    if quarters:
-        body += "\n" + growth_table(quarters)
+            findings.append(soak.verify())
+    body = bullets(findings)
+    if len(samples) >= 4:
+        body += "\n" + compare(samples, report)
     return body
 
 
-# Each load returns a sentence for the report, or raises an error.
+def compare(samples, report):
+    """Compares the last third of the samples after the warm-up with the first third."""
+    warm = [sample for sample in samples if sample.at_s >= WARM_UP_S]
+    is_warm = len(warm) >= 3
+    compared = warm if is_warm else samples[len(samples) // 4 :]
+    count = len(compared) // 3
+    early, late = compared[:count], compared[-count:]
+    rows = []
+    growing = []
+    heap_growth = {}
+    for (resource, (label, slack)), member in itertools.product(RESOURCES.items(), SURVIVORS):
+        before, after = ([sample.members[member][resource] for sample in part] for part in (early, late))
+        growth = statistics.median(after) - statistics.median(before)
+        # Caches fill and empty, so the ranges must be apart.
+        if min(after) <= max(before) + slack:
+            verdict = "flat"
+        elif resource == "heap" and not is_warm:
+            verdict = "**unknown**: still warming up"
+        else:
+            verdict = "**growing**"
+            growing.append(f"{label} of the {member}")
+        if resource == "heap":
+            heap_growth[member] = growth * 1024
+        ranges = [f"{min(values):,} to {max(values):,}" for values in (before, after)]
+        rows.append([f"{label}, {member}", *ranges, f"{growth:+,.0f}", f"{slack:,}", verdict])
 
-
-def writes(servers, seconds):
-    mix = "put=60,txn-cas=20,delete=15,range=5"
-    result = generate(servers, seconds, f"mix --mix {mix} --rate 3000 --clients 500 --keys 200000 --key-prefix m/ --verify")
-    requests = result["kinds"]["all"]
-    verified = result["verify"]
+    units = []
+    for kind, total in sorted(samples[-1].churn.items()):
+        before, after = (statistics.median(sample.churn[kind] for sample in part) for part in (early, late))
+        per_unit = [f"{growth / (after - before):+,.2f}" if after > before else "–" for growth in heap_growth.values()]
+        units.append([kind, f"{total:,}", f"{after - before:,.0f}", *per_unit])
+    spans = [f"minutes {part[0].at_s / 60:.0f} to {part[-1].at_s / 60:.0f}" for part in (early, late)]
+    with report.step("comparison"):
+        assert not growing, f"these grow: {'; '.join(growing)}"
     return (
-        f"{requests['ok']:,} requests at {number(requests['per_s'])} per second had a p99 of {number(requests['response_ms']['p99'])} ms. "
-        f"Of {verified['keys']:,} keys read back, {verified['lost']} were lost and {verified['wrong']} wrong."
+        "A resource grows if every late sample exceeds every early one by more than the slack. "
+        "The members are named after their roles during the samples.\n\n"
+        + table(["idle member", *spans, "change of median", "slack", "verdict"], rows)
+        + "\nThe last two columns are the change of the live heap in bytes per unit, if that kind of churn had caused all of it.\n\n"
+        + table(["churn", "total", "between the medians", *heap_growth], units)
     )
 
 
-def watches(servers, seconds):
-    watch = generate(servers, seconds, "watch --rate 100 --clients 100 --watchers 100 --streams 10 --keys 1000 --key-prefix w/")["watch"]
-    return f"{watch['watchers']} watchers received {watch['events']:,} events: {watch['missed']} missed, {watch['out_of_order']} out of order."
+class Rejected(Exception):
+    """The server has responded with an error."""
 
 
-def keepalives(servers, seconds):
-    result = generate(servers, seconds, "lease-keepalive --rate 100 --clients 100")
-    return f"{result['kinds']['lease-keepalive']['ok']:,} keepalives succeeded."
+FAILURES = (Rejected, OSError, http.client.HTTPException)
 
 
-def leases(servers, seconds):
-    """Grants leases with one key each. Revokes half of them after a second, and lets the others expire."""
-    end = time.monotonic() + seconds
-    granted = 0
-    while time.monotonic() < end:
-        batch = [servers.post("lease/grant", {"TTL": TTL_S})["ID"] for _ in range(LEASES_PER_S)]
-        granted += len(batch)
-        for lease in batch:
-            servers.post("kv/put", {"key": b64(f"l/{lease}"), "lease": lease})
-        time.sleep(1)
-        for lease in batch[::2]:
-            servers.post("lease/revoke", {"ID": lease})
-    leased_keys = {"key": b64("l/"), "range_end": b64("l0"), "limit": 1}
-    until("the expiry of all leased keys", lambda: not servers.post("kv/range", leased_keys).get("kvs"), TTL_S + GRACE_S)
-    return f"{granted:,} leases had one key each, and half of them were revoked. No key was left."
+def loopback_address():
+    """Another address each time, because members keep state per address."""
+    return f"127.{random.randrange(1, 255)}.{random.randrange(256)}.{random.randrange(1, 255)}"
 
 
-def generate(servers, seconds, flags):
-    return servers.load(0, f"{flags} --duration {seconds:g}s --warmup 0s --key-size 12")
+def prefix(text):
+    """The range of the keys below `text`, which ends with a slash."""
+    return {"key": b64(text), "range_end": b64(text[:-1] + "0")}
 
 
-def sample(servers, seconds):
-    """Returns the peak of each resource during this time."""
-    pid = servers.processes[0].pid
-    samples = []
-    for _ in range(SAMPLES_PER_QUARTER):
-        time.sleep(seconds / SAMPLES_PER_QUARTER)
-        cache_mib = servers.metrics(0)["cored_value_cache_bytes"] / 2**20
-        used = memory_mib(pid)
-        used["uncached_mib"] = used["anon_mib"] - cache_mib
-        used["disk_mib"] = disk_mib(servers.data_dir(0))
-        used["threads"] = len(os.listdir(f"/proc/{pid}/task"))
-        used["files"] = len(os.listdir(f"/proc/{pid}/fd"))
-        samples.append(used)
-    return {resource: max(used[resource] for used in samples) for resource in RESOURCES}
+class Client(http.client.HTTPSConnection):
+    """A new TLS connection to the JSON gateway of a member."""
+
+    def __init__(self, soak, member, token=None):
+        address = soak.tls_urls[member].removeprefix("https://")
+        super().__init__(address, context=soak.context, timeout=REQUEST_TIMEOUT_S, source_address=(loopback_address(), 0))
+        self.soak, self.token = soak, token
+        soak.count("TLS connections of the JSON gateway")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.close()
+
+    def open(self, path, request):
+        """Returns the response, which has a line for each message."""
+        self.request("POST", f"/v3/{path}", json.dumps(request), {"authorization": self.token} if self.token else {})
+        response = self.getresponse()
+        if response.status != 200:
+            raise Rejected(f"{path}: {response.read().decode()}")
+        return response
+
+    def call(self, path, **request):
+        return json.loads(self.open(path, request).read())
+
+    def log_in(self, user):
+        self.token = None
+        self.token = self.call("auth/authenticate", name=user, password=PASSWORD)["token"]
+        self.soak.count("logins")
 
 
-def verify(servers):
-    compacted = servers.metrics(0)["etcd_debugging_mvcc_compact_revision"]
-    checkpoints = pathlib.Path(servers.processes[0].log).read_text().count("created a checkpoint")
-    servers.shut_down(0)
-    subprocess.run([servers.binary, "verify", servers.data_dir(0)], check=True)
-    return f"`cored verify` passed after {checkpoints} checkpoints, and compactions up to revision {compacted:,.0f}."
+def next_result(response):
+    line = response.readline()
+    if not line or "result" not in (message := json.loads(line)):
+        raise Rejected(f"a stream ended with {line}")
+    return message["result"]
 
 
-def growth_table(quarters):
-    rows = []
-    for resource, label in RESOURCES.items():
-        peaks = [quarter[resource] for quarter in quarters]
-        _, *verdict = goal(label, ratio(peaks[3], peaks[1]), "≤", GROWTH_MAX)
-        rows.append([label, *map(number, peaks), *verdict])
-    return table(["peak in quarter", 1, 2, 3, 4, "last / second", "goal", "met"], rows)
+class Soak(TlsServers):
+    def __init__(self, options):
+        super().__init__("cored", options.cored, 3, options.loadgen, **SERVER_FLAGS)
+        self.context = ssl.create_default_context(cafile=f"{self.certificates}/ca.crt")
+        self.context.load_cert_chain(f"{self.certificates}/client.crt", f"{self.certificates}/client.key")
+        self.lock = threading.Lock()
+        self.counts = collections.Counter()
+        self.started_s = time.monotonic()
+        self.failures = 0
+        self.numbers = itertools.count()
+        # Only a member without data reads it.
+        self.flags["initial_cluster_state"] = "existing"
+
+    def count(self, kind, count=1):
+        with self.lock:
+            self.counts[kind] += count
+
+    def unique(self):
+        return f"{next(self.numbers):x}"
+
+    @contextlib.contextmanager
+    def root(self, member=None):
+        with Client(self, random.choice([LEADER, FOLLOWER]) if member is None else member) as client:
+            client.log_in("root")
+            yield client
+
+    def retry(self, what, step, member=None):
+        """Repeats `step` with a new client until it returns a true value."""
+        errors = collections.deque(maxlen=1)
+
+        def attempt():
+            for name, survivor in SURVIVORS.items():
+                assert self.processes[survivor].poll() is None, f"the {name} has exited"
+            try:
+                with self.root(member) as client:
+                    return step(client)
+            except FAILURES as error:
+                errors.append(error)
+
+        try:
+            return until(what, attempt, TIMEOUT_S)
+        except AssertionError as error:
+            raise AssertionError(f"{error}; last error: {list(errors)}") from None
+
+    def enable_auth(self):
+        def attempt():
+            steps = {
+                "user/add": {"name": "root", "password": PASSWORD}, "role/add": {"name": "root"},
+                "user/grant": {"user": "root", "role": "root"}, "enable": {},
+            }  # fmt: skip
+            # An earlier attempt may have done a step.
+            for path, request in steps.items():
+                with contextlib.suppress(*FAILURES), Client(self, LEADER) as client:
+                    client.call(f"auth/{path}", **request)
+            with contextlib.suppress(*FAILURES), self.root():
+                return True
+
+        until("authentication", attempt, TIMEOUT_S)
+
+    def churn(self, seconds):
+        """Repeats each kind of churn in a thread of its own, at least once."""
+        end = time.monotonic() + seconds
+
+        def repeat(step):
+            while True:
+                try:
+                    step()
+                except FAILURES:
+                    with self.lock:
+                        self.failures += 1
+                if time.monotonic() >= end:
+                    return
+
+        steps = [self.write_keys, self.watch_keys, self.serve_user, self.hold_lease, self.back_up, self.change_members]
+        with concurrent.futures.ThreadPoolExecutor(len(steps)) as pool:
+            list(pool.map(repeat, steps))
+
+    def generate(self, flags):
+        """Runs cored-loadgen on new keys and connections, and returns its result."""
+        files = {"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"}
+        command = [
+            self.loadgen, *flags.split(), *(f"--{flag}={self.certificates}/{file}" for flag, file in files.items()),
+            f"--endpoints={self.tls_urls[LEADER]},{self.tls_urls[FOLLOWER]}", f"--sources={loopback_address()}",
+            f"--user=root:{PASSWORD}", f"--key-prefix=k/{self.unique()}/", "--key-size=24", "--warmup=0s",
+            f"--patience={TIMEOUT_S}s", "--quiet", "--json=-",
+        ]  # fmt: skip
+        done = subprocess.run(command, capture_output=True, text=True)
+        if done.returncode == 1:
+            raise Rejected(done.stderr)
+        assert done.returncode in (0, 3), f"{flags}: exit code {done.returncode}: {done.stderr}{done.stdout}"
+        result = json.loads(done.stdout)
+        self.count("gRPC requests", max((kind["ok"] for kind in result["kinds"].values()), default=0))
+        return result
+
+    def write_keys(self):
+        mix = "put=60,txn-cas=15,delete=10,range=10,lease-keepalive=5"
+        size = random.choice([16, 256, 2048])
+        result = self.generate(f"mix --mix {mix} --requests 3000 --clients 50 --keys 100000 --val-size {size} --verify")
+        self.count("unique keys, read back", result["verify"]["keys"])
+
+    def watch_keys(self):
+        result = self.generate("watch --requests 10 --clients 5 --watchers 300 --streams 30 --keys 10 --prev-kv")
+        self.count("watchers", result["watch"]["watchers"])
+
+    def serve_user(self):
+        """The life of a user and its role. Its watcher is never canceled, and its connections just close."""
+        name = f"user-{self.unique()}"
+        keys = prefix(f"k/{name}/")
+        with self.root() as root:
+            root.call("auth/role/add", name=name)
+            root.call("auth/role/grant", name=name, perm={"permType": "READWRITE", **keys})
+            root.call("auth/user/add", name=name, password=PASSWORD)
+            root.call("auth/user/grant", user=name, role=name)
+            with Client(self, random.randrange(3)) as client:
+                client.log_in(name)
+                with Client(self, random.randrange(3), client.token) as watcher:
+                    with watcher.open("watch", {"create_request": keys}) as events:
+                        next_result(events)
+                        self.count("watchers")
+                        client.call("kv/put", key=keys["key"])
+                        next_result(events)
+                with contextlib.suppress(Rejected):
+                    client.call("kv/put", key=b64("forbidden"))
+            root.call("auth/user/delete", name=name)
+            root.call("auth/role/delete", role=name)
+        self.count("users and roles")
+
+    def hold_lease(self):
+        """Leases with a lock each. Half of them are revoked, and the others expire."""
+        with self.root() as client:
+            for is_revoked in (True, False):
+                lease = client.call("lease/grant", TTL=2)["ID"]
+                self.count("leases")
+                client.call("lock/lock", name=b64(f"k/lock/{lease}"), lease=lease)
+                client.call("lease/keepalive", ID=lease)
+                if is_revoked:
+                    client.call("lease/revoke", ID=lease)
+
+    def back_up(self):
+        """A backup in either format, a quarter of which are abandoned, and a compaction."""
+        with self.root() as client, client.open("maintenance/snapshot", {"coredNative": random.random() < 0.5}) as chunks:
+            is_abandoned = random.random() < 0.25
+            while "remaining_bytes" in next_result(chunks) and not is_abandoned:
+                pass
+        self.count("backups")
+        # The load generator reads and watches only at the latest revision.
+        with self.root() as client:
+            client.call("kv/compaction", revision=client.call("kv/range", key=b64("x"))["header"]["revision"])
+
+    def change_members(self):
+        """Adds and removes learners that never start, and replaces a running member. Ends with three running members."""
+        for _ in range(10):
+            learner = f"https://{loopback_address()}:1"
+            self.add_member(learner, isLearner=True)
+            self.remove_member(learner)
+        self.make_leader(FOLLOWER)
+        self.make_leader(REPLACED)
+        peer_url = url(self.peers[REPLACED], "https")
+        old = self.processes[REPLACED]
+        # A leader is either killed, or asked to remove itself.
+        if random.random() < 0.5:
+            old.kill_and_wait()
+        self.remove_member(peer_url)
+        old.wait(TIMEOUT_S)
+        self.count("elections")
+        self.started.remove(old)
+        shutil.rmtree(self.data_dir(REPLACED))
+        os.remove(old.log)
+        self.add_member(peer_url)
+        self.processes[REPLACED] = self.start(REPLACED)
+        self.retry("the new member", lambda client: client.call("kv/range", key=b64("x")), REPLACED)
+        self.count("members replaced")
+
+    @staticmethod
+    def find_member(client, peer_url):
+        members = client.call("cluster/member/list", linearizable=True)["members"]
+        return next((member["ID"] for member in members if member["peerURLs"] == [peer_url]), None)
+
+    def add_member(self, peer_url, **fields):
+        def add(client):
+            return self.find_member(client, peer_url) or client.call("cluster/member/add", peerURLs=[peer_url], **fields)
+
+        self.retry("adding a member", add)
+
+    def remove_member(self, peer_url):
+        def remove(client):
+            member = self.find_member(client, peer_url)
+            return not member or client.call("cluster/member/remove", ID=member)
+
+        self.retry("removing a member", remove)
+        self.count("member IDs removed")
+
+    def make_leader(self, wanted):
+        def transfer(client):
+            ids = [self.find_member(client, url(port, "https")) for port in self.peers]
+            leader = client.call("maintenance/status").get("leader")
+            if leader in ids and leader != ids[wanted]:
+                with self.root(ids.index(leader)) as old:
+                    old.call("maintenance/transfer-leadership", targetID=ids[wanted])
+                self.count("elections")
+            return leader == ids[wanted]
+
+        self.retry("a transfer of leadership", transfer)
+
+    def sample(self):
+        """Brings the cluster into the state that it has after every round, and measures the survivors."""
+        self.retry("deleting the data", self.delete_data)
+        self.make_leader(LEADER)
+        for member in SURVIVORS.values():
+            self.retry("a checkpoint", lambda client: client.call("maintenance/defragment") is not None, member)
+        # Memory, threads and files are released on timers. So measure until the heap and the counts have stopped falling.
+        lowest = self.measure()
+        while True:
+            time.sleep(SETTLE_INTERVAL_S)
+            before, now = lowest, self.measure()
+            lowest = {name: {resource: min(before[name][resource], now[name][resource]) for resource in RESOURCES} for name in now}
+            if all(lowest[name][it] == before[name][it] for name in now for it in ("heap", "files", "threads", "series")):
+                return Sample(time.monotonic() - self.started_s, self.counts.copy(), lowest)
+
+    @staticmethod
+    def delete_data(client):
+        """Also deletes what failed steps have left. Returns whether nothing is left."""
+        leases = client.call("lease/leases").get("leases", [])
+        for lease in leases:
+            client.call("lease/revoke", ID=lease["ID"])
+        for kind, field in ("user", "name"), ("role", "role"):
+            for name in set(client.call(f"auth/{kind}/list")[f"{kind}s"]) - {"root"}:
+                client.call(f"auth/{kind}/delete", **{field: name})
+        client.call("kv/deleterange", **prefix("k/"))
+        # A compaction keeps the tombstones of its own revision.
+        revision = client.call("kv/put", key=b64("x"))["header"]["revision"]
+        client.call("kv/compaction", revision=revision, physical=True)
+        return not leases
+
+    def measure(self):
+        found = {}
+        for name, member in SURVIVORS.items():
+            pid = self.processes[member].pid
+            with urllib.request.urlopen(f"{url(self.clients[member])}/metrics", timeout=TIMEOUT_S) as response:
+                lines = response.read().decode().splitlines()
+            series = dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
+            found[name] = {
+                "heap": int(float(series["cored_heap_live_bytes"]) - float(series["cored_value_cache_bytes"])) >> 10,
+                "resident": int(memory_mib(pid)["rss_mib"] * 1024),
+                "disk": int(disk_mib(self.data_dir(member)) * 1024),
+                "files": len(os.listdir(f"/proc/{pid}/fd")),
+                "threads": sum(not name.startswith(THREAD_POOLS) for name in thread_names(pid)),
+                "series": len(series),
+            }
+        return found
+
+    def verify(self):
+        hashes = {self.retry("a hash", lambda client: client.call("maintenance/hashkv"), it)["hash"] for it in range(3)}
+        assert len(hashes) == 1, "the members have different data"
+        for member in SURVIVORS.values():
+            self.shut_down(member)
+            subprocess.run([self.binary, "verify", self.data_dir(member)], check=True)
+        return "All members have the same hash at the end, and `cored verify` passes for the two that lived through the run."

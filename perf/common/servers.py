@@ -115,7 +115,7 @@ class TlsServers(Servers):
     The certificates are in the directory `certificates`: ca.crt, and client.crt and client.key for clients.
     """
 
-    def __init__(self, name, binary, members, loadgen):
+    def __init__(self, name, binary, members, loadgen, **overrides):
         self.certificates = "certificates"
         if not os.path.exists(self.certificates):
             os.mkdir(self.certificates)
@@ -123,7 +123,8 @@ class TlsServers(Servers):
         self.tls_urls = [url(port, "https") for port in free_ports(members)]
         files = {"cert_file": "member.crt", "key_file": "member.key", "trusted_ca_file": "ca.crt"}
         flags = {flag: f"{self.certificates}/{file}" for flag, file in files.items()} | {"client_cert_auth": "true"}
-        super().__init__(name, binary, members, loadgen, **flags, **{f"peer_{flag}": value for flag, value in flags.items()})
+        flags |= {f"peer_{flag}": value for flag, value in flags.items()}
+        super().__init__(name, binary, members, loadgen, **(flags | overrides))
 
     def arguments(self, index):
         flags = []

@@ -49,6 +49,15 @@ def memory_mib(pid):
     return {"rss_mib": status["VmRSS"] / 1024, "anon_mib": status["RssAnon"] / 1024}
 
 
+def thread_names(pid):
+    """Threads that exit meanwhile are ignored."""
+    names = []
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            names.append(pathlib.Path(f"/proc/{pid}/task/{thread}/comm").read_text().strip())
+    return names
+
+
 def device_written_kib(directory):
     """What all processes have written to the device that holds the directory."""
     device = os.stat(directory).st_dev
