@@ -231,7 +231,7 @@ pub const CLUSTER: &[Mutant] = &[
         name: "the handshake does not tell a removed member that has logged its own removal",
         rule: "R14",
         file: "crates/handshake/src/lib.rs",
-        replace: "from.list > to.list || from.list == to.list && from.is_unknown_member()",
-        with: "from.list > to.list",
+        replace: "from.has_newer_list(to) || from.list == to.list && from.is_unknown_member()",
+        with: "from.has_newer_list(to)",
     },
 ];

@@ -14,7 +14,7 @@
 //!     40     8  session    changes whenever the sender restarts
 //!     48     1  verdict    from the accepting member: 0, or the code of a `Rejection`;
 //!                          the connecting member sends 0
-//!     49     3  list       sender's membership version, at most 2^24 - 1
+//!     49     3  list       sender's membership version; from 2^24 on, 2^23 + version mod 2^23
 //!     52     4  crc32c     over bytes 0..52 and 56..72
 //!     56     8  directory  sender's directory ID
 //!     64     8  incarnation of the sender's cluster, or 0 if the sender has no data yet
@@ -99,6 +99,13 @@ impl Kind {
 }
 
 const LIST_MAX: u64 = (1 << 24) - 1;
+
+/// The values of [`Hello::list`] from this one on form a cycle.
+const LIST_CYCLE: u64 = 1 << 23;
+
+fn list_number(version: u64) -> u64 {
+    if version < LIST_CYCLE { version } else { LIST_CYCLE + version % LIST_CYCLE }
+}
 
 const MAGIC: &[u8; 8] = b"coredp2p";
 
@@ -212,7 +219,7 @@ impl Hello {
     pub fn of(members: &Members, lanes: u16, session: u64) -> Hello {
         let Members { cluster_id: cluster, own_id: from, directory_id: own, .. } = *members;
         let data_identity = DataIdentity { own, incarnation: members.configuration.incarnation };
-        let list = members.configuration.version.min(LIST_MAX);
+        let list = list_number(members.configuration.version);
         Hello {
             lanes,
             cluster,
@@ -227,7 +234,7 @@ impl Hello {
     /// A copy updated with the current membership and cluster version.
     pub(super) fn with(&self, list: &Configuration, version: Release) -> Hello {
         let data_identity = DataIdentity { incarnation: list.incarnation, ..self.data_identity };
-        Hello { data_identity, list: list.version.min(LIST_MAX), oldest: version.number(), ..*self }
+        Hello { data_identity, list: list_number(list.version), oldest: version.number(), ..*self }
     }
 
     pub fn encode(&self) -> [u8; HELLO_BYTES] {
@@ -307,6 +314,19 @@ impl Hello {
     /// membership.
     pub(super) fn is_unknown_member(&self) -> bool {
         self.verdict == Rejection::UnknownMember as u8
+    }
+
+    /// Whether the sender's membership is newer than that of `other`. Both sides reach the same result,
+    /// which is right unless one has missed 2²² changes. Release 0.5 knows no cycle.
+    pub(super) fn has_newer_list(&self, other: &Hello) -> bool {
+        let is_in_cycle = |hello: &Hello| {
+            hello.list >= LIST_CYCLE && Release::from_number(hello.latest).cycles_list_numbers()
+        };
+        if is_in_cycle(self) && is_in_cycle(other) {
+            (1..LIST_CYCLE / 2).contains(&(self.list.wrapping_sub(other.list) % LIST_CYCLE))
+        } else {
+            self.list > other.list
+        }
     }
 
     /// Whether memberships are exchanged after this reply.

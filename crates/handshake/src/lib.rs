@@ -171,7 +171,7 @@ impl Greeter {
         // A member that rejects a peer as unknown sends its membership even if the versions are
         // equal. The peer may have been removed, and exits only when another member tells it so.
         let sends = |from: &Hello, to: &Hello| {
-            from.list > to.list || from.list == to.list && from.is_unknown_member()
+            from.has_newer_list(to) || from.list == to.list && from.is_unknown_member()
         };
         if sends(own, theirs) {
             // A removed member exits on receiving it, so its vote must not be needed again (R14).
@@ -253,6 +253,22 @@ mod tests {
             one.accept(two.hello(1, Kind::Core(0))).exchange,
             Exchange::Send(one.cluster_info())
         );
+    }
+
+    #[test]
+    fn the_newer_membership_is_sent_however_high_the_versions_are() {
+        for old in [5, (1 << 23) - 1, (1 << 24) - 1, 1 << 24, (1 << 40) - 1] {
+            let (mut one, mut two) = (greeter(1), greeter(2));
+            one.set_list(&Configuration { version: old + 1, ..one.list().clone() });
+            for version in [0, old] {
+                two.set_list(&Configuration { version, ..two.list().clone() });
+                let hello = |from: &Greeter, to| {
+                    Hello::decode(&from.hello(to, Kind::Core(0)).encode()).expect("a hello")
+                };
+                assert_eq!(one.accept(hello(&two, 1)).exchange, Exchange::Send(one.cluster_info()));
+                assert_eq!(two.accept(hello(&one, 2)).exchange, Exchange::Receive);
+            }
+        }
     }
 
     #[test]

@@ -119,6 +119,11 @@ impl Release {
         self >= V0_6
     }
 
+    /// Whether the membership version in this release's hello wraps around. That of 0.5 saturates.
+    pub fn cycles_list_numbers(self) -> bool {
+        self >= V0_6
+    }
+
     /// Whether a cluster of this version tells clients its incarnation ID. They then require it from
     /// every member, and those of 0.5 do not state it.
     pub fn states_incarnation(self) -> bool {
