@@ -537,6 +537,24 @@ fn a_member_grows_to_a_cluster_and_a_dead_one_is_replaced() {
 }
 
 #[test]
+fn a_removed_member_leaves_no_metric_series() {
+    if common::is_other_server() {
+        return;
+    }
+    let mut cluster = Cluster::start_with("http", |_| vec!["--cores=2".to_owned()]);
+    let id = cluster.grow(0, true);
+    let label = format!("\"{:x}\"", cluster.id(3));
+    let has_series = |at: usize| {
+        let page = Http::connect(cluster.ports()[at]).request("GET", "/metrics", b"");
+        page.expect("a response").text().contains(&label)
+    };
+    wait_until("the new member has series", || (0..3).all(has_series));
+    let (status, response) = cluster.call(0, "/v3/cluster/member/remove", &json!({ "ID": id }));
+    assert_eq!(status, 200, "{response}");
+    wait_until("its series are gone", || !(0..3).any(has_series));
+}
+
+#[test]
 fn members_compare_hashes_and_repair_corruption() {
     if common::is_other_server() {
         return;

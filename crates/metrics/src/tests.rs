@@ -53,7 +53,6 @@ fn cores_are_summed_and_labels_match_etcd() {
         peers[0].is_connected.set(1);
         peers[0].sent_bytes.add(5);
         peers[0].disconnected.add(1);
-        peers[1].is_known.set(0);
         peers[1].round_trip.observe(Duration::from_micros(150));
         core.peers.lock().expect("not poisoned").extend(peers);
     }
@@ -76,7 +75,7 @@ fn cores_are_summed_and_labels_match_etcd() {
         ("active_peers", "Local=\"ab\",Remote=\"ef\"", 0),
         ("disconnected_peers_total", "Local=\"ab\",Remote=\"cd\"", 1),
         ("known_peers", "Local=\"ab\",Remote=\"ab\"", 1),
-        ("known_peers", "Local=\"ab\",Remote=\"ef\"", 0),
+        ("known_peers", "Local=\"ab\",Remote=\"ef\"", 1),
         ("peer_received_bytes_total", "From=\"cd\"", 0),
         ("peer_sent_bytes_total", "To=\"cd\"", 10),
         ("peer_round_trip_time_seconds_bucket", "To=\"ef\",le=\"0.0001\"", 0),

@@ -75,7 +75,7 @@ impl Connector {
         let (sender, noticed) = mpsc::channel();
         let sender = Arc::new(sender);
         let id = member.id;
-        let addresses = Arc::new(Addresses::new(member, list.add_spare(id)));
+        let addresses = list.add_peer(member);
         let dialer = Dialer {
             to: id,
             tls: Arc::clone(tls),
@@ -102,7 +102,7 @@ impl Connector {
     pub(super) fn start(mut self) -> io::Result<()> {
         let run = move || {
             while self.step().is_continue() {}
-            self.dialer.list.forget_spare(self.dialer.to);
+            self.dialer.list.forget_peer(self.dialer.to);
         };
         thread::Builder::new().name("connect".into()).spawn(run).map(drop)
     }
@@ -262,7 +262,7 @@ impl Dialer {
     }
 
     fn dial(&self, own: &Hello) -> Result<(Connection, Hello), Error> {
-        let resolved = |found: &[_]| self.list.add_addresses(self.to, found);
+        let resolved = |found: &[_]| self.addresses.add_resolved(found);
         connect(&self.addresses.urls(), own, &self.tls, self.list.timeouts, &resolved)
     }
 

@@ -117,6 +117,8 @@ pub fn start(
     events.push(0, Event::DirectoryId(members.own_id, members.directory_id));
     events.push(0, Event::Release(members.own_id, Release::OWN));
     let list = MemberList::new(greeter, timeouts);
+    // The acceptor serves only these.
+    members.others().for_each(|member| drop(list.add_peer(member)));
     let service = Service::Member { events: Arc::clone(&events), checkpoints };
     let listening = Acceptor::start(&list, listeners, service)?;
     let connect = |member: &pb::Member| {

@@ -22,7 +22,7 @@ use cored_store::format_version::Release;
 use cored_store::types::LaneId;
 
 use super::outgoing::{Outgoing, UnsentRequest};
-use super::peer::Peer;
+use super::peer::{Addresses, Peer};
 use super::socket::Connection;
 
 /// The data connection has a backlog above this many undelivered bytes: 13 ms at 20 Mbit/s.
@@ -42,6 +42,7 @@ const KEEP_ALIVE_INTERVAL_MS: u64 = 1500;
 
 pub(super) struct Link {
     pub(super) member: u64,
+    pub(super) addresses: Arc<Addresses>,
     pub(super) counts: Arc<cored_metrics::Peer>,
     pub(super) data: Outgoing,
     pub(super) control: Outgoing,
@@ -76,6 +77,7 @@ impl Link {
         let counts = Arc::new(cored_metrics::Peer::new(peer.id));
         Link {
             member: peer.id,
+            addresses: Arc::clone(&peer.addresses),
             data: Outgoing::new(peer, core, version, &counts),
             control: Outgoing::new(peer, CORES_MAX + core, version, &counts),
             counts,

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_config::tls::Tls;
+use cored_engine::request::Error;
 use cored_engine::{Health, Input, Invitation, PeerMessage};
 use cored_handshake::Hello;
 use cored_store::auth::IssuedToken;
@@ -46,11 +47,12 @@ pub struct LinksSetup {
 #[derive(Default)]
 pub struct Links {
     setup: Option<LinksSetup>,
+    /// A removed member keeps its link until it cannot be dialed. Nothing remains of it then, and a
+    /// connection without a link is closed. If it still runs, it redials, and learns of its removal
+    /// from the handshake.
     pub(super) to: Vec<Link>,
     from: Vec<Incoming>,
-    /// The removed members in `to` that cannot be dialed. Their connections are closed, so that they
-    /// redial and learn of their removal from the handshake.
-    removed: Vec<u64>,
+    has_had_peers: bool,
     /// The members whose process has exited, until there is a connection with them again.
     exited: BTreeSet<u64>,
     /// Requests that could not be sent, with their destination.
@@ -72,6 +74,7 @@ impl Links {
             setup.peers.iter().map(|peer| Link::new(peer, setup.core, links.version)).collect();
         links.setup = Some(setup);
         links.to = to;
+        links.has_had_peers = !links.to.is_empty();
         links
     }
 
@@ -83,7 +86,7 @@ impl Links {
 
     /// Whether this member has had no peers since startup.
     pub fn is_alone(&self) -> bool {
-        self.to.is_empty()
+        !self.has_had_peers
     }
 
     /// The peers that are known to have exited. One that is merely silent may still be running.
@@ -91,8 +94,13 @@ impl Links {
         &self.exited
     }
 
+    /// The metrics of the current members.
     pub fn counts(&self) -> Vec<Arc<cored_metrics::Peer>> {
-        self.to.iter().map(|to| Arc::clone(&to.counts)).collect()
+        self.to
+            .iter()
+            .filter(|to| !to.addresses.is_removed())
+            .map(|to| Arc::clone(&to.counts))
+            .collect()
     }
 
     /// The handshakes that failed because the other side has data from another incarnation of this
@@ -209,23 +217,23 @@ impl Links {
         else {
             return;
         };
-        list.greeter().set_list(configuration);
         let members = &configuration.members;
         for peer in &*peers {
             peer.update(members.iter().find(|member| member.id == peer.id));
         }
-        for to in &self.to {
-            let is_known = members.iter().any(|member| member.id == to.member);
-            to.counts.is_known.set(is_known.into());
-        }
+        let mut connectors = Vec::new();
         for member in members {
             if member.id == own.from || peers.iter().any(|peer| peer.id == member.id) {
                 continue;
             }
             let (peer, connector) = Connector::with_peer(member, tls, list, events, listening);
-            // The cores must learn of the new member before they receive connections to it.
             events.joined(&peer);
             peers.push(peer);
+            connectors.push(connector);
+        }
+        // Only now may a handshake succeed, so that each core has the link before any connection.
+        list.greeter().set_list(configuration);
+        for connector in connectors {
             if let Err(error) = connector.start() {
                 tracing::warn!(%error, "cannot start the thread that connects to a new member");
             }
@@ -239,6 +247,8 @@ impl Links {
         for (member, message) in messages.drain(..) {
             if let Some(to) = self.to.iter_mut().find(|to| to.member == member) {
                 self.unsent.extend(to.push(message).map(|unsent| (member, unsent)));
+            } else if let PeerMessage::Forward { requester, .. } = message {
+                self.unsent.push((member, (requester, Error::NoLeader)));
             }
         }
         for to in &mut self.to {
@@ -303,79 +313,81 @@ impl Links {
             taken.is_ok()
         });
         for event in setup.events.take(setup.core) {
-            match event {
-                Event::Joined(peer) => self.to.push(Link::new(&peer, setup.core, self.version)),
-                Event::Connected(member, number, connection) => {
-                    self.exited.remove(&member);
-                    let to = self.to.iter_mut().find(|to| to.member == member);
-                    let to = to.expect("a member is known before it is connected");
-                    match to.connect(number, connection) {
-                        Ok(()) => setup.log_connected(member, number),
-                        Err(error) => setup.end(to, number, &error),
-                    }
-                }
-                // Its handshake ran before the removal.
-                Event::Accepted(member, ..) if self.removed.contains(&member) => {}
-                Event::Accepted(member, core, connection) => {
-                    self.exited.remove(&member);
-                    // The peer reconnected because the previous connection closed, which this side
-                    // might not notice until much later.
-                    self.from.retain(|from| {
-                        let is_replaced = (from.member, from.core) == (member, core);
-                        if is_replaced {
-                            setup.lost(member, &io::ErrorKind::ConnectionReset.into());
-                        }
-                        !is_replaced
-                    });
-                    // A member that has just joined can connect before `Event::Joined`.
-                    let to = self.to.iter().find(|to| to.member == member);
-                    if let Some(to) = to {
-                        to.data.notify_reachable();
-                    }
-                    let counts = to.map(|to| Arc::clone(&to.counts));
-                    let counts =
-                        counts.unwrap_or_else(|| Arc::new(cored_metrics::Peer::new(member)));
-                    match Incoming::new(core, connection, counts) {
-                        Ok(from) => self.from.push(from),
-                        Err(error) => setup.lost(member, &error),
-                    }
-                }
-                Event::Members(member, configuration) => {
-                    visit(Input::Peer(member, PeerMessage::Members(configuration)));
-                }
-                Event::DirectoryId(member, directory_id) => {
-                    visit(Input::DirectoryId { member, directory_id })
-                }
-                Event::Release(member, release) => visit(Input::Release { member, release }),
-                Event::Application(application) => visit(Input::Application(application)),
-                Event::Removed(member) => {
-                    self.removed.push(member);
-                    self.from.retain(|from| from.member != member);
-                }
-                Event::Replaced(by) => self.rejected_by = Some(by),
-                Event::Disconnected(member, cause) => {
-                    if cause == Cause::Exit {
-                        self.exited.insert(member);
-                    }
-                    let to = self.to.iter_mut().filter(|to| to.member == member);
-                    let unsent = to
-                        .flat_map(|to| to.data.take_waiting_requests())
-                        .map(|unsent| (member, unsent));
-                    // These requests were definitely not executed. They must precede the notice,
-                    // after which the engine assumes that any outstanding request may have been
-                    // executed.
-                    for (member, request) in unsent {
-                        visit(rejected(member, request));
-                    }
-                    visit(match cause {
-                        Cause::Unknown => Input::Disconnected(member),
-                        Cause::Exit => Input::PeerGone(member),
-                    });
-                }
-            }
+            self.handle(event, &mut visit);
         }
         for (member, request) in self.unsent.drain(..) {
             visit(rejected(member, request));
+        }
+    }
+
+    fn handle(&mut self, event: Event, visit: &mut impl FnMut(Input)) {
+        let Some(setup) = &mut self.setup else { return };
+        match event {
+            Event::Joined(peer) => {
+                self.to.push(Link::new(&peer, setup.core, self.version));
+                self.has_had_peers = true;
+            }
+            Event::Connected(member, number, connection) => {
+                self.exited.remove(&member);
+                let Some(to) = self.to.iter_mut().find(|to| to.member == member) else { return };
+                match to.connect(number, connection) {
+                    Ok(()) => setup.log_connected(member, number),
+                    Err(error) => setup.end(to, number, &error),
+                }
+            }
+            Event::Accepted(member, core, connection) => {
+                let Some(to) = self.to.iter().find(|to| to.member == member) else { return };
+                self.exited.remove(&member);
+                // The peer reconnected because the previous connection closed, which this side
+                // might not notice until much later.
+                self.from.retain(|from| {
+                    let is_replaced = (from.member, from.core) == (member, core);
+                    if is_replaced {
+                        setup.lost(member, &io::ErrorKind::ConnectionReset.into());
+                    }
+                    !is_replaced
+                });
+                to.data.notify_reachable();
+                match Incoming::new(core, connection, Arc::clone(&to.counts)) {
+                    Ok(from) => self.from.push(from),
+                    Err(error) => setup.lost(member, &error),
+                }
+            }
+            Event::Members(member, configuration) => {
+                visit(Input::Peer(member, PeerMessage::Members(configuration)));
+            }
+            Event::DirectoryId(member, directory_id) => {
+                visit(Input::DirectoryId { member, directory_id })
+            }
+            Event::Release(member, release) => visit(Input::Release { member, release }),
+            Event::Application(application) => visit(Input::Application(application)),
+            Event::Removed(member) => {
+                setup.peers.retain(|peer| peer.id != member);
+                self.handle(Event::Disconnected(member, Cause::Unknown), visit);
+                self.to.retain(|to| to.member != member);
+                self.from.retain(|from| from.member != member);
+                self.exited.remove(&member);
+            }
+            Event::Replaced(by) => self.rejected_by = Some(by),
+            Event::Disconnected(member, cause) => {
+                if cause == Cause::Exit && self.to.iter().any(|to| to.member == member) {
+                    self.exited.insert(member);
+                }
+                let to = self.to.iter_mut().filter(|to| to.member == member);
+                let unsent = to
+                    .flat_map(|to| to.data.take_waiting_requests())
+                    .map(|unsent| (member, unsent));
+                // These requests were definitely not executed. They must precede the notice,
+                // after which the engine assumes that any outstanding request may have been
+                // executed.
+                for (member, request) in unsent {
+                    visit(rejected(member, request));
+                }
+                visit(match cause {
+                    Cause::Unknown => Input::Disconnected(member),
+                    Cause::Exit => Input::PeerGone(member),
+                });
+            }
         }
     }
 }

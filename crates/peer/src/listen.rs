@@ -90,8 +90,6 @@ pub(super) struct Acceptor {
     greeting: Arc<ConnectionLimit<ClientAddress>>,
     /// Checkpoint transfers, by requesting member ID.
     copies: Arc<ConnectionLimit<u64>>,
-    /// The session ID from each peer's latest hello. A change means that the peer has restarted.
-    sessions: Mutex<HashMap<u64, u64>>,
     /// The last error logged per address and member, to suppress duplicates.
     last_errors: Mutex<HashMap<(IpAddr, u64), String>>,
 }
@@ -111,7 +109,6 @@ impl Acceptor {
             is_closed: AtomicBool::new(false),
             greeting: ConnectionLimit::new(GREETING_MAX),
             copies: ConnectionLimit::new(COPIES_MAX),
-            sessions: Mutex::default(),
             last_errors: Mutex::default(),
         });
         for (number, server) in servers.into_iter().enumerate() {
@@ -250,19 +247,19 @@ impl Acceptor {
             let release = Release::from_number(theirs.latest);
             return Ok(checkpoints(connection.for_copy()?, release)?);
         }
+        // It may have been removed since the verdict.
+        let Some(peer) = self.list.peer(theirs.from) else { return Ok(()) };
         if theirs.kind == handshake::Kind::Spare {
             drop(place);
-            if let Some(spare) = self.list.spare(theirs.from) {
-                spare.keep(connection);
-            }
+            peer.spare.keep(connection);
             return Ok(());
         }
         let handshake::Kind::Core(core) = theirs.kind else { return Err(Error::NotAHello) };
         connection.prepare_for_core()?;
         // From here on, the connection must not be evicted to make room for others.
         drop(place);
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = sessions.insert(theirs.from, theirs.session);
+        let mut latest = peer.session();
+        let known = latest.replace(theirs.session);
         if known.is_some_and(|session| session != theirs.session) {
             // The peer has restarted, so requests sent to it earlier are lost.
             events.disconnected(theirs.from, Cause::Exit);

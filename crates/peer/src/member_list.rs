@@ -3,37 +3,33 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cored_conditions::{Finding, Kind, of_member};
 use cored_engine::timeouts::Timeouts;
 use cored_handshake::{Exchange, Greeter, Greeting, Rejection};
+use cored_proto::etcdserverpb as pb;
 
 use super::events::{Event, EventQueues};
+use super::peer::Addresses;
 use super::socket::Connection;
-use super::spare::Spare;
 
 #[derive(Debug)]
 pub(super) struct MemberList {
     greeter: Mutex<Greeter>,
-    /// The addresses that each peer's URLs resolved to, most recent last.
-    addresses: Mutex<BTreeMap<u64, Vec<IpAddr>>>,
-    /// For the peers that have a connector.
-    spares: Mutex<BTreeMap<u64, Arc<Spare>>>,
+    /// The other members, and removed ones until they are unreachable.
+    peers: Mutex<BTreeMap<u64, Arc<Addresses>>>,
     foreign_handshakes: AtomicU64,
     pub(super) timeouts: Timeouts,
 }
-
-const ADDRESSES_MAX: usize = 16;
 
 impl MemberList {
     pub(super) fn new(greeter: Greeter, timeouts: Timeouts) -> Arc<MemberList> {
         Arc::new(MemberList {
             greeter: Mutex::new(greeter),
-            addresses: Mutex::default(),
-            spares: Mutex::default(),
+            peers: Mutex::default(),
             foreign_handshakes: AtomicU64::new(0),
             timeouts,
         })
@@ -60,40 +56,27 @@ impl MemberList {
         self.greeter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add_addresses(&self, member: u64, addresses: &[SocketAddr]) {
-        let mut known = self.addresses();
-        let known = known.entry(member).or_default();
-        for address in addresses.iter().map(|address| address.ip().to_canonical()) {
-            known.retain(|other| *other != address);
-            known.push(address);
-        }
-        known.drain(..known.len().saturating_sub(ADDRESSES_MAX));
+    /// What the threads share about a peer, from the first call until [`MemberList::forget_peer`].
+    pub(super) fn add_peer(&self, member: &pb::Member) -> Arc<Addresses> {
+        let new = || Arc::new(Addresses::new(member));
+        Arc::clone(self.peers().entry(member.id).or_insert_with(new))
+    }
+
+    pub(super) fn forget_peer(&self, member: u64) {
+        self.peers().remove(&member);
+    }
+
+    pub(super) fn peer(&self, member: u64) -> Option<Arc<Addresses>> {
+        self.peers().get(&member).cloned()
     }
 
     /// Whether a connection from this address probably comes from a member.
     pub(super) fn is_address(&self, address: IpAddr) -> bool {
-        self.addresses().values().flatten().any(|known| *known == address.to_canonical())
+        self.peers().values().any(|peer| peer.resolved().contains(&address.to_canonical()))
     }
 
-    fn addresses(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<IpAddr>>> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Where the spare connections from `member` are kept, until [`MemberList::forget_spare`].
-    pub(super) fn add_spare(&self, member: u64) -> Arc<Spare> {
-        Arc::clone(self.spares().entry(member).or_default())
-    }
-
-    pub(super) fn forget_spare(&self, member: u64) {
-        self.spares().remove(&member);
-    }
-
-    pub(super) fn spare(&self, member: u64) -> Option<Arc<Spare>> {
-        self.spares().get(&member).cloned()
-    }
-
-    fn spares(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Spare>>> {
-        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Addresses>>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reports to the engine what the hellos have revealed, and sends or receives the newer

@@ -1,5 +1,6 @@
 //! The state that the cores share with the thread that dials one peer.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,8 @@ use cored_store::format_version::Release;
 
 use super::error::Error;
 use super::spare::Spare;
+
+const RESOLVED_MAX: usize = 16;
 
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -34,10 +37,14 @@ pub(super) enum ConnectorEvent {
     SpareLost,
 }
 
-/// A peer's name and the ways to reach it, shared with its connector thread.
+/// A peer's name and the ways to reach it, shared with its connector thread and the acceptor.
 #[derive(Debug)]
 pub(super) struct Addresses {
     member: Mutex<pb::Member>,
+    /// The addresses that its URLs resolved to, most recent last.
+    resolved: Mutex<Vec<IpAddr>>,
+    /// The session ID from its latest hello. A change means that it has restarted.
+    session: Mutex<Option<u64>>,
     pub(super) spare: Arc<Spare>,
     /// The peer was removed from the cluster. Existing connections stay open until it exits, and
     /// the thread stops at the next failed attempt.
@@ -64,10 +71,12 @@ impl Peer {
 }
 
 impl Addresses {
-    pub(super) fn new(member: &pb::Member, spare: Arc<Spare>) -> Addresses {
+    pub(super) fn new(member: &pb::Member) -> Addresses {
         Addresses {
             member: Mutex::new(member.clone()),
-            spare,
+            resolved: Mutex::default(),
+            session: Mutex::default(),
+            spare: Arc::default(),
             is_removed: AtomicBool::new(false),
             failure: Mutex::new(None),
         }
@@ -79,6 +88,24 @@ impl Addresses {
 
     fn member(&self) -> MutexGuard<'_, pb::Member> {
         self.member.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add_resolved(&self, addresses: &[SocketAddr]) {
+        let mut known = self.resolved();
+        for address in addresses.iter().map(|address| address.ip().to_canonical()) {
+            known.retain(|other| *other != address);
+            known.push(address);
+        }
+        let excess = known.len().saturating_sub(RESOLVED_MAX);
+        known.drain(..excess);
+    }
+
+    pub(super) fn resolved(&self) -> MutexGuard<'_, Vec<IpAddr>> {
+        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn session(&self) -> MutexGuard<'_, Option<u64>> {
+        self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn failure(&self) -> MutexGuard<'_, Option<DialFailure>> {

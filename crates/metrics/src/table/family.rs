@@ -86,10 +86,10 @@ impl Family<'_> {
         }
     }
 
-    /// Like [`Family::pair`], and 1 for this member itself.
-    pub fn pair_or_own(&mut self, field: PeerField) {
-        self.pair(field);
-        self.pair_sample(self.facts.member_id, 1);
+    pub fn known_peers(&mut self) {
+        for member in self.peers.keys().copied().chain([self.facts.member_id]) {
+            self.pair_sample(member, 1);
+        }
     }
 
     fn pair_sample(&mut self, remote: u64, value: u64) {
@@ -124,9 +124,9 @@ impl Family<'_> {
         self.scaled_link(field, 1e6);
     }
 
-    /// For each peer that is still a member: the sum of a counter, or core 0's gauge.
+    /// For each peer: the sum of a counter, or core 0's gauge.
     fn scaled_link(&mut self, field: PeerField, divisor: f64) {
-        for (member, cores) in self.peers.iter().filter(|(_, it)| it[0].is_known.get() == 1) {
+        for (member, cores) in self.peers {
             let cores = if self.metric.kind == Type::Counter { cores } else { &cores[..1] };
             let sum: u64 = cores.iter().map(|peer| field(peer).get()).sum();
             self.sample(&[("member", &id(*member))], sum as f64 / divisor);

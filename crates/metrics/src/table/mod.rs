@@ -114,9 +114,7 @@ macro_rules! metrics {
         impl Peer {
             pub fn new(member: u64) -> Peer {
                 let round_trip = Histogram::new(&histogram::ROUND_TRIP);
-                let peer = Peer { member, round_trip, $($p_field: Number::default()),* };
-                peer.is_known.set(1);
-                peer
+                Peer { member, round_trip, $($p_field: Number::default()),* }
             }
         }
 
@@ -239,8 +237,6 @@ metrics! {
     }
 
     peers {
-        is_known: pair_or_own Gauge "etcd_network_known_peers"
-            "The members of the cluster, including this one.";
         is_connected: pair Gauge "etcd_network_active_peers"
             "Whether this member is connected to another one.";
         disconnected: pair Counter "etcd_network_disconnected_peers_total"
@@ -302,6 +298,8 @@ metrics! {
             |it| it.value((it.facts.leader == Some(it.facts.member_id)).into());
         Counter "etcd_server_leader_changes_seen_total" "Leader changes seen."
             |it| it.value(it.facts.leader_changes as f64);
+        Gauge "etcd_network_known_peers" "The members of the cluster, including this one."
+            |it| it.known_peers();
         Gauge "etcd_debugging_server_alarms" "1 for each active alarm, by member." |it| it.alarms();
         Histogram "etcd_network_peer_round_trip_time_seconds" "Round-trip time to a member."
             |it| it.round_trips();

@@ -321,7 +321,7 @@ fn a_peer_exit_is_detected_immediately_and_a_restart_reconnects() {
 }
 
 #[test]
-fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
+fn an_added_member_is_accepted_and_a_removed_one_leaves_nothing() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
         let mut one = TestMember::start(&members(1, &[&url_1]), 2, 11, listener_1);
@@ -336,12 +336,17 @@ fn an_added_member_is_accepted_and_a_removed_one_is_not_redialed() {
             !alone && one.is_connected() && two.is_connected()
         })
         .await;
+        let shared = Arc::downgrade(&one.links[0].to[0].addresses);
         all.members.truncate(1);
         one.links[0].configure(&all);
+        assert!(one.links.iter().all(|links| links.counts().is_empty()));
         one.send(1, 2, [fetch_entries(1)]);
         until([&mut one, &mut two], |[_, two]| !two.messages(0).is_empty()).await;
         drop(two);
-        until([&mut one], |[one]| one.has_lost(2) && !one.is_connected()).await;
+        until([&mut one], |[one]| one.links.iter().all(|links| links.to.is_empty())).await;
+        assert!(one.has_lost(2));
+        assert!(one.links.iter().all(|links| links.exited().is_empty() && !links.is_alone()));
+        wait_until("nothing refers to the removed member", || shared.strong_count() == 0);
     });
 }
 

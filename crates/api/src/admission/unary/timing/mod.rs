@@ -219,7 +219,7 @@ impl UnaryCall {
     fn durable(&self, from: Instant) -> Option<Instant> {
         let Api { metrics, settings, .. } = &*self.api;
         let peers = metrics.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        if peers.iter().all(|peer| peer.is_known.get() == 0) {
+        if peers.is_empty() {
             return None;
         }
         let cores = settings.cores.iter().filter_map(|core| {
