@@ -467,6 +467,8 @@ impl Disk for MemoryDisk {
             area.fill(from, &buffer[from..upto]);
             // SAFETY: no other code uses this memory.
             if !on_data(&mut unsafe { area.arrived(upto) }) {
+                // One more read was in flight.
+                area.fill(upto, &buffer[upto..(upto + part).min(read)]);
                 return Ok((upto, area));
             }
         }

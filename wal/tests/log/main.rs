@@ -1,6 +1,6 @@
 //! Tests the log. Records reported durable must be recovered in order, or opening must fail with
-//! the location of the corruption. `direct` and `opening` use real files. The other tests use a
-//! simulated disk, with one module for each kind of failure.
+//! the location of the corruption. `direct` uses real files. Most other tests use a simulated disk,
+//! with one module for each kind of failure.
 
 mod corruption;
 mod crashes;

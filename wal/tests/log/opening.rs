@@ -3,6 +3,7 @@
 use std::fs;
 
 use cored_wal::disk::direct::{DirectDisk, Directory, IoBackend};
+use cored_wal::testing::MemoryDisk;
 use cored_wal::{Log, Options};
 
 use super::direct::{names, scratch, small, wait_until_idle};
@@ -30,16 +31,14 @@ fn a_spare_with_the_number_of_a_future_segment_is_removed() {
 #[test]
 fn a_recovered_record_does_not_keep_the_unused_part_of_its_segment_in_memory() {
     const MIB: usize = 1 << 20;
-    let scratch = scratch();
-    let directory = Directory::open(scratch.path().join("wal")).unwrap();
     let options = Options { segment_bytes: 16 << 20, first_segment_groups: 2048, ..small() };
-    let disk = || DirectDisk::open(&directory, 0, IoBackend::Threads).unwrap();
-    let (mut log, _) = Log::open(disk(), options.clone(), |_| ()).unwrap();
+    let disk = MemoryDisk::new(1);
+    let (mut log, _) = Log::open(disk.clone(), options.clone(), |_| ()).unwrap();
     log.append(0, 1, &[b"kept"]);
     log.close().unwrap();
 
     let mut kept = None;
-    let (log, _) = Log::open(disk(), options, |it| kept = Some(it.payload.clone())).unwrap();
+    let (log, _) = Log::open(disk.clone(), options, |it| kept = Some(it.payload.clone())).unwrap();
     let kept = kept.expect("one record");
     // The kernel may put a huge page around the record.
     let unused = kept.as_ptr().map_addr(|address| address.next_multiple_of(2 * MIB));
