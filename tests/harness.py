@@ -229,9 +229,9 @@ def create_certificates(directory, names, hosts="IP:127.0.0.1", key="rsa:2048", 
                 f"-out {name}.crt")
 
 
-def print_log_tails():
-    """Prints the end of each log in the current directory, to explain a failure."""
-    for log in sorted(pathlib.Path().glob("*.log")):
+def print_log_tails(directory="."):
+    """Prints the end of each log in a directory, to explain a failure."""
+    for log in sorted(pathlib.Path(directory).glob("*.log")):
         print(f"--- the end of {log}\n{log.read_text(errors='replace')[-3000:]}", file=sys.stderr)
 
 

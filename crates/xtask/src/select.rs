@@ -20,6 +20,10 @@ const RULES: &[(&str, &str)] = &[
     ("crates/store/src/mvcc/checkpoint/block", "simulation same-as-etcd bit-flips"),
     ("crates/store/", "simulation same-as-etcd"),
     ("crates/disk/src/backup/ crates/disk/src/convert/", "simulation drop-in migration clients"),
+    (
+        "wal/src/disk/direct/ crates/disk/src/file",
+        "simulation kill-nine full-disk capacity machines",
+    ),
     ("crates/disk/ wal/", "simulation kill-nine full-disk capacity"),
     ("src/background/", "kill-nine full-disk"),
     ("crates/follow/", "simulation migration"),
@@ -36,6 +40,7 @@ const RULES: &[(&str, &str)] = &[
     ("crates/metrics/", "deploy page"),
     ("crates/conditions/", "simulation deploy page network"),
     ("crates/ctl/", "ctl migration s3 deploy tutorials"),
+    ("src/node/io_methods src/node/core_threads", "pauses kill-nine machines"),
     ("src/ crates/os/", "pauses kill-nine drop-in deploy"),
     // The tests.
     ("crates/sim/ crates/random/", "simulation mutants"),
@@ -64,6 +69,7 @@ const RULES: &[(&str, &str)] = &[
     ("tests/s3", "s3"),
     ("tests/seaweed.py", "s3 kubelet"),
     ("tests/kubelet/", "kubelet"),
+    ("tests/machines/", "machines"),
     ("tests/h2spec", "http2"),
     ("tests/cores", "cores"),
     ("tests/capacity perf/benchmarks/capacity.py perf/common/", "capacity"),

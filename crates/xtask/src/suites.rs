@@ -90,6 +90,16 @@ const MAN: Need = Need { name: "man", steps: &["debian man man-db"] };
 const SYSTEMD: Need = Need { name: "systemd-analyze", steps: &["debian systemd-analyze systemd"] };
 const VALGRIND: Need = Need { name: "valgrind", steps: &["debian valgrind valgrind"] };
 const EXT4: Need = Need { name: "ext4", steps: &["debian mkfs.ext4 e2fsprogs", "losetup -f"] };
+const GUESTS: Need = Need {
+    name: "guests",
+    steps: &[
+        "debian qemu-system-x86_64 qemu-system-x86; debian cpio cpio",
+        "debian mkfs.ext4 e2fsprogs; debian mkfs.xfs xfsprogs",
+        "[ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || debian '' debian-archive-keyring",
+        "unpack_debian guests busybox-static runsc",
+        r#"tests/machines/get-kernels "$CACHED/kernels""#,
+    ],
+};
 pub const ROOT: Need = Need { name: "root", steps: &["[ $EUID = 0 ]"] };
 
 /// In the order in which they start. Cargo locks `target/debug` while it builds the mutants, so the
@@ -332,6 +342,14 @@ pub const SUITES: &[Suite] = &[
         needs: &[ROOT, IP, RELEASE, API_SERVER, HELM, NODE, S3],
         steps: &["for tool in kubernetes helm node s3; do PATH=$CACHED/$tool/bin:$PATH; done
             DEBIAN=$CACHED/containers tests/kubelet/node target/release tests/kubelet/chart"],
+    },
+    Suite {
+        name: "machines",
+        about: "other kernels and gVisor, with power cuts, disk errors, and stepped and paused clocks",
+        mode: Mode::Alone,
+        needs: &[ROOT, RELEASE, GUESTS],
+        steps: &["PATH=$CACHED/guests/bin:$CACHED/guests/usr/bin:$PATH KERNELS=$CACHED/kernels \
+            tests/machines/run target/release"],
     },
     Suite {
         name: "network",
