@@ -13,7 +13,7 @@
 //! A member that is added as a voter, or promoted to one, is first *joining*: it has no vote. It
 //! may have to copy a checkpoint, and writes would wait for that if the quorum depended on it. The
 //! leader checks every turn whether the member has caught up and its directory ID is known. Once
-//! both hold, the leader logs a configuration in which the member votes.
+//! both hold, it begins a round, and then logs a configuration in which the member votes.
 //!
 //! The membership records each member's directory ID, so that an empty data directory cannot take
 //! the place of a lost one (`cluster::check_data_identity`). The first membership with directory
@@ -73,8 +73,9 @@ pub struct MemberChanges {
     /// Pairs of a joining member and a core on whose lanes it has caught up.
     caught_up: BTreeSet<(u64, CoreId)>,
     roster_due_ms: u64,
-    /// The round for removing the next member that is not in the roster.
-    roster_round: Option<Round>,
+    /// The round for the next change of the voters that the leader makes by itself: a joining
+    /// member's vote, or the removal of a member that is not in the roster.
+    own_round: Option<Round>,
 }
 
 struct WaitingChange {
@@ -107,7 +108,7 @@ impl MemberChanges {
     ) {
         self.waiting.push_back(WaitingChange { origin, change, round: None });
         // The request may change the roster.
-        self.roster_round = None;
+        self.own_round = None;
         probe_if("a membership change waits for another", self.pending_lanes > 0);
         self.proceed(core, fx);
     }
@@ -163,8 +164,8 @@ impl MemberChanges {
 
     /// Removes a member that is not in the roster, once a quorum of the other voters has responded.
     fn remove_leaving_member(&mut self, core: &mut Core) {
-        self.roster_round.take_if(|round| round.has_expired(core));
-        let Some(round) = self.roster_round else { return };
+        self.expire_own_round(core);
+        let Some(round) = self.own_round else { return };
         let has_responded = |member| round.has_responded(core, member);
         let Some(roster::Step::Remove(member)) = roster::next_step(core, has_responded) else {
             return;
@@ -173,13 +174,20 @@ impl MemberChanges {
         if !is_quorum(&Voters::from(&changed).voters, has_responded) {
             return;
         }
-        self.roster_round = None;
+        self.own_round = None;
         if member == core.members.id {
             probe("a leader is not in the roster");
             core.order.leader().hand_to(None);
             core.want_turn();
         } else {
             self.log(core, changed);
+        }
+    }
+
+    fn expire_own_round(&mut self, core: &Core) {
+        if self.own_round.take_if(|round| round.has_expired(core)).is_some() {
+            // A member that has not responded may have fallen behind again.
+            self.caught_up.clear();
         }
     }
 
@@ -222,12 +230,12 @@ impl MemberChanges {
         for invitation in roster::vacancies(core) {
             fx.rare.push(Effect::Invite(Box::new(invitation)));
         }
-        if self.roster_round.is_some() || self.has_waiting() {
+        if self.own_round.is_some() || self.has_waiting() {
             return;
         }
         match roster::next_step(core, |_| false) {
             None => {}
-            Some(roster::Step::Remove(_)) => self.roster_round = Some(Round::begin(core)),
+            Some(roster::Step::Remove(_)) => self.own_round = Some(Round::begin(core)),
             Some(roster::Step::Finish) => {
                 // Clear the roster. Logging the unchanged membership makes the next change wait for
                 // no-ops, and thus until the empty roster is in effect.
@@ -287,7 +295,9 @@ impl MemberChanges {
         configuration.version += 1;
         self.pending_lanes = core.lane_count;
         self.pending_version = configuration.version;
-        self.roster_round = None;
+        // A change can take long, so the responses before it prove nothing for the next one.
+        self.own_round = None;
+        self.waiting.iter_mut().for_each(|waiting| waiting.round = None);
         core.log_members(configuration);
     }
 
@@ -305,14 +315,14 @@ impl MemberChanges {
     }
 
     /// Records that a joining member has caught up on the lanes of core `from`. Makes it a voter
-    /// once that holds on all cores.
+    /// once that holds on all cores, and a quorum of the new voters has responded to a round.
     pub fn caught_up(&mut self, core: &mut Core, from: CoreId, member: u64) {
+        self.expire_own_round(core);
         self.caught_up.insert((member, from));
         let cores = self.caught_up.iter().filter(|(id, _)| *id == member).count();
         if self.pending_lanes > 0 || cores < usize::from(core.core_count) {
             return;
         }
-        self.caught_up.clear();
         let mut changed = (*core.members.configuration).clone();
         self.add_directory_ids(core, &mut changed);
         // A member stays joining until the membership has its directory ID. Otherwise the others
@@ -320,10 +330,14 @@ impl MemberChanges {
         // sending `CaughtUp`, so this check is repeated. Incarnation 0 means that directory IDs are
         // not in use.
         let is_listed = changed.incarnation == 0 || changed.directory_ids.contains_key(&member);
-        if let Some(index) = changed.joining.iter().position(|joining| *joining == member)
-            && is_listed
-        {
-            changed.joining.remove(index);
+        if !is_listed || !changed.joining.contains(&member) {
+            return self.caught_up.clear();
+        }
+        changed.joining.retain(|joining| *joining != member);
+        // A member that has stopped still counts as caught up until the log has grown by a tenth.
+        let round = *self.own_round.get_or_insert_with(|| Round::begin(core));
+        if is_quorum(&Voters::from(&changed).voters, |voter| round.has_responded(core, voter)) {
+            self.caught_up.clear();
             self.log(core, changed);
         }
     }
@@ -480,8 +494,9 @@ fn has_live_quorum(core: &Core, changed: &Configuration, runs: impl Fn(u64) -> b
     let before = voters(&core.members.configuration);
     let after = voters(changed);
     // A single-member cluster may always add a second voter. A quorum of two needs both members
-    // running, but the second can start only after the change.
-    let adds_second_voter = before.len() == 1 && after.len() == 2;
+    // running, but a new member can start only after the change.
+    let is_addition = changed.members.len() > core.members.configuration.members.len();
+    let adds_second_voter = is_addition && before.len() == 1 && after.len() == 2;
     is_quorum(&Voters::from(changed).voters, &runs)
         && (adds_second_voter || is_quorum(&after, &runs))
 }

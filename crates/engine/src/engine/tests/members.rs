@@ -15,24 +15,61 @@ use crate::request::{MemberChange, MemberError};
 /// each other, although neither can lead without the other.
 #[test]
 fn a_new_member_becomes_a_voter_only_once_its_directory_id_is_recorded() {
+    let mut node = with_second_member(false);
+    acknowledge_all(&mut node);
+    assert!(!node.engines[0].core.members.is_voter(2));
+    node.turn(0, vec![Input::DirectoryId { member: 2, directory_id: 72 }]);
+    node.settle();
+    acknowledge_all(&mut node);
+    assert!(node.engines[0].core.members.is_voter(2));
+    assert_eq!(node.engines[0].core.members.configuration.directory_ids, [(1, 71), (2, 72)].into());
+}
+
+#[test]
+fn a_new_member_that_stops_after_catching_up_does_not_cost_the_quorum() {
+    let mut node = with_second_member(false);
+    acknowledge_all(&mut node);
+    node.turn(0, vec![Input::DirectoryId { member: 2, directory_id: 72 }]);
+    node.settle();
+    assert!(node.engines[0].core.has_caught_up(2));
+    assert!(!node.engines[0].core.members.is_voter(2));
+}
+
+#[test]
+fn a_single_voter_does_not_promote_a_learner_that_has_stopped() {
+    let mut node = with_second_member(true);
+    acknowledge_all(&mut node);
+    let promotion = node.send(0, Request::Members(MemberChange::Promote(2)));
+    node.settle();
+    node.tick(node.engines[0].timeouts().round_ms);
+    let reply = node.replies.remove(&promotion).expect("a reply");
+    assert_eq!(reply.err(), Some(MemberError::NotEnoughStarted.into()));
+}
+
+/// A single member that has added member 2.
+fn with_second_member(is_learner: bool) -> Node {
     let mut node = Node::new(1, 1);
     node.turn(0, vec![Input::DirectoryId { member: 1, directory_id: 71 }]);
     node.settle();
-    let new = pb::Member { id: 2, ..Default::default() };
+    let new = pb::Member { id: 2, is_learner, ..Default::default() };
     node.call(0, Request::Members(MemberChange::Add(new))).expect("a new member");
-    let votes_after_copy = |node: &mut Node| {
-        let message = Message::CaughtUp { core: CoreId(0), member: 2 };
-        let (engine, fx) = (&mut node.engines[0], &mut Effects::default());
-        engine.core.send(CoreId(0), message, fx);
-        engine.run_local(fx);
+    node
+}
+
+/// Member 2 acknowledges the entries of lane 0, and any that the leader then logs.
+fn acknowledge_all(node: &mut Node) {
+    loop {
+        let group = &mut node.engines[0].core.lanes[0].group;
+        let index = group.last_index();
+        if group.matched(2) == index {
+            return;
+        }
+        let msg_type = MessageType::MsgAppendResponse;
+        let term = group.term();
+        let response = RaftMessage { msg_type, from: 2, to: 1, term, index, ..Default::default() };
+        group.step(response).expect("valid");
         node.settle();
-        node.engines[0].core.members.is_voter(2)
-    };
-    assert!(!votes_after_copy(&mut node));
-    node.turn(0, vec![Input::DirectoryId { member: 2, directory_id: 72 }]);
-    node.settle();
-    assert!(votes_after_copy(&mut node));
-    assert_eq!(node.engines[0].core.members.configuration.directory_ids, [(1, 71), (2, 72)].into());
+    }
 }
 
 #[test]
