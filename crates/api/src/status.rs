@@ -185,6 +185,10 @@ impl From<StreamError> for Status {
             StreamError::Corrupt => Status::CORRUPT,
             StreamError::NoMemory => Status::fixed(Code::Unavailable, sizes::NO_MEMORY),
             StreamError::TooLarge => Status::fixed(Code::ResourceExhausted, sizes::TOO_LARGE),
+            StreamError::TooManyRequests => Status::fixed(
+                Code::Unavailable,
+                "too many requests while responses are unread; resume the watch",
+            ),
         }
     }
 }

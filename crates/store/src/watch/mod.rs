@@ -60,6 +60,8 @@ pub enum StreamError {
     NoMemory,
     /// The events of one revision do not fit in a message.
     TooLarge,
+    /// The client has sent many requests while it had far too many unread responses.
+    TooManyRequests,
 }
 
 /// An event and its recipients on one core.

@@ -53,8 +53,8 @@ const EXHAUSTED: &str = "rpc error: code = ResourceExhausted desc = ";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Limit on a stream's deferred requests. A stream starts to defer them when its unread bytes
-/// exceed twice `HubConfig::waiting_bytes_max`. Requests beyond this limit are dropped, so that a
-/// client that reads no responses cannot take unbounded memory.
+/// exceed twice `HubConfig::waiting_bytes_max`. A further request fails the stream, so that a
+/// client that reads no responses cannot take unbounded memory, and none waits for a response forever.
 const DEFERRED_MAX: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -268,10 +268,10 @@ impl Hub {
             && let Some(stream) = self.streams.get_mut(&id)
             && stream.must_defer(self.config.waiting_bytes_max)
         {
-            if stream.deferred.len() < DEFERRED_MAX {
-                stream.deferred.push_back(input);
+            if stream.deferred.len() >= DEFERRED_MAX {
+                return self.fail(id, StreamError::TooManyRequests, out);
             }
-            return;
+            return stream.deferred.push_back(input);
         }
         match input {
             WatchInput::Open { client, owner } => self.open(id, client, owner, now.now_ms),

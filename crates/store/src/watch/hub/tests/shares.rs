@@ -204,3 +204,22 @@ fn a_stream_has_one_large_read_in_flight() {
     harness.expect_history();
     harness.assert_idle();
 }
+
+#[test]
+fn a_request_that_cannot_be_deferred_fails_its_stream() {
+    let mut hub = Hub::new(CoreId(0), HubConfig { waiting_bytes_max: 0, ..HubConfig::default() });
+    let stream = StreamId(1);
+    let now = Now { watermark: Revision::FIRST, compacted: Revision::ZERO, now_ms: 0 };
+    let mut input = |input| {
+        let mut out = Vec::new();
+        hub.input(stream, input, &auth::Store::default(), now, &mut out);
+        out
+    };
+    let request = || WatchInput::Rejected("no".into());
+    input(WatchInput::Open { client: 1, owner: 1 });
+    assert!(matches!(input(request())[..], [Action::Send { .. }]));
+    for _ in 0..DEFERRED_MAX {
+        assert_eq!(input(request()), []);
+    }
+    assert_eq!(input(request()), [Action::Failed { stream, error: StreamError::TooManyRequests }]);
+}
