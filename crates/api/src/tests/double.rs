@@ -273,7 +273,7 @@ impl World {
         outcome.take().expect("a page does not wait")
     }
 
-    fn spawn(&mut self, future: impl Future<Output = ()> + 'static) -> usize {
+    pub(super) fn spawn(&mut self, future: impl Future<Output = ()> + 'static) -> usize {
         let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
         self.tasks.push(Some(Task { future: Box::pin(future), woken }));
         self.tasks.len() - 1

@@ -2,6 +2,7 @@ pub(crate) mod double;
 mod keepalives;
 pub(crate) mod memory;
 mod model;
+mod moves;
 
 use std::collections::HashMap;
 use std::sync::Arc;
