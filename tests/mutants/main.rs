@@ -29,8 +29,10 @@ mod fixed;
 mod generated;
 mod load;
 mod positions;
+mod promises;
 mod report;
 mod roster;
+mod streams;
 mod survivors;
 mod table;
 mod values;
@@ -60,6 +62,8 @@ const SIMULATIONS: &[Simulation] = &[
             fixed::SINGLE,
             windows::SINGLE,
             values::SINGLE,
+            streams::MUTANTS,
+            promises::SINGLE,
         ],
     },
     Simulation {
@@ -70,11 +74,18 @@ const SIMULATIONS: &[Simulation] = &[
             fixed::CLUSTER,
             windows::CLUSTER,
             values::CLUSTER,
+            promises::CLUSTER,
         ],
     },
     Simulation { flags: &["--members", "3", "--set", "roster=1"], mutants: &[roster::MUTANTS] },
-    Simulation { flags: &["--members", "2"], mutants: &[cluster::TWO_MEMBERS] },
-    Simulation { flags: &["--members", "3", "--follow"], mutants: &[cluster::FOLLOWING] },
+    Simulation {
+        flags: &["--members", "2"],
+        mutants: &[cluster::TWO_MEMBERS, promises::TWO_MEMBERS],
+    },
+    Simulation {
+        flags: &["--members", "3", "--follow"],
+        mutants: &[cluster::FOLLOWING, promises::FOLLOWING],
+    },
     Simulation { flags: &["--nonsense"], mutants: &[fixed::MALFORMED] },
     Simulation { flags: &["--load"], mutants: &[load::MUTANTS, fixed::LOAD] },
     Simulation { flags: &["--load", "--members", "3"], mutants: &[load::OF_CLUSTER] },
@@ -292,7 +303,7 @@ fn enclosing_body(text: &str, inner: Range<usize>) -> Option<Range<usize>> {
         let indentation = &line[..line.len() - visibility.len()];
         let start = at + text[at..].find("{\n")? + 2;
         let end = start + text[start..].find(&format!("\n{indentation}}}\n"))? + 1;
-        let is_function = visibility.is_empty() || visibility.starts_with("pub");
+        let is_function = matches!(visibility, "" | "async ") || visibility.starts_with("pub");
         // A trait can declare a function without a body.
         let has_body = !text[at..start].contains(";\n");
         (is_function && has_body && start <= inner.start && inner.end <= end).then_some(start..end)

@@ -61,6 +61,20 @@ pub const MUTANTS: &[Mutant] = &[
         with: "    if core.control.roster.is_empty() {\n        return core.members.others().find(|id| core.lanes[0].is_silent(*id)).map(Step::Remove);",
     },
     Mutant {
+        name: "a roster removes a responsive member before a silent one",
+        rule: "R18",
+        file: "crates/engine/src/engine/members/roster.rs",
+        replace: "(has_responded(*id), *id == own)",
+        with: "(*id == own, !has_responded(*id))",
+    },
+    Mutant {
+        name: "a roster removes a member before a quorum of the others has responded",
+        rule: "R18",
+        file: "crates/engine/src/engine/members/mod.rs",
+        replace: "if !is_quorum(&Voters::from(&changed).voters, has_responded) {",
+        with: "if false {",
+    },
+    Mutant {
         name: "a checkpoint forgets the roster",
         rule: "R18",
         file: "crates/engine/src/control_state/mod.rs",

@@ -6,7 +6,8 @@
 //! - Every response matches the state at the revision in its header.
 //! - A response's revision is at least as high as any that a client saw before the request was
 //!   sent, and higher for a write. Together with the previous point, this is linearizability.
-//! - Watchers received every event in their range exactly once and in order (`watch_checker`).
+//! - Watchers received every event in their range exactly once and in order (`watch_checker`),
+//!   and every request on a stream got its response (`stream_checker`).
 //!
 //! Transactions are re-executed with the production code (`txn`) on the preceding state. So this
 //! checks ordering, atomicity and durability, but not the semantics of compares.
@@ -25,8 +26,8 @@ use super::attribution::{UnknownOutcome, attribute};
 use super::history::History;
 use super::leases::{Leases, Moment};
 use super::states::{States, all_leases, digest, keys_of_lease, range};
+use super::stream_checker::StreamChecker;
 use super::violation::{Violation, expect_equal};
-use super::watch_checker::WatchChecker;
 
 fn leases_of(request: &Request) -> Vec<LeaseId> {
     match request {
@@ -56,7 +57,7 @@ pub(super) struct Checker {
     unknown: Vec<UnknownOutcome>,
     /// The last revision that an import, or the cluster before a forced start, may have written.
     imported: Revision,
-    watched: BTreeMap<u64, WatchChecker>,
+    streams: BTreeMap<u64, StreamChecker>,
     highest_seen: Revision,
     latest_compaction: Revision,
     pub(super) leases: Leases,
@@ -231,29 +232,9 @@ impl Checker {
         Ok(())
     }
 
-    pub(super) fn watch_opened(
-        &mut self,
-        stream: u64,
-        create: pb::WatchCreateRequest,
-        is_forbidden: bool,
-    ) {
-        self.watched.insert(stream, WatchChecker::new(create, is_forbidden));
-    }
-
-    pub(super) fn is_watch_forbidden(&self, stream: u64) -> bool {
-        self.watched.get(&stream).is_some_and(|watched| watched.is_forbidden)
-    }
-
-    pub(super) fn watch_closed(&mut self, stream: u64) {
-        if let Some(watched) = self.watched.get_mut(&stream) {
-            watched.close();
-        }
-    }
-
-    pub(super) fn watch_cancel_requested(&mut self, stream: u64) {
-        if let Some(watched) = self.watched.get_mut(&stream) {
-            watched.cancel_requested();
-        }
+    /// The checker of a watch stream, which starts with the first call.
+    pub(super) fn stream(&mut self, id: u64) -> &mut StreamChecker {
+        self.streams.entry(id).or_default()
     }
 
     pub(super) fn watched(
@@ -262,17 +243,17 @@ impl Checker {
         response: pb::WatchResponse,
     ) -> Result<(), Violation> {
         // Unknown streams are ignored.
-        let Some(watched) = self.watched.get_mut(&stream) else { return Ok(()) };
+        let Some(checker) = self.streams.get_mut(&stream) else { return Ok(()) };
         if let Some(header) = &response.header {
             self.highest_seen = self.highest_seen.max(Revision(header.revision));
         }
-        watched.heard(response, self.latest_compaction)
+        checker.on_response(response, self.latest_compaction)
     }
 
     /// Called once the cluster is idle. Watchers must have received all events up to `watermark`.
     pub(super) fn at_rest(&mut self, watermark: Revision) -> Result<(), Violation> {
         self.highest_seen = self.highest_seen.max(watermark);
-        self.watched.values_mut().try_for_each(|watched| watched.at_rest(watermark))
+        self.streams.values_mut().try_for_each(|stream| stream.at_rest(watermark))
     }
 
     /// Checks all responses and events against the history.
@@ -289,7 +270,7 @@ impl Checker {
         }
         let others = states.writes.keys().filter(|at| **at > self.imported && !taken.contains(at));
         attribute(others.copied(), &self.unknown, history)?;
-        self.watched.values().try_for_each(|watched| watched.finish(states))
+        self.streams.values().try_for_each(|stream| stream.finish(states))
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::etcdserverpb as pb;
+use cored_store::auth::ROOT;
 use cored_store::tenants::{Kind, Limit};
 use cored_store::types::LeaseId;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -19,6 +20,9 @@ pub(super) const KEYS: [&str; 8] = ["a", "b", "c", "d", "m", "n", "x", "y"];
 
 /// Clients use the leases from 1 to this number.
 pub(super) const LEASES: u64 = 3;
+
+/// The value of every limit on a user's leases. Any other would be concurrent with the grants.
+pub(super) const OWNED_LEASES_MAX: usize = 1;
 
 fn key(random: &mut Random) -> Bytes {
     Bytes::from_static(KEYS[random.index(KEYS.len())].as_bytes())
@@ -251,9 +255,7 @@ pub(super) fn request(
         7 | 8 => Request::DeleteRange(delete(random)),
         9..=11 => Request::Txn(txn(random, value, latest)),
         12..=15 => Request::Range(range_request(random, latest)),
-        16 => {
-            Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(5) as i64, user: None }
-        }
+        16 => grant(random, 5),
         17 if random.one_in(3) => {
             Request::LeaseRevoke { id: lease(random), forbidden: Arc::default() }
         }
@@ -262,7 +264,7 @@ pub(super) fn request(
             revision: 1 + random.below(latest as u64) as i64,
             physical: random.one_in(2),
         },
-        18 if random.one_in(4) => limit(random),
+        18 if random.one_in(3) => limit(random),
         18 if random.one_in(6) => Request::Defragment,
         18 if random.one_in(4) => Request::Checkpoint,
         18 if random.one_in(4) => Request::Status,
@@ -272,12 +274,25 @@ pub(super) fn request(
     }
 }
 
-/// Sets or removes a limit that no write reaches. The shards then count the keys of its prefix,
-/// which `Engine::check` verifies.
+/// Sets or removes a limit. Only that on leases can be reached. The shards count the keys of a prefix
+/// with a limit, which `Engine::check` verifies.
 fn limit(random: &mut Random) -> Request {
-    let subject = if random.coin() { key(random) } else { Bytes::new() };
-    let max = if random.one_in(4) { -1 } else { i64::MAX / 2 };
-    Request::Limits(vec![Limit { kind: Kind::Bytes.into(), subject, max, ..Limit::default() }])
+    let unreachable = i64::MAX / 2 - random.below(3) as i64;
+    let (kind, subject, max) = match random.below(5) {
+        0 | 1 => (Kind::Leases, ROOT.into(), OWNED_LEASES_MAX as i64),
+        2 => (Kind::Watchers, ROOT.into(), unreachable),
+        _ => (Kind::Bytes, key(random), unreachable),
+    };
+    // That is the default user, or the prefix of all keys.
+    let subject = if random.coin() { subject } else { Bytes::new() };
+    let max = if random.one_in(4) { -1 } else { max };
+    Request::Limits(vec![Limit { kind: kind.into(), subject, max, ..Limit::default() }])
+}
+
+/// Grants a lease with one of this many TTLs.
+fn grant(random: &mut Random, ttls: u64) -> Request {
+    let user = if random.one_in(4) { None } else { Some(ROOT.into()) };
+    Request::LeaseGrant { id: lease(random), ttl_s: 2 + random.below(ttls) as i64, user }
 }
 
 /// Renews one to three leases, possibly with duplicates.
@@ -313,11 +328,7 @@ fn about_one_key(random: &mut Random, value: Values, latest: i64) -> Request {
             prev_kv: random.one_in(2),
             ..Default::default()
         }),
-        2 => Request::LeaseGrant {
-            id: lease(random),
-            ttl_s: 2 + random.below(50) as i64,
-            user: None,
-        },
+        2 => grant(random, 50),
         3..=5 => Request::LeaseTimeToLive { id: lease(random), keys: true },
         6 | 7 => Request::Range(range_request(random, latest)),
         8..=13 => Request::Put(leased(random, value)),
@@ -327,12 +338,13 @@ fn about_one_key(random: &mut Random, value: Values, latest: i64) -> Request {
 
 fn about_leases(random: &mut Random, value: Values) -> Request {
     let id = lease(random);
-    match random.below(12) {
+    match random.below(13) {
         0 | 1 => Request::LeaseRevoke { id, forbidden: Arc::default() },
-        2..=4 => Request::LeaseGrant { id, ttl_s: 2 + random.below(5) as i64, user: None },
+        2..=4 => grant(random, 5),
         5 => keep_alive(random),
         6 => Request::LeaseTimeToLive { id, keys: true },
         7 | 8 => Request::Put(leased(random, value)),
+        9 => limit(random),
         _ => {
             let one = leased(random, value);
             let other = put(random, value, false);
@@ -367,6 +379,7 @@ pub(super) fn watch(random: &mut Random, latest: i64) -> pb::WatchCreateRequest 
         filters,
         fragment: random.one_in(4),
         progress_notify: random.one_in(3),
+        watch_id: if random.one_in(4) { random.below(4) as i64 } else { 0 },
         ..Default::default()
     }
 }

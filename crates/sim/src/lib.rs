@@ -40,6 +40,7 @@ mod settings;
 mod source;
 mod states;
 mod statistics;
+mod stream_checker;
 mod trace;
 mod transport;
 mod users;

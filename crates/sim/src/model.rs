@@ -6,23 +6,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cored_engine::control_state::ControlState;
 use cored_engine::route::RangeMap;
-use cored_proto::etcdserverpb as pb;
-use cored_store::auth;
+use cored_proto::{authpb, etcdserverpb as pb};
+use cored_store::auth::{self, ROOT};
 use cored_store::format_version::ClusterVersion;
 use cored_store::lease::LoggedLease;
 use cored_store::redo::{Change, Control, Epoch, Write};
 use cored_store::standby::{Standby, StandbyChange};
+use cored_store::tenants::{Kind, Limit};
 use cored_store::types::{LeaseId, Position, Revision};
 
+use crate::client::OWNED_LEASES_MAX;
 use crate::states::{Rows, keys_of_lease};
 
 /// The replicated state, apart from keys and members.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct ControlModel {
     pub(super) leases: BTreeMap<LeaseId, LoggedLease>,
+    /// The leases that count toward a user's limit.
+    pub(super) owners: BTreeMap<LeaseId, Bytes>,
     pub(super) auth: Arc<auth::Store>,
+    pub(super) limits: LimitsModel,
     /// By alarm type and member ID.
     pub(super) alarms: BTreeSet<(i32, u64)>,
     pub(super) compacted: Revision,
@@ -33,18 +39,55 @@ pub(super) struct ControlModel {
     roster: Vec<pb::Member>,
 }
 
-/// A standby's last imported revision, and the TTLs of its leases then, except those that have ended.
+/// The maxima, by subject and kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LimitsModel(BTreeMap<(Bytes, Kind), i64>);
+
+impl LimitsModel {
+    pub(super) fn apply(&mut self, changes: &[Limit]) {
+        for limit in changes {
+            let key = (limit.subject.clone(), limit.kind());
+            match limit.max {
+                ..0 => self.0.remove(&key),
+                max => self.0.insert(key, max),
+            };
+        }
+    }
+
+    pub(super) fn get(&self, subject: &Bytes, kind: Kind) -> Option<i64> {
+        self.0.get(&(subject.clone(), kind)).copied()
+    }
+
+    pub(super) fn list(&self) -> Vec<Limit> {
+        let limit = |((subject, kind), max): (&(Bytes, Kind), &i64)| Limit {
+            kind: (*kind).into(),
+            subject: subject.clone(),
+            max: *max,
+            ..Limit::default()
+        };
+        self.0.iter().map(limit).collect()
+    }
+}
+
+/// A standby's last imported revision, and its control state then.
 #[derive(Default)]
 pub(super) struct Takeover {
     pub(super) revision: Revision,
+    /// The TTLs of the leases, except those that have ended.
     pub(super) leases: BTreeMap<LeaseId, i64>,
+    pub(super) users: Arc<auth::Store>,
+    pub(super) limits: LimitsModel,
 }
 
 impl ControlModel {
     /// Copies the state of a core or checkpoint, for comparison.
     pub(super) fn of(state: &ControlState) -> ControlModel {
+        let mut limits = LimitsModel::default();
+        limits.apply(&state.limits.limits());
         ControlModel {
             leases: state.leases.iter().collect(),
+            owners: state.leases.owners().map(|(lease, user)| (lease, user.clone())).collect(),
+            limits,
             auth: Arc::clone(&state.auth),
             alarms: state.alarms.logged().collect(),
             compacted: state.compacted,
@@ -60,8 +103,23 @@ impl ControlModel {
     pub(super) fn takeover(&self, control: &Control, revision: Revision) -> Option<Takeover> {
         let ttls =
             self.leases.iter().map(|(id, it)| (*id, it.ttl_s)).filter(|(_, ttl_s)| *ttl_s > 0);
-        matches!(control, Control::Standby(StandbyChange::Promote))
-            .then(|| Takeover { revision, leases: ttls.collect() })
+        matches!(control, Control::Standby(StandbyChange::Promote)).then(|| Takeover {
+            revision,
+            leases: ttls.collect(),
+            users: Arc::clone(&self.auth),
+            limits: self.limits.clone(),
+        })
+    }
+
+    /// The limit that applies to `user`: its own, or else the default unless it has the root role.
+    pub(super) fn limit_of(&self, user: &Bytes, kind: Kind) -> Option<i64> {
+        let own = self.limits.get(user, kind);
+        let inherits =
+            |it: &authpb::User| it.name == *user && !it.roles.iter().any(|it| it == ROOT);
+        match self.limits.get(&Bytes::new(), kind) {
+            Some(default) if own.is_none() && self.auth.users().any(inherits) => Some(default),
+            _ => own,
+        }
     }
 
     /// Applies the control record that follows position `before`, whose keys are `rows`.
@@ -120,18 +178,24 @@ impl ControlModel {
             }
             Control::Epoch(epoch) => self.epoch = epoch.clone(),
             Control::Map { .. } => return Err("only checkpoints contain a whole range map".into()),
+            Control::Limits(changes) => self.limits.apply(changes),
+            Control::LeaseOwner { lease, user } => {
+                self.owners.insert(*lease, user.clone());
+                if self.owners.len() > OWNED_LEASES_MAX || !self.leases.contains_key(lease) {
+                    return Err(format!("the leases {:?} exceed their user's limit", self.owners));
+                }
+            }
             Control::Move { .. }
             | Control::Member(_)
             | Control::Forget(_)
             | Control::Origin(_)
-            | Control::Limits(_)
-            | Control::LeaseOwner { .. }
             | Control::NoOp => {}
         }
         Ok(())
     }
 
     pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<(), String> {
+        self.owners.remove(&lease);
         self.leases.remove(&lease).map(drop).ok_or_else(|| format!("{lease:?} is revoked twice"))
     }
 
@@ -149,13 +213,25 @@ impl ControlModel {
 
 impl fmt::Debug for ControlModel {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ControlModel { leases, auth, alarms, compacted, epoch, standby, version, map, roster } =
-            self;
+        let ControlModel {
+            leases,
+            owners,
+            auth,
+            limits,
+            alarms,
+            compacted,
+            epoch,
+            standby,
+            version,
+            map,
+            roster,
+        } = self;
         let lease = |(id, it): (&LeaseId, &LoggedLease)| (id.0, (it.ttl_s, it.left_s));
         let leases: BTreeMap<_, _> = leases.iter().map(lease).collect();
         let users = auth.users().count();
         let permit = auth.permit();
         write!(out, "(leases {leases:?}, {users} users with {permit:?}, alarms {alarms:?}, ")?;
+        write!(out, "{limits:?}, owners {owners:?}, ")?;
         write!(out, "compacted at {compacted}, epoch {}, {version:?}, ", epoch.number)?;
         write!(out, "{standby:?}, range map {}, roster of {})", map.version(), roster.len())
     }

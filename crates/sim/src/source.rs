@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cored_engine::request::Request;
 use cored_proto::call::ClusterIdentity;
+use cored_proto::coredpb::LimitListResponse;
 use cored_proto::history::Changes;
 use cored_proto::mvccpb::{Event, KeyValue, event::EventType};
 use cored_proto::{Method, authpb, etcdserverpb as pb};
@@ -19,9 +20,9 @@ use cored_store::types::{LeaseId, Revision};
 use prost::Message;
 
 use super::checker::as_txn;
-use super::model::Takeover;
+use super::model::{LimitsModel, Takeover};
 use super::states::{States, digest, keys_of_lease, range};
-use super::violation::Violation;
+use super::violation::{Violation, expect_equal};
 
 /// The client URLs of the source's members.
 pub(super) const URLS: [&str; 3] = ["source-1", "source-2", "source-3"];
@@ -66,6 +67,7 @@ pub(super) struct Source {
     leases: BTreeMap<LeaseId, i64>,
     compacted: Revision,
     pub(super) users: Store,
+    limits: LimitsModel,
     /// The IDs of the alarms that replicators have raised to block writes.
     fences: BTreeSet<u64>,
     pub(super) members: [MemberState; 3],
@@ -161,7 +163,7 @@ impl Source {
                 let delete = |key: &Bytes| Write { key: key.clone(), change: Change::Delete };
                 keys_of_lease(rows, *id).map(delete).collect()
             }
-            Request::Auth { .. } => return change_role(&mut self.users, "of the source"),
+            Request::Limits(changes) => return self.limits.apply(changes),
             Request::Compact { revision, .. } => {
                 self.compacted = self.compacted.max(imported.min(Revision(*revision)));
                 return;
@@ -175,6 +177,13 @@ impl Source {
         };
         if !writes.is_empty() {
             self.states.push(writes);
+        }
+    }
+
+    /// Executes an administrator's request, unless it is rejected.
+    pub(super) fn change_users(&mut self) {
+        if self.is_serving() && self.has_quorum() {
+            change_role(&mut self.users, "of the source");
         }
     }
 
@@ -252,7 +261,9 @@ impl Source {
                 pb::StatusResponse { cored_version: "0.5.0".into(), ..<_>::default() }
                     .encode_to_vec()
             }
-            Method::LimitList => Vec::new(),
+            Method::LimitList => {
+                LimitListResponse { header, limits: self.limits.list() }.encode_to_vec()
+            }
             Method::MemberList => {
                 let member = |(id, url): (u64, &str)| pb::Member {
                     id,
@@ -286,15 +297,13 @@ impl Source {
     }
 
     /// Checks that a standby has one history of the source up to its takeover. After
-    /// a planned takeover, it must have everything, and exactly the same leases.
+    /// a planned takeover, it must have everything, and exactly the same leases, users and limits.
     pub(super) fn check(&self, here: &States, takeover: &Takeover) -> Result<(), Violation> {
         let last = takeover.revision;
-        let taken = &takeover.leases;
-        if !self.is_lost && *taken != self.leases {
-            return Err(Violation::new(format!(
-                "the source has the leases {:?}, not {taken:?}",
-                self.leases
-            )));
+        if !self.is_lost {
+            expect_equal("the leases after a takeover", &takeover.leases, &self.leases)?;
+            expect_equal("the users after a takeover", &*takeover.users, &self.users)?;
+            expect_equal("the limits after a takeover", &takeover.limits, &self.limits)?;
         }
         let is_prefix = |there: &States| there.writes.range(..=last).eq(here.writes.range(..=last));
         // If the source has compacted the differences away, the same keys are all that can be asked.

@@ -10,7 +10,9 @@ use cored_engine::request::{
 use cored_engine::{CoreMessage, PeerMessage};
 use cored_proto::etcdserverpb as pb;
 use cored_store::types::{DisplayKey, KeyRange, LaneId};
+use cored_store::watch::WatchInput;
 use cored_wal::testing::{InFlight, MemoryDisk};
+use pb::watch_request::RequestUnion;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Actor {
@@ -276,6 +278,19 @@ impl fmt::Display for Brief<'_, pb::WatchResponse> {
             (true, ..) => write!(out, "created at revision {revision}"),
             (_, true, _) => write!(out, "canceled at revision {revision}"),
             (.., events) => write!(out, "{events} events, complete up to revision {revision}"),
+        }
+    }
+}
+
+impl fmt::Display for Brief<'_, WatchInput> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            WatchInput::Request(request) => match &request.request_union {
+                Some(RequestUnion::CreateRequest(create)) => write!(out, "{}", Brief(create)),
+                other => write!(out, "{other:?}"),
+            },
+            WatchInput::Resume { state, .. } => write!(out, "Resume {} watchers", state.watchers()),
+            other => write!(out, "{other:?}"),
         }
     }
 }

@@ -12,10 +12,12 @@ use cored_engine::request::{
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::Permit;
 use cored_store::redo::Configuration;
+use cored_store::tenants::Kind;
 use cored_store::txn::{self, TxnError};
 use cored_store::types::Revision;
 
 use crate::checker::as_txn;
+use crate::client::OWNED_LEASES_MAX;
 use crate::history::Point;
 use crate::model::ControlModel;
 use crate::states::States;
@@ -38,6 +40,11 @@ impl Window<'_> {
             Err(Error::Member(error)) => self.allows_member_error(*error),
             // An import is compared with the counter, which the history does not contain.
             Err(_) if matches!(self.request, Request::Import(_)) => true,
+            // The grant that fills the limit may be logged after the limit's removal.
+            Err(Error::Rejected(TxnError::TooManyLeases)) => {
+                self.points.iter().any(|it| self.has_lease_limit(&it.control))
+                    && self.points.iter().any(|it| it.control.owners.len() >= OWNED_LEASES_MAX)
+            }
             Err(error @ (Error::Rejected(_) | Error::Auth(_) | Error::LeaseExists)) => {
                 self.any_state(|control, at| self.errors(control, at).contains(&Some(*error)))
             }
@@ -50,8 +57,17 @@ impl Window<'_> {
         let has = |control: &ControlModel, id| control.leases.contains_key(id);
         let has_effect = match (self.request, body) {
             (Request::LeaseGrant { id, .. }, _) => {
+                let is_counted = |it: &Point| {
+                    it.control.owners.contains_key(id) || !self.has_lease_limit(&it.control)
+                };
                 self.any_change(|old, new| !has(old, id) && has(new, id))
+                    && self.points.iter().any(is_counted)
             }
+            (Request::Limits(changes), _) => self.points.iter().any(|point| {
+                let mut changed = point.control.limits.clone();
+                changed.apply(changes);
+                changed == point.control.limits
+            }),
             (Request::LeaseRevoke { id, .. }, _) => {
                 self.any_change(|old, new| has(old, id) && !has(new, id))
             }
@@ -87,6 +103,12 @@ impl Window<'_> {
             _ => true,
         };
         has_effect && self.any_state(|control, at| self.errors(control, at) == [None, None])
+    }
+
+    /// Whether the request is a grant for a user whose leases are limited.
+    fn has_lease_limit(&self, control: &ControlModel) -> bool {
+        let Request::LeaseGrant { user: Some(user), .. } = self.request else { return false };
+        control.limit_of(&user.to_string().into(), Kind::Leases).is_some()
     }
 
     fn any_change(&self, is_it: impl Fn(&ControlModel, &ControlModel) -> bool) -> bool {

@@ -192,6 +192,12 @@ impl WalModel {
         self.written[0].committed_version().max(self.first_version)
     }
 
+    /// The latest membership version that the member has logged, committed or not.
+    pub(super) fn latest_version(&self) -> u64 {
+        let logged = self.written[0].memberships.last().map_or(0, |(_, version)| *version);
+        logged.max(self.first_version)
+    }
+
     /// The latest membership version that the member would know after a power loss.
     pub(super) fn durable_version(&self) -> u64 {
         self.durable[0].committed_version().max(self.first_version)

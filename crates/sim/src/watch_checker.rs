@@ -1,4 +1,4 @@
-//! Checks a watch stream's events against the history. They must be complete, ordered and free of
+//! Checks a watcher's events against the history. They must be complete, ordered and free of
 //! duplicates, with correct previous values.
 
 use cored_proto::etcdserverpb as pb;
@@ -11,89 +11,71 @@ use pb::watch_create_request::FilterType;
 use super::states::{States, to_kv};
 use super::violation::Violation;
 
-/// A watch stream with one watcher.
 pub(super) struct WatchChecker {
     create: pb::WatchCreateRequest,
-    /// Whether its user may not read the keys, so that its stream must fail instead of creating it.
-    pub(super) is_forbidden: bool,
-    /// The first watched revision, known once the watcher is created.
-    from: Option<Revision>,
+    /// The first watched revision.
+    from: Revision,
     /// Each event, with the latest compaction that had been requested when it arrived.
     heard: Vec<(Event, Revision)>,
+    pub(super) responses: usize,
     /// The watcher must have received all events up to this revision.
     complete: Revision,
-    closed: bool,
-    cancel_requested: bool,
-    /// A compaction canceled the watcher. The response to a client's cancel request may still
-    /// follow.
-    ended: bool,
-    canceled: bool,
+    /// A compaction canceled the watcher. It keeps its watch ID until its client cancels it too.
+    is_compacted: bool,
 }
 
 impl WatchChecker {
-    pub(super) fn new(create: pb::WatchCreateRequest, is_forbidden: bool) -> WatchChecker {
+    /// For a watcher that was created at revision `at`.
+    pub(super) fn new(create: pb::WatchCreateRequest, at: Revision) -> WatchChecker {
+        let start = create.start_revision;
         WatchChecker {
             create,
-            is_forbidden,
-            from: None,
+            from: if start > 0 { Revision(start) } else { at.next() },
             heard: Vec::new(),
+            responses: 0,
             complete: Revision::ZERO,
-            closed: false,
-            cancel_requested: false,
-            ended: false,
-            canceled: false,
+            is_compacted: false,
         }
     }
 
-    pub(super) fn close(&mut self) {
-        self.closed = true;
+    /// The requested start revision, or 0.
+    pub(super) fn start(&self) -> Revision {
+        Revision(self.create.start_revision)
     }
 
-    pub(super) fn cancel_requested(&mut self) {
-        self.cancel_requested = true;
+    pub(super) fn is_compacted(&self) -> bool {
+        self.is_compacted
     }
 
-    /// `compacted` is the latest compaction that anybody has requested so far.
+    /// Whether the watcher gets progress notifications at `watermark`.
+    pub(super) fn is_notified_at(&self, watermark: Revision) -> bool {
+        self.create.progress_notify && !self.is_compacted && self.from <= watermark.next()
+    }
+
+    /// Takes events, a progress notification, or the cancellation by a compaction. `compacted` is
+    /// the latest compaction that anybody has requested so far.
     pub(super) fn heard(
         &mut self,
         response: pb::WatchResponse,
         compacted: Revision,
     ) -> Result<(), Violation> {
         let header = Revision(response.header.as_ref().map_or(0, |header| header.revision));
-        if self.canceled {
-            return Err(self.violation("sent after it was canceled"));
-        }
-        if self.ended && (!response.canceled || response.compact_revision > 0) {
+        self.responses += 1;
+        if self.is_compacted {
             return Err(self.violation("sent after a compaction canceled it"));
         }
-        if response.created {
-            if self.from.is_some() {
-                return Err(self.violation("created twice"));
+        // All events up to `complete` must already have arrived.
+        let last = self.last_heard().unwrap_or(self.from.prev()).max(self.complete);
+        if response.canceled {
+            let at = Revision(response.compact_revision);
+            if at > compacted || at <= last.next() {
+                return Err(self.violation(format!("canceled by a compaction at {at}")));
             }
-            let start = self.create.start_revision;
-            self.from = Some(if start > 0 { Revision(start) } else { header.next() });
-            if response.canceled || self.is_forbidden {
-                return Err(self.violation(format!("wrong verdict: {:?}", response.cancel_reason)));
-            }
+            self.is_compacted = true;
             return Ok(());
         }
-        let Some(from) = self.from else { return Err(self.violation("sent before created")) };
-        // All events up to `complete` must already have arrived.
-        let last = self.last_heard().unwrap_or(from.prev()).max(self.complete);
-        if response.canceled {
-            if response.compact_revision > 0 {
-                let at = Revision(response.compact_revision);
-                if at > compacted || at <= self.last_heard().unwrap_or(from.prev()).next() {
-                    return Err(self.violation(format!("canceled by a compaction at {at}")));
-                }
-                self.ended = true;
-                return Ok(());
-            }
-            if !self.cancel_requested {
-                return Err(self.violation("canceled without a reason"));
-            }
-            self.canceled = true;
-            return Ok(());
+        if response.events.is_empty() && !self.is_notified_at(header) {
+            return Err(self.violation(format!("an unexpected progress notification at {header}")));
         }
         let first = response.events.first().map(modified);
         if first.is_some_and(|first| first <= last) {
@@ -106,7 +88,7 @@ impl WatchChecker {
             return Err(self.violation("an event above the header's revision"));
         }
         if response.events.is_empty() {
-            self.complete = self.complete.max(header);
+            self.mark_complete(header);
         }
         self.heard.extend(response.events.into_iter().map(|event| (event, compacted)));
         Ok(())
@@ -116,20 +98,16 @@ impl WatchChecker {
         self.heard.last().map(|(event, _)| modified(event))
     }
 
-    pub(super) fn at_rest(&mut self, watermark: Revision) -> Result<(), Violation> {
-        if self.closed || self.ended || self.canceled {
-            return Ok(());
+    /// Records that the watcher must have received all events up to `at`.
+    pub(super) fn mark_complete(&mut self, at: Revision) {
+        if !self.is_compacted {
+            self.complete = self.complete.max(at);
         }
-        if self.from.is_none() {
-            return Err(self.violation("never created"));
-        }
-        self.complete = self.complete.max(watermark);
-        Ok(())
     }
 
     /// Checks all events from the first watched revision to the last known one.
     pub(super) fn finish(&self, states: &States) -> Result<(), Violation> {
-        let Some(from) = self.from else { return Ok(()) };
+        let from = self.from;
         let through = self.last_heard().unwrap_or_default().max(self.complete);
         let range = KeyRange::from_request(&self.create.key, &self.create.range_end);
         let mut heard = self.heard.iter();

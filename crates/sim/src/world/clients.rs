@@ -2,28 +2,20 @@
 
 use cored_engine::Input;
 use cored_engine::request::{Error, Reply, Request, RequestId};
-use cored_proto::etcdserverpb as pb;
 use cored_random::Random;
 use cored_store::txn::{Allowance, TxnError};
 use cored_store::types::KeyRange;
-use cored_store::watch::{StreamError, StreamId, SuspendedStream, WatchInput};
-use pb::watch_request::RequestUnion;
 
 use super::{CoreIndex, World};
 use crate::client;
 use crate::settings::Settings;
 use crate::statistics::Name;
 use crate::trace::{Actor, Brief};
-use crate::users::Users;
-use crate::violation::Violation;
 
 /// Clients send no further request while this many have no response, even after a timeout.
 const PENDING_MAX: usize = 40;
 
 const BURST_MAX: u64 = 8;
-
-/// More open streams would cost time without adding new cases.
-const STREAMS_MAX: usize = 12;
 
 /// About two rows.
 const SMALL_ALLOWANCE_BYTES: usize = 256;
@@ -128,114 +120,6 @@ impl World {
         has_exceeded && has_small_allowance(id, request)
     }
 
-    pub(super) fn watcher_acts(&mut self) {
-        if self.streams.len() >= STREAMS_MAX || self.streams.len() > 3 && self.random.one_in(2) {
-            let at = self.random.index(self.streams.len());
-            let (&stream, &place) = self.streams.iter().nth(at).expect("an index below the length");
-            if self.suspending.contains(&stream) {
-                return;
-            }
-            let (what, input) = match self.random.below(6) {
-                0 => {
-                    self.checker.watch_cancel_requested(stream);
-                    // The ID of the stream's only watcher.
-                    let cancel = pb::WatchCancelRequest { watch_id: 0 };
-                    let request = watch_request(RequestUnion::CancelRequest(cancel));
-                    ("requests cancellation", WatchInput::Request(request))
-                }
-                1 => {
-                    let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                    ("requests progress", WatchInput::Request(watch_request(progress)))
-                }
-                2 | 3 => {
-                    self.suspending.insert(stream);
-                    ("begins to move", WatchInput::Suspend)
-                }
-                _ => {
-                    self.streams.remove(&stream);
-                    self.unreceived.retain(|(_, of, _)| of.0 != stream);
-                    self.checker.watch_closed(stream);
-                    ("is closed", WatchInput::Close)
-                }
-            };
-            self.log(Actor::Watch(stream), format_args!("{what}"));
-            return self.input(place, Input::Watch(StreamId(stream), input));
-        }
-        let stream = self.next;
-        self.next += 1;
-        let place = self.any_core();
-        let create = client::watch(&mut self.random, self.checker.highest_seen().0);
-        let core = self.members[place.0].cores[place.1].who;
-        self.log(Actor::Watch(stream), format_args!("opens at {core}: {}", Brief(&create)));
-        // The server has authorized this user with users that have changed since.
-        let has_auth = self.members[place.0].cores[place.1].engine.control().auth.is_enabled();
-        let is_forbidden = has_auth && self.random.one_in(4);
-        self.checker.watch_opened(stream, create.clone(), is_forbidden);
-        self.streams.insert(stream, place);
-        let request = watch_request(RequestUnion::CreateRequest(create));
-        // Every two streams share a connection.
-        let open = WatchInput::Open { client: stream / 2, owner: stream / 4 };
-        self.input(place, Input::Watch(StreamId(stream), open));
-        let user = if is_forbidden { Users::former() } else { Users::root() };
-        self.input(place, Input::Watch(StreamId(stream), WatchInput::Identified(user)));
-        self.input(place, Input::Watch(StreamId(stream), WatchInput::Request(request)));
-    }
-
-    /// Checks that the hub had a reason to end a stream.
-    pub(super) fn watch_failed(
-        &mut self,
-        stream: u64,
-        error: StreamError,
-    ) -> Result<(), Violation> {
-        self.log(Actor::Watch(stream), format_args!("fails: {error:?}"));
-        let has_cause = match error {
-            StreamError::AccessChanged => self.checker.is_watch_forbidden(stream),
-            StreamError::Corrupt => self.is_corrupt || self.has_failed_read,
-            StreamError::NoMemory | StreamError::TooLarge => false,
-        };
-        if !has_cause && self.is_checked() {
-            return Err(Violation::new(format!(
-                "watch {stream} fails without a reason: {error:?}"
-            )));
-        }
-        self.streams.remove(&stream);
-        self.suspending.remove(&stream);
-        self.unreceived.retain(|(_, of, _)| of.0 != stream);
-        self.checker.watch_closed(stream);
-        Ok(())
-    }
-
-    pub(super) fn receive_a_watch_response(&mut self) {
-        if !self.unreceived.is_empty() {
-            let at = self.random.index(self.unreceived.len());
-            let (place, stream, bytes) = self.unreceived.remove(at);
-            self.input(place, Input::Watch(stream, WatchInput::Sent { bytes }));
-        }
-    }
-
-    /// Continues a stream on any core of its member, after the last responses from its old core.
-    pub(super) fn resume_watch(
-        &mut self,
-        member: usize,
-        id: StreamId,
-        state: Box<SuspendedStream>,
-    ) {
-        let stream = id.0;
-        self.suspending.remove(&stream);
-        let place = (member, self.random.index(self.members[member].cores.len()));
-        let core = self.members[member].cores[place.1].who;
-        self.log(Actor::Watch(stream), format_args!("continues at {core}"));
-        self.streams.insert(stream, place);
-        let mut unread_bytes = 0;
-        for (at, _, bytes) in self.unreceived.iter_mut().filter(|(_, of, _)| *of == id) {
-            *at = place;
-            unread_bytes += *bytes;
-        }
-        let open = WatchInput::Open { client: stream / 2, owner: stream / 4 };
-        self.input(place, Input::Watch(id, open));
-        self.input(place, Input::Watch(id, WatchInput::Resume { state, unread_bytes }));
-    }
-
     pub(super) fn move_a_range(&mut self) {
         let bound = |random: &mut Random| {
             let at = random.index(client::KEYS.len() + 1);
@@ -250,8 +134,4 @@ impl World {
         self.log(who, format_args!("is told to move {} to lane {}", Brief(&range), to.0));
         self.input((member, 0), Input::Move { range, to });
     }
-}
-
-fn watch_request(union: RequestUnion) -> pb::WatchRequest {
-    pb::WatchRequest { request_union: Some(union) }
 }

@@ -188,13 +188,8 @@ impl World {
             }
         }
         self.unreceived.retain(|(place, ..)| place.0 != member);
-        let streams = std::mem::take(&mut self.streams);
-        for (stream, place) in streams {
-            if place.0 == member {
-                self.checker.watch_closed(stream);
-            } else {
-                self.streams.insert(stream, place);
-            }
+        for (id, _) in self.streams.extract_if(.., |_, stream| stream.place.0 == member) {
+            self.checker.stream(id).close();
         }
     }
 

@@ -59,18 +59,13 @@ impl World {
         self.end_faults();
         self.run_until_idle()?;
         self.take_over()?;
-        // Wait until all joining members are voters, except removed ones. If two clients add the
-        // same member and it is removed in between, it is listed again but never restarts.
-        let has_joined = |world: &World| {
-            let mut joining = world.configuration.joining.iter();
-            joining.all(|id| world.members[*id as usize - 1].is_removed)
-        };
-        self.work_until("a new member gets no vote", has_joined)?;
-        self.run_until_idle()?;
+        self.settle()?;
         self.check_conditions_clear()?;
         self.run_until_idle()?;
-        let any = self.present().next().expect("the last one is never removed");
-        self.checker.at_rest(self.members[any].order.watermark())?;
+        self.check_streams_at_rest()?;
+        if self.plan.changes && self.random.one_in(if self.settings.has_roster { 2 } else { 4 }) {
+            self.change_without_minority()?;
+        }
         if self.settings.sizes.has_priorities && self.members.len() > 1 {
             // The other scenarios expect that only they change the leader.
             self.settle_on_best_leader()?;
@@ -79,6 +74,42 @@ impl World {
         } else if self.settings.has_scenarios {
             self.run_scenarios()?;
         }
+        self.compare_digests()?;
+        self.fail_over()?;
+        self.run_until_idle()?;
+        for lease in 1..=client::LEASES {
+            let id = LeaseId(lease as i64);
+            self.send_request(0, Request::LeaseTimeToLive { id, keys: true });
+            self.run_until_idle()?;
+        }
+        self.check_leases_expire()?;
+        self.check_history_is_compacted()?;
+        self.check_streams_at_rest()?;
+        let history = &self.invariants.history;
+        self.checker.finish(history)?;
+        if let Some(following) = &mut self.following {
+            following.finish(history.states(), &history.takeover)?;
+        }
+        if self.settings.has_roster {
+            self.wipe_majority()?;
+        }
+        Ok(())
+    }
+
+    /// Runs until the cluster is idle, and all joining members are voters, except removed ones. If
+    /// two clients add the same member and it is removed in between, it is listed again but never
+    /// restarts.
+    pub(super) fn settle(&mut self) -> Result<(), EarlyStop> {
+        self.run_until_idle()?;
+        let has_joined = |world: &World| {
+            let mut joining = world.configuration.joining.iter();
+            joining.all(|id| world.members[*id as usize - 1].is_removed)
+        };
+        self.work_until("a new member gets no vote", has_joined)?;
+        self.run_until_idle()
+    }
+
+    fn compare_digests(&mut self) -> Result<(), EarlyStop> {
         for _ in 1..self.members.len() {
             // Let followers learn of the last compaction.
             self.tick_all(100);
@@ -86,6 +117,7 @@ impl World {
         }
         self.digests.clear();
         // Pin the revision, since a lease can expire meanwhile and delete keys.
+        let any = self.present().next().expect("the last one is never removed");
         let revision = self.members[any].order.watermark().0;
         for member in self.present() {
             self.send_request_to((member, 0), 0, Request::HashKv { revision });
@@ -97,22 +129,6 @@ impl World {
             |pair: &[(i64, u32)]| pair[0] != pair[1] && (!compacts || pair[0].0 == pair[1].0);
         if self.digests.windows(2).any(differ) {
             return Err(Violation::new(format!("members differ: {:?}", self.digests)).into());
-        }
-        self.fail_over()?;
-        self.run_until_idle()?;
-        for lease in 1..=client::LEASES {
-            let id = LeaseId(lease as i64);
-            self.send_request(0, Request::LeaseTimeToLive { id, keys: true });
-            self.run_until_idle()?;
-        }
-        self.check_leases_expire()?;
-        let history = &self.invariants.history;
-        self.checker.finish(history)?;
-        if let Some(following) = &mut self.following {
-            following.finish(history.states(), &history.takeover)?;
-        }
-        if self.settings.has_roster {
-            self.wipe_majority()?;
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use cored_store::auth::Permit;
 use cored_store::mvcc::VersionRef;
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_store::redo::Configuration;
+use cored_store::tenants::{Kind, Tenants};
 use cored_store::txn::gathered_state::OwnedRow;
 use cored_store::types::{KeyRange, LaneId, Position, Revision};
 
@@ -127,9 +128,13 @@ impl World {
     }
 
     fn extend_history(&mut self, member: usize, entries: &[LoggedEntry]) -> Result<(), Violation> {
-        let Invariants { history, published, led, served_epoch, .. } = &mut self.invariants;
         let Member { id, order, cores, .. } = &self.members[member];
-        entries.iter().try_for_each(|entry| history.logged(*id, entry))?;
+        let known = self.invariants.history.memberships().len();
+        entries.iter().try_for_each(|entry| self.invariants.history.logged(*id, entry))?;
+        for membership in &self.invariants.history.memberships()[known..] {
+            self.check_quorum_is_kept(member, membership)?;
+        }
+        let Invariants { history, published, led, served_epoch, .. } = &mut self.invariants;
         let watermark = order.position();
         if cores[0].engine.is_serving() {
             *published = Some(watermark).max(*published);
@@ -167,6 +172,7 @@ impl World {
             last.at = at;
             last.lanes.clear();
             compare_control("the control state", at, control, history, early_compactions)?;
+            compare_tenants(engine.tenants(), history.control_at(at)?)?;
             if !wal.is_durable(&history.cuts(at)?) {
                 return Err(Violation::new(format!(
                     "position {at} is not durable in its own logs"
@@ -516,6 +522,17 @@ fn compare_control(
     }
     expect_equal("it differs from the history", &found, expected)
         .map_err(|why| Violation::new(format!("{what} at {at}: {why}")))
+}
+
+/// Checks the limits that a core enforces for each user.
+fn compare_tenants(found: &Tenants, control: &ControlModel) -> Result<(), Violation> {
+    for user in control.auth.users() {
+        for kind in [Kind::Leases, Kind::Watchers] {
+            let max = found.get(&user.name).and_then(|tenant| tenant.max(kind));
+            expect_equal("a user's limit", &max, &control.limit_of(&user.name, kind))?;
+        }
+    }
+    Ok(())
 }
 
 fn compare_blocks(checkpoint: &Checkpoint, rows: &Rows) -> Result<(), Violation> {

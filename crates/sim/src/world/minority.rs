@@ -1,6 +1,5 @@
 //! Liveness checks. From whatever state the random phase has left, a minority stays faulty
-//! permanently, and the other voters must accept writes. A healthy cluster must also replace its
-//! leader promptly.
+//! permanently, and the other voters must accept writes.
 
 use bytes::Bytes;
 use cored_engine::lane::Voters;
@@ -10,22 +9,18 @@ use cored_store::redo::Configuration;
 use cored_wal::testing::{Crash, FaultRates};
 
 use super::finish::EarlyStop;
-use super::{Fault, World};
+use super::{CoreIndex, Fault, World};
 use crate::client;
 use crate::network::Behavior;
 use crate::trace::Actor;
 
 const WRITE_WITHIN_MS: u64 = 60_000;
 
-/// A healthy cluster has a new leader within this time: an election timeout, a second one after a
-/// split vote, and the delays of voters that campaign late.
-const FAILOVER_MS: u64 = 4000;
-
 /// A client retries after this long without a response, and after `RETRY_MS` if it got an error.
 const TIMEOUT_MS: u64 = 8000;
 const RETRY_MS: u64 = 200;
 
-const FAULTS: [Fault; 13] = [
+pub(super) const FAULTS: [Fault; 13] = [
     Fault::Down,
     Fault::Down,
     Fault::Down,
@@ -52,7 +47,18 @@ impl World {
     /// Does nothing if the cluster cannot tolerate a faulty member.
     pub(super) fn write_with_faulty_minority(&mut self) -> Result<(), EarlyStop> {
         self.calm_down();
-        let (faulty, faults) = self.disable_minority();
+        let (faulty, faults) = self.disable_minority(&FAULTS);
+        self.write_without(&faulty, &faults)?;
+        self.end_faults();
+        Ok(())
+    }
+
+    /// Writes through each voter that is not among the `faulty` members, which have these `faults`.
+    pub(super) fn write_without(
+        &mut self,
+        faulty: &[usize],
+        faults: &[Fault],
+    ) -> Result<(), EarlyStop> {
         let voters = Voters::from(&self.configuration).voters;
         let is_healthy =
             |at: &usize| !faulty.contains(at) && voters.contains(&self.members[*at].id);
@@ -66,7 +72,7 @@ impl World {
         while !faulty.is_empty() && writers.len() > may_fail {
             if self.now_ms > by_ms {
                 // A membership change that was in flight may have made the minority essential.
-                if !self.has_quorum_without(&faulty) {
+                if !self.has_quorum_without(faulty) {
                     break;
                 }
                 let members: Vec<_> = writers.iter().map(|writer| writer.member + 1).collect();
@@ -76,33 +82,11 @@ impl World {
             self.advance()?;
             writers.retain_mut(|writer| !self.poll_writer(writer));
         }
-        self.end_faults();
-        Ok(())
-    }
-
-    /// Kills the leader of an idle cluster. If the others are a quorum, it may stay down, and they
-    /// must not need a timeout other than the election's to replace it.
-    pub(super) fn fail_over(&mut self) -> Result<(), EarlyStop> {
-        let old = self.leader().expect("there is a leader after all work");
-        self.crash(old, Crash::Kill);
-        if !self.has_quorum_without(&[old]) || self.random.coin() {
-            return Ok(());
-        }
-        self.calm_down();
-        self.start_permanent_fault(Fault::Down, (old, 0));
-        let by_ms = self.now_ms + FAILOVER_MS;
-        while self.leader().is_none() {
-            if self.now_ms > by_ms {
-                return Err(self.stuck("a healthy cluster is slow to replace its leader").into());
-            }
-            self.advance()?;
-        }
-        self.end_faults();
         Ok(())
     }
 
     /// Ends all faults, and makes all parts reliable and equally fast.
-    fn calm_down(&mut self) {
+    pub(super) fn calm_down(&mut self) {
         self.end_faults();
         self.plan.disk_faults = false;
         let disks = self.members.iter().flat_map(|member| &member.disks);
@@ -116,8 +100,8 @@ impl World {
         settings.late_kinds_percent = 0;
     }
 
-    /// Gives up to two members a permanent fault. Returns the members and their faults.
-    fn disable_minority(&mut self) -> (Vec<usize>, Vec<Fault>) {
+    /// Gives up to two members a permanent fault of these kinds. Returns the members and their faults.
+    pub(super) fn disable_minority(&mut self, kinds: &[Fault]) -> (Vec<usize>, Vec<Fault>) {
         let mut faulty = Vec::new();
         let mut faults = Vec::new();
         for _ in 0..2 {
@@ -127,31 +111,40 @@ impl World {
             {
                 continue;
             }
-            let fault = FAULTS[self.random.index(FAULTS.len())];
-            self.log(Actor::Member(self.members[member].id), format_args!("stays faulty"));
-            if fault == Fault::Down {
-                self.crash(member, Crash::Kill);
-            }
-            self.start_permanent_fault(fault, (member, core));
+            let fault = kinds[self.random.index(kinds.len())];
+            self.disable(fault, (member, core));
             faulty.push(member);
             faults.push(fault);
         }
         (faulty, faults)
     }
 
+    pub(super) fn disable(&mut self, fault: Fault, place: CoreIndex) {
+        self.log(Actor::Member(self.members[place.0].id), format_args!("stays faulty"));
+        if fault == Fault::Down {
+            self.crash(place.0, Crash::Kill);
+        }
+        self.start_permanent_fault(fault, place);
+    }
+
     /// Whether the other members are a quorum in every membership that some member knows.
     pub(super) fn has_quorum_without(&self, faulty: &[usize]) -> bool {
-        let is_quorum = |list: &Configuration| {
-            // A founding member whose directory ID is not yet recorded cannot vote (R14).
-            let can_vote = |id: &&u64| {
-                let at = **id as usize - 1;
-                let is_listed = list.incarnation == 0 || list.directory_ids.contains_key(id);
-                is_listed && !faulty.contains(&at) && self.present().any(|it| it == at)
-            };
-            let voters = Voters::from(list).voters;
-            2 * voters.iter().filter(can_vote).count() > voters.len()
+        let mut lists = self.present().map(|at| self.members[at].list());
+        self.is_quorum(&self.configuration, faulty) && lists.all(|it| self.is_quorum(it, faulty))
+    }
+
+    /// Whether the running voters of `list`, other than the `faulty` members, are a quorum.
+    pub(super) fn is_quorum(&self, list: &Configuration, faulty: &[usize]) -> bool {
+        // A founding member whose directory ID is not yet recorded cannot vote (R14).
+        let can_vote = |id: &&u64| {
+            let at = **id as usize - 1;
+            let is_listed = list.incarnation == 0 || list.directory_ids.contains_key(id);
+            is_listed
+                && !faulty.contains(&at)
+                && self.members.get(at).is_some_and(|it| !it.is_removed)
         };
-        self.present().map(|at| self.members[at].list()).chain([&self.configuration]).all(is_quorum)
+        let voters = Voters::from(list).voters;
+        2 * voters.iter().filter(can_vote).count() > voters.len()
     }
 
     /// Sends the writer's next attempt if that is due. Returns whether it needs no more.

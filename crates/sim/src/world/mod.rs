@@ -37,6 +37,7 @@ mod conditions;
 mod connections;
 mod distance;
 mod durability;
+mod elections;
 mod failures;
 mod faults;
 mod finish;
@@ -47,7 +48,9 @@ mod membership;
 mod messages;
 mod minority;
 mod promises;
+mod quorum;
 mod releases;
+mod retention;
 mod roles;
 mod roster;
 mod scaling;
@@ -55,12 +58,14 @@ mod scenarios;
 mod scheduler;
 mod standby;
 mod triggers;
+mod watches;
 
 pub(super) use faults::Fault;
 use faults::Faults;
 use finish::EarlyStop;
 use invariants::Invariants;
 use releases::Operator;
+use retention::RetentionChecker;
 pub use scaling::count_work;
 use scheduler::Scheduler;
 use standby::Standby;
@@ -95,6 +100,7 @@ pub struct World {
     users: Users,
     written: WriteVolume,
     restarts: Restarts,
+    retention: RetentionChecker,
     /// Set if the cluster starts as a standby.
     following: Option<Standby>,
     operator: Operator,
@@ -103,10 +109,8 @@ pub struct World {
     pending: BTreeMap<u64, (usize, CoreIndex)>,
     /// Requests that got an error, and may get a second response.
     failed_requests: BTreeSet<u64>,
-    /// Watch streams, with the core that serves them.
-    streams: BTreeMap<u64, CoreIndex>,
-    /// The streams that are about to move to another core, and accept no requests.
-    suspending: BTreeSet<u64>,
+    /// The open watch streams.
+    streams: BTreeMap<u64, watches::Stream>,
     /// Watch response bytes that slow clients have not yet received.
     unreceived: Vec<(CoreIndex, StreamId, usize)>,
     /// Whether a checkpoint is corrupt, which permits `Corrupt` errors.
@@ -176,13 +180,13 @@ impl World {
             users: Users::new(seed),
             written: WriteVolume::default(),
             restarts: Restarts::default(),
+            retention: RetentionChecker::new(sizes.auto_compaction),
             following: None,
             operator: Operator::default(),
             hosts: roster::Hosts::new(plan.members),
             pending: BTreeMap::new(),
             failed_requests: BTreeSet::new(),
             streams: BTreeMap::new(),
-            suspending: BTreeSet::new(),
             unreceived: Vec::new(),
             is_corrupt: false,
             has_failed_read: false,
@@ -292,6 +296,7 @@ impl World {
             if let LogEvent::AutoCompaction { at, step: Step::Starting, .. } = event {
                 trace.line(core.who, format_args!("compacts automatically below {at}"));
                 self.checker.on_compaction(at);
+                self.retention.check(at, self.now_ms);
             }
         }
     }
@@ -323,6 +328,7 @@ impl World {
         if order.watermark() != watermark {
             trace.line(who, format_args!("watermark {watermark} → {}", order.watermark()));
         }
+        self.retention.record(order.watermark(), self.now_ms);
         self.check_step((member, core))?;
         self.record_log_events((member, core));
         if let Err(error) = ran {

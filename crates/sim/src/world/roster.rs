@@ -15,14 +15,14 @@ use cored_store::cluster::Members;
 use cored_store::redo::Configuration;
 use cored_wal::testing::Crash;
 
-use super::World;
 use super::finish::EarlyStop;
+use super::{CoreIndex, World};
 use crate::member::Member;
 use crate::trace::Actor;
 
 const SPARE_HOSTS: u64 = 3;
 
-/// Every roster tolerates the loss of one member.
+/// Every roster of the random phase tolerates the loss of one member.
 const ROSTER_MIN: usize = 3;
 
 /// Each member that there has ever been slows the run down.
@@ -106,7 +106,8 @@ impl World {
         }
         if self.random.one_in(3) {
             let roster = self.any_roster();
-            self.send_roster(&roster);
+            let place = self.any_core();
+            self.send_roster(&roster, place);
             return;
         }
         let listed = &self.configuration.members;
@@ -129,18 +130,24 @@ impl World {
 
     fn any_roster(&mut self) -> BTreeSet<u64> {
         let size = ROSTER_MIN + self.random.index(3);
-        let mut roster = BTreeSet::new();
-        while roster.len() < size {
-            roster.insert(1 + self.random.below(self.hosts.count));
+        self.any_hosts(size, &BTreeSet::new())
+    }
+
+    fn any_hosts(&mut self, count: usize, except: &BTreeSet<u64>) -> BTreeSet<u64> {
+        let mut hosts = BTreeSet::new();
+        while hosts.len() < count {
+            let host = 1 + self.random.below(self.hosts.count);
+            if !except.contains(&host) {
+                hosts.insert(host);
+            }
         }
-        roster
+        hosts
     }
 
     /// Returns the request's ID, unless the cluster version does not allow it yet.
-    fn send_roster(&mut self, roster: &BTreeSet<u64>) -> Option<u64> {
+    fn send_roster(&mut self, roster: &BTreeSet<u64>, (member, core): CoreIndex) -> Option<u64> {
         self.hosts.unwanted.extend((1..=self.hosts.count).filter(|host| !roster.contains(host)));
         let change = MemberChange::Apply(roster.iter().copied().map(entry).collect());
-        let (member, core) = self.any_core();
         if !self.members[member].cores[core].engine.version().release.is_supported() {
             return None;
         }
@@ -266,21 +273,59 @@ impl World {
         Err(self.stuck("the membership does not reach the roster").into())
     }
 
-    fn listed_hosts(&self) -> BTreeSet<u64> {
+    pub(super) fn listed_hosts(&self) -> BTreeSet<u64> {
         self.configuration.members.iter().map(|it| host_at(&it.peer_ur_ls)).collect()
     }
 
-    /// Repeats the request until it succeeds.
-    fn apply_roster(&mut self, roster: &BTreeSet<u64>) -> Result<(), EarlyStop> {
+    /// Retries the request at the members that are not `silent`, until it succeeds.
+    fn apply_roster(&mut self, roster: &BTreeSet<u64>, silent: &[usize]) -> Result<(), EarlyStop> {
         for _ in 0..REQUEST_TRIES {
-            let request = self.send_roster(roster);
-            self.run_until_idle()?;
-            if request.is_some_and(|id| !self.failed_requests.contains(&id)) {
-                return Ok(());
+            let others: Vec<_> = self.present().filter(|at| !silent.contains(at)).collect();
+            let member = others[self.random.index(others.len())];
+            if let Some(id) = self.send_roster(roster, (member, 0)) {
+                self.work_until("a roster gets no response", |it| !it.pending.contains_key(&id))?;
+                if !self.failed_requests.contains(&id) {
+                    return Ok(());
+                }
             }
-            self.tick_all(100);
+            self.work_for(100)?;
         }
         Err(self.stuck("a change of the roster keeps failing").into())
+    }
+
+    /// Applies and returns a roster of any size without the `silent` members. Some of those lose their
+    /// disks instead, and their hosts may be in it.
+    pub(super) fn apply_roster_without(
+        &mut self,
+        silent: &[usize],
+    ) -> Result<BTreeSet<u64>, EarlyStop> {
+        let mut omitted = BTreeSet::new();
+        for host in 1..=self.hosts.count {
+            if !self.running_member(host).is_some_and(|at| silent.contains(&at)) {
+                continue;
+            }
+            if self.random.one_in(4) {
+                self.wipe(host);
+            } else {
+                omitted.insert(host);
+            }
+        }
+        let size = 1 + self.random.index(ROSTER_MIN + 1);
+        let roster = self.any_hosts(size, &omitted);
+        self.apply_roster(&roster, silent)?;
+        Ok(roster)
+    }
+
+    /// Lets a cluster with a roster tolerate a loss again, as the other scenarios expect.
+    pub(super) fn restore_roster_size(&mut self) -> Result<(), EarlyStop> {
+        if !self.settings.has_roster {
+            return Ok(());
+        }
+        if self.listed_hosts().len() < ROSTER_MIN {
+            let roster = self.any_roster();
+            self.apply_roster(&roster, &[])?;
+        }
+        self.reach_roster()
     }
 
     /// Applies a roster while its new hosts are off, which must cost no member. Then they start, and
@@ -290,7 +335,7 @@ impl World {
         let before = self.listed_hosts();
         let roster = self.any_roster();
         self.hosts.powered_off = &roster - &before;
-        self.apply_roster(&roster)?;
+        self.apply_roster(&roster, &[])?;
         self.be_idle()?;
         if !self.hosts.powered_off.is_empty() && self.listed_hosts() != before {
             return Err(self.stuck("a roster with absent members changes the membership").into());
@@ -308,7 +353,8 @@ impl World {
     pub(super) fn wipe_majority(&mut self) -> Result<(), EarlyStop> {
         if self.random.coin() {
             let roster = self.any_roster();
-            self.send_roster(&roster);
+            let place = self.any_core();
+            self.send_roster(&roster, place);
             (0..self.random.below(30)).try_for_each(|_| self.work_for(100))?;
         }
         // Only one host is spared, because a change in flight could make a quorum of two.

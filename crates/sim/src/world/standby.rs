@@ -184,6 +184,9 @@ impl World {
                 source.deliver(at);
             }
         }
+        if is_faulty && self.random.one_in(200) {
+            source.change_users();
+        }
         let must_stay = matches!(following.command, Some((Command::WithoutSource, _)));
         // Not during a command: nothing can protect a takeover from a restore of its fenced source.
         let may_break = following.may_break && following.command.is_none() && source.is_serving();
