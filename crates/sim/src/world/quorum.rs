@@ -83,6 +83,9 @@ impl World {
         }
         self.write_without(&silent, &faults)?;
         self.end_faults();
+        self.run_until_idle()?;
+        // A change whose request has failed can still wait for its round.
+        self.be_idle()?;
         self.settle()?;
         self.restore_roster_size()
     }
