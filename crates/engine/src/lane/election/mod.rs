@@ -42,7 +42,7 @@ pub(super) struct Election {
     priorities: BTreeMap<u64, u64>,
     /// The latest term in which this member split the vote with a worse candidate, and so retries
     /// early. A candidate is worse if its log is behind ours, or if the logs are equal and its
-    /// member ID is higher. A vote request from a better candidate resets this to 0.
+    /// member ID is higher. A leader, or a vote request from a better candidate, resets this to 0.
     split_term: u64,
     /// The latest term in which this member led, or 0 once it has transferred leadership.
     led_term: u64,
@@ -66,6 +66,9 @@ impl Group {
             self.election.leaderless_ticks = 0;
         }
         self.election.leaderless_ticks += 1;
+        if self.leader().is_some() {
+            self.election.split_term = 0;
+        }
         if self.is_leader() {
             self.node.tick();
             self.check_quorum();
@@ -112,7 +115,8 @@ impl Group {
         let place = order.iter().position(|voter| *voter == raft.id).unwrap_or(0);
         let first = match raft.state {
             StateRole::PreCandidate => RETRY_TICKS,
-            StateRole::Candidate if self.election.split_term == raft.term => RETRY_TICKS,
+            // With an even number of voters, a tie makes a candidate a follower again.
+            _ if raft.term > 0 && self.election.split_term == raft.term => RETRY_TICKS,
             _ => CAMPAIGN_TICKS,
         };
         let delay = if self.election.campaigns_late { order.len() } else { 0 };

@@ -115,6 +115,24 @@ fn a_split_vote_and_a_lost_pre_vote_are_retried_early() {
 }
 
 #[test]
+fn a_tie_among_four_voters_is_retried_early() {
+    let mut cluster = Cluster::new(4, 1);
+    cluster.isolate(1);
+    // Members 2 and 3 campaign, and member 4 hears only the worse candidate.
+    for at in [1, 2] {
+        assert!(cluster.groups[at].campaign_in(2));
+    }
+    let Cut { index, term: log_term } = cluster.groups[2].last();
+    let msg_type = MessageType::MsgRequestVote;
+    let request = Message { msg_type, from: 3, to: 4, term: 2, index, log_term, ..<_>::default() };
+    cluster.groups[3].step_down();
+    cluster.groups[3].step(request).expect("valid");
+    cluster.settle();
+    assert!(!has_successor(&cluster.groups) && !cluster.groups[1].is_candidate());
+    assert!(cluster.ticks_until(has_successor) <= 5);
+}
+
+#[test]
 fn a_leader_that_receives_nothing_resigns_within_a_bounded_time() {
     for phase in 0..ELECTION_TICKS {
         let mut cluster = Cluster::new(3, 1);
