@@ -170,8 +170,12 @@ impl WatchStream {
         self.receive()
     }
 
-    /// Waits for the gRPC status, before which no response may come.
-    fn end(&mut self) -> String {
+    /// Waits for the gRPC status. Before it, each of the `watchers` learns only how far it has come.
+    fn end(&mut self, watchers: usize) -> String {
+        for _ in 0..watchers {
+            let progress = self.receive();
+            assert!(progress.events.is_empty() && !progress.canceled, "{progress:?}");
+        }
         let body = self.body.as_mut().expect("it has had a response");
         self.runtime.block_on(async {
             let chunk = tokio::time::timeout(common::TIMEOUT, body.data()).await.expect("in time");
@@ -232,7 +236,7 @@ fn a_watcher_gets_no_event_without_the_permission_and_is_never_canceled_for_that
 
     assert_eq!(error_of(server.port(), root, "Auth/UserRevokeRole", &revoke), None);
     assert_eq!(error_of(server.port(), root, "KV/Put", &put("m/2")), None);
-    assert_eq!(stream.end(), UNAVAILABLE);
+    assert_eq!(stream.end(2), UNAVAILABLE);
     let mut stream =
         WatchStream::open(&server, &log_in(server.port(), "bob", "bob's").expect("logged in"));
     assert_eq!(stream.create("m/", "m0").cancel_reason, DENIED_WATCH);
@@ -245,7 +249,37 @@ fn a_watcher_gets_no_event_without_the_permission_and_is_never_canceled_for_that
         ..Default::default()
     };
     assert_eq!(error_of(server.port(), root, "Auth/UserChangePassword", &change), None);
-    assert_eq!(stream.end(), UNAVAILABLE);
+    assert_eq!(stream.end(1), UNAVAILABLE);
+}
+
+#[test]
+fn an_idle_watch_outlives_a_compaction_and_repeated_changes_of_its_password() {
+    let server = server_with_auth();
+    let port = server.port();
+    let root = &*log_in(port, "root", "root's").expect("logged in");
+    let mut watch = common::ctl::without_timeouts();
+    watch.arg(format!("--endpoints=127.0.0.1:{port}"));
+    let watcher =
+        common::Process::spawn(watch.args(["--user=ann:ann's", "watch", "--prefix", "a/"]));
+    common::wait::wait_until("it watches", || {
+        assert_eq!(error_of(port, root, "KV/Put", &put("a/first")), None);
+        watcher.output.text().contains("a/first")
+    });
+    (0..3).for_each(|_| assert_eq!(error_of(port, root, "KV/Put", &put("other")), None));
+    let mut client = common::client::Client::of(port, common::TIMEOUT).with_token(root);
+    let latest: pb::PutResponse =
+        client.call("/etcdserverpb.KV/Put", &put("other")).expect("written");
+    let revision = latest.header.expect("a header").revision;
+    let compaction = pb::CompactionRequest { revision, physical: false };
+    assert_eq!(error_of(port, root, "KV/Compact", &compaction), None);
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "ann".into(),
+        password: "ann's".into(),
+        ..Default::default()
+    };
+    (0..5).for_each(|_| assert_eq!(error_of(port, root, "Auth/UserChangePassword", &change), None));
+    assert_eq!(error_of(port, root, "KV/Put", &put("a/second")), None);
+    assert!(watcher.output.wait_for("a/second", 0), "{}", watcher.output.text());
 }
 
 /// CVE-2018-16886 and CVE-2020-15136, where the gateway took the user from a certificate, are

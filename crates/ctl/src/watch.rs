@@ -224,6 +224,10 @@ async fn follow(
         }
         let header = response.header.unwrap_or_default();
         if response.events.is_empty() && !response.canceled {
+            // A stream that is about to fail reports its progress unasked.
+            if !watch.progress_notify && progress_requests.is_none() {
+                continue;
+            }
             out.line(format_args!("progress notify: {}", header.revision))?;
         }
         show(out, &response, watch.diff)?;
@@ -339,6 +343,9 @@ impl Feed {
                     }
                     if let Some(kv) = response.events.last().and_then(|event| event.kv.as_ref()) {
                         self.request.start_revision = kv.mod_revision + 1;
+                    } else if !response.canceled {
+                        let next = self.request.start_revision.max(header.revision + 1);
+                        self.request.start_revision = next;
                     }
                     return Ok(response);
                 }

@@ -44,6 +44,9 @@ pub(super) struct StreamChecker {
     canceled: Vec<WatchChecker>,
     /// No watch ID below this is assigned again.
     next_id: i64,
+    /// A watcher has had a progress notification without asking for any. All get one just before
+    /// their stream fails.
+    is_failing: bool,
     is_closed: bool,
 }
 
@@ -77,6 +80,10 @@ impl StreamChecker {
         compacted: Revision,
     ) -> Result<(), Violation> {
         let revision = Revision(response.header.as_ref().map_or(0, |header| header.revision));
+        let is_notification = response.events.is_empty() && !response.created && !response.canceled;
+        if self.is_failing && !is_notification {
+            return Err(self.unexpected(&response));
+        }
         if response.created {
             self.on_created(&response, revision)?;
         } else if response.watch_id == NO_WATCH_ID {
@@ -84,6 +91,7 @@ impl StreamChecker {
         } else if response.canceled && response.compact_revision == 0 {
             self.on_canceled(&response)?;
         } else if let Some(watcher) = self.watchers.get_mut(&response.watch_id) {
+            self.is_failing |= is_notification && !watcher.is_notified_at(revision);
             watcher.heard(response, compacted)?;
         } else {
             return Err(self.unexpected(&response));
@@ -159,6 +167,9 @@ impl StreamChecker {
     pub(super) fn at_rest(&mut self, watermark: Revision) -> Result<(), Violation> {
         if self.is_closed {
             return Ok(());
+        }
+        if self.is_failing {
+            return Err(Violation::new("a progress notification that nobody has asked for"));
         }
         let progress = self.awaited_progress.first().map(|at| StreamRequest::Progress(*at));
         if let Some(request) = self.requests.front().or(progress.as_ref()) {

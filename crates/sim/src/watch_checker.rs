@@ -74,8 +74,8 @@ impl WatchChecker {
             self.is_compacted = true;
             return Ok(());
         }
-        if response.events.is_empty() && !self.is_notified_at(header) {
-            return Err(self.violation(format!("an unexpected progress notification at {header}")));
+        if response.events.is_empty() && self.from > header.next() {
+            return Err(self.violation(format!("notified at {header}, before its start")));
         }
         let first = response.events.first().map(modified);
         if first.is_some_and(|first| first <= last) {

@@ -48,6 +48,10 @@ func TestStreamsAfterRevocation(t *testing.T) {
 	must(kv.Put(root(t), &pb.PutRequest{Key: []byte("a/1")}))(t)
 	response, err := watching.Recv()
 	if onCored {
+		if err != nil || len(response.Events) != 0 || response.Canceled {
+			t.Error("the watcher should have got its progress: ", response, err)
+		}
+		response, err = watching.Recv()
 		if status.Code(err) != codes.Unavailable {
 			t.Error("the stream should have ended: ", response, err)
 		}

@@ -16,6 +16,8 @@ use cored_store::tenants::Tenants;
 pub struct EngineView {
     /// Users and roles, or `None` until the engine [knows them](Engine::auth).
     pub auth: Option<Arc<Store>>,
+    /// The value of `now_ms` when they last changed.
+    pub auth_changed_ms: Option<u64>,
     pub tenants: Arc<Tenants>,
     pub version: ClusterVersion,
     /// This member's directory ID, which never changes.
@@ -66,7 +68,11 @@ impl EngineView {
     /// Updates the fields that come from the engine itself.
     pub fn copy_from(&mut self, engine: &Engine) {
         match (&mut self.auth, engine.auth()) {
-            (Some(own), Some(current)) => share(own, current),
+            (Some(own), Some(current)) if Arc::ptr_eq(own, current) => {}
+            (Some(own), Some(current)) => {
+                own.clone_from(current);
+                self.auth_changed_ms = Some(self.now_ms);
+            }
             (own, current) => *own = current.cloned(),
         }
         share(&mut self.tenants, engine.tenants());

@@ -9,7 +9,6 @@ use std::task::{Context, Poll, ready};
 
 use cored_proto::etcdserverpb as pb;
 use cored_store::auth::{Access, Principal};
-use cored_store::watch::StreamError;
 use pb::watch_request::RequestUnion;
 
 use crate::handover::{Handover, MovedWatch};
@@ -147,7 +146,7 @@ impl Relay<'_> {
             }
             ready!(self.stream.poll_ready(cx));
             match ready!(self.requests.poll_next()) {
-                Some(request) => self.forward(decode_streamed(request?)?)?,
+                Some(request) => self.forward(decode_streamed(request?)?),
                 None => self.accepts_requests = false,
             }
         }
@@ -157,10 +156,7 @@ impl Relay<'_> {
 
     /// Forwards a request to the hub. Rejections also go through the hub, to keep responses in
     /// order.
-    ///
-    /// A stream has one token for its whole life. If that has served earlier watchers but is outdated
-    /// now, the stream fails, so that its client logs in again.
-    fn forward(&self, request: pb::WatchRequest) -> Result<(), Status> {
+    fn forward(&self, request: pb::WatchRequest) {
         // As in etcd, a negative revision is rejected before permissions are checked.
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && create.start_revision >= 0
@@ -168,13 +164,10 @@ impl Relay<'_> {
             match self.api.permit_watch(self.caller, create) {
                 Ok(Some(principal)) => self.stream.identify(principal),
                 Ok(None) => {}
-                Err(status) if self.watchers.get() > 0 && OUTDATED_LOGIN.contains(&status) => {
-                    return Err(StreamError::AccessChanged.into());
+                Err(status) if self.may_login_help(&status, create) => {
+                    return self.stream.require_login();
                 }
-                Err(status) => {
-                    self.stream.reject(status.to_go_string());
-                    return Ok(());
-                }
+                Err(status) => return self.stream.reject(status.to_go_string()),
             }
         }
         match request.request_union {
@@ -185,7 +178,19 @@ impl Relay<'_> {
             _ => {}
         }
         self.stream.send(request);
-        Ok(())
+    }
+
+    /// Whether a rejection is probably due only to the age of the stream's token. Clients take it as
+    /// final, but one that cannot get a better token must not be told to retry forever.
+    fn may_login_help(&self, status: &Status, create: &pb::WatchCreateRequest) -> bool {
+        let view = self.api.queue.view();
+        let timeout_ms = self.api.settings.timeouts().request_ms;
+        // A client logs in and resumes right after one change, often just before the next.
+        let are_users_changing =
+            view.auth_changed_ms.is_some_and(|at| view.now_ms < at + timeout_ms);
+        let has_served_before = self.watchers.get() > 0;
+        OUTDATED_LOGIN.contains(status)
+            && (has_served_before || create.start_revision > 0 && are_users_changing)
     }
 
     /// Forwards the hub's responses while the queue has room. Ready only when the stream closes.

@@ -339,7 +339,7 @@ impl Model {
     pub(super) fn watch(&mut self, stream: StreamId, input: WatchInput) {
         use pb::watch_request::RequestUnion;
         match input {
-            WatchInput::Open { .. } | WatchInput::Identified(_) => {}
+            WatchInput::Open { .. } | WatchInput::Identified(_) | WatchInput::LoginOutdated => {}
             WatchInput::Rejected(reason) => {
                 let (watch_id, created, canceled, cancel_reason) = (-1, true, true, reason);
                 let response = pb::WatchResponse {

@@ -86,6 +86,8 @@ pub enum WatchInput {
     Request(pb::WatchRequest),
     /// A create request was rejected with this etcd error text.
     Rejected(String),
+    /// A create request needs a new login, so the stream must fail.
+    LoginOutdated,
     /// The client has received this many bytes of responses.
     Sent {
         bytes: usize,

@@ -242,7 +242,7 @@ fn a_stream_fails_before_an_event_that_its_user_may_no_longer_read() {
     node.put(0, "x", "1");
     node.settle();
     let received = node.watch.iter().map(|(stream, it)| (*stream, it.canceled, it.events.len()));
-    assert_eq!(received.collect::<Vec<_>>(), [(root, false, 1)]);
+    assert_eq!(received.collect::<Vec<_>>(), [(ann, false, 0), (root, false, 1)]);
     assert_eq!(node.failed_streams, [(ann, StreamError::AccessChanged)]);
     // These watchers were authorized before the change but arrive after it, whatever their token says.
     for revision in [revision, node.engines[1].control().auth.revision()] {

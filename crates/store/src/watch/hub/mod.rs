@@ -283,6 +283,7 @@ impl Hub {
             WatchInput::Request(request) => self.request(id, request, auth, now, out),
             WatchInput::Rejected(reason) => self.reject(id, reason, now.watermark, out),
             WatchInput::Sent { bytes } => self.sent(id, bytes, auth, now, out),
+            WatchInput::LoginOutdated => self.fail(id, StreamError::AccessChanged, out),
             WatchInput::Suspend => self.suspending.push(id),
             WatchInput::Resume { state, unread_bytes } => {
                 self.resume(id, *state, unread_bytes, auth, now, out);
@@ -350,6 +351,7 @@ impl Hub {
 
     fn fail(&mut self, id: StreamId, error: StreamError, out: &mut Vec<Action>) {
         if self.streams.contains_key(&id) {
+            self.send_last_progress(id, out);
             self.close(id, out);
             out.push(Action::Failed { stream: id, error });
         }

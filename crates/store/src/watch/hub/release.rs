@@ -349,6 +349,20 @@ impl Hub {
         Some(synced_at)
     }
 
+    /// Tells each live watcher of a failing stream how far it has come. Its client resumes from the last
+    /// response, and for a key that seldom changes, that revision has probably been compacted.
+    pub(super) fn send_last_progress(&mut self, id: StreamId, out: &mut Vec<Action>) {
+        for (watch_id, index) in self.streams[&id].watchers.clone() {
+            let watcher = self.watchers.get(index);
+            let Some(next) = watcher.live_from() else { continue };
+            let through = next.prev().max(self.watermark);
+            if through >= watcher.start {
+                let progress = pb::WatchResponse { watch_id, ..pb::WatchResponse::default() };
+                self.send_control(id, through, &progress, out);
+            }
+        }
+    }
+
     fn send_progress(&mut self, stream: StreamId, watch_id: i64, out: &mut Vec<Action>) {
         let progress = pb::WatchResponse { watch_id, ..pb::WatchResponse::default() };
         self.send_control(stream, self.watermark, &progress, out);

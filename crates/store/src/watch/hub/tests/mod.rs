@@ -686,6 +686,8 @@ fn an_event_missing_its_prev_kv_is_reread_from_history() {
     let (read, from) = harness.expect_history();
     assert_eq!(from, Revision(6));
     harness.call(|hub, _, out| hub.unreadable(read, StreamError::Corrupt, out));
+    let progress = harness.response();
+    assert_eq!((progress.watch_id, progress.header.expect("a header").revision), (0, 6));
     assert_eq!(harness.action(), Action::Unregister { watcher: plain });
     assert_eq!(harness.action(), Action::Failed { stream: S, error: StreamError::Corrupt });
     harness.assert_idle();
