@@ -291,6 +291,11 @@ fn a_member_with_a_new_peer_url_serves_and_can_report_it() {
     let body = json!({ "ID": id.to_string(), "peerURLs": [url] });
     cluster.wait_ready(0);
 
+    wait_until("the others report it", || {
+        let page = Http::connect(cluster.ports()[1]).request("GET", "/health/conditions", b"");
+        page.expect("a response").text().contains("cannot dial")
+    });
+
     // It counts toward the quorum, although nobody can dial it.
     stop(&mut cluster, 1);
     wait_until("the member updates itself", || {

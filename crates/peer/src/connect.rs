@@ -16,7 +16,7 @@ use cored_proto::etcdserverpb as pb;
 use cored_store::format_version::Release;
 
 use super::dial::connect;
-use super::error::Error;
+use super::error::{Cause, Error};
 use super::events::{Event, EventQueues};
 use super::listen::Acceptor;
 use super::member_list::MemberList;
@@ -207,7 +207,10 @@ impl Connector {
         if is_first_close || Instant::now() < self.next_dial {
             return ControlFlow::Continue(());
         }
-        self.dialer.events.disconnected(self.dialer.to, error.cause());
+        // A refusal does not show an exit if the peer's address has refused while it was running.
+        let was_dialable = self.dialer.addresses.spare_failure().is_none();
+        let cause = if was_dialable { error.cause() } else { Cause::Unknown };
+        self.dialer.events.disconnected(self.dialer.to, cause);
         self.stop_if_removed()?;
         self.dialer.report(error);
         self.wait = WAIT_MAX.min(2 * self.wait);
@@ -242,13 +245,14 @@ impl Dialer {
     fn offer_spare(&self, send: impl Fn(ConnectorEvent)) {
         let own = self.list.greeter().hello(self.to, Kind::Spare);
         let wait = || -> Result<(Connection, Hello), Error> {
-            let (mut connection, theirs) = self.dial(&own)?;
+            let dialed = self.dial(&own);
+            *self.addresses.spare_failure() = dialed.as_ref().err().map(Error::to_string);
+            let (mut connection, theirs) = dialed?;
             self.conclude(&mut connection, own, theirs)?;
             self.spare().note_dialed();
             let theirs = connection.await_hello()?;
             Ok((connection, theirs))
         };
-        // The cores' connections report what is wrong with the peer.
         let Ok((connection, theirs)) = wait() else { return send(ConnectorEvent::SpareLost) };
         send(ConnectorEvent::SpareTaken);
         if let Some(acceptor) = self.acceptor.upgrade() {

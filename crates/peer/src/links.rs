@@ -46,7 +46,7 @@ pub struct LinksSetup {
 /// One core's connections. The default is for a member that never has peers.
 #[derive(Default)]
 pub struct Links {
-    setup: Option<LinksSetup>,
+    pub(super) setup: Option<LinksSetup>,
     /// A removed member keeps its link until it cannot be dialed. Nothing remains of it then, and a
     /// connection without a link is closed. If it still runs, it redials, and learns of its removal
     /// from the handshake.
@@ -139,6 +139,10 @@ impl Links {
             let name = health.name(peer.id);
             let failure = peer.addresses.failure().clone();
             let skew_ms = link.clock_lead_ms().filter(|ms| ms.unsigned_abs() >= CLOCK_SKEW_MS);
+            let spare_failure = peer.addresses.spare_failure().clone();
+            if failure.is_some() || link.silent_ms() >= SILENT_MS {
+                unreachable.insert(peer.id);
+            }
             let (kind, cause) = if let Some(failure) = failure {
                 let kind =
                     if failure.is_rejection { Kind::PeerRejected } else { Kind::MemberUnreachable };
@@ -156,12 +160,17 @@ impl Links {
                     Kind::ClockSkew,
                     format!("the clock of {name} is {skew_s:.1} s {side} that of {own}"),
                 )
+            } else if let Some(why) = spare_failure {
+                let urls = peer.addresses.urls().join(",");
+                (
+                    Kind::MemberUnreachable,
+                    format!(
+                        "{own} cannot dial {name} at {urls}, and depends on the connections that {name} opens: {why}"
+                    ),
+                )
             } else {
                 continue;
             };
-            if kind != Kind::ClockSkew {
-                unreachable.insert(peer.id);
-            }
             found.push(Finding::about(kind, format!("{:016x}", peer.id), cause));
         }
         (found, unreachable)

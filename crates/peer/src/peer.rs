@@ -51,6 +51,9 @@ pub(super) struct Addresses {
     is_removed: AtomicBool,
     /// Why the latest dial has failed, unless it has succeeded.
     failure: Mutex<Option<DialFailure>>,
+    /// Likewise for the spare. That is dialed only while the peer is connected, so its failure shows
+    /// that the peer cannot be dialed although it is running.
+    spare_failure: Mutex<Option<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +82,7 @@ impl Addresses {
             spare: Arc::default(),
             is_removed: AtomicBool::new(false),
             failure: Mutex::new(None),
+            spare_failure: Mutex::new(None),
         }
     }
 
@@ -110,6 +114,10 @@ impl Addresses {
 
     pub(super) fn failure(&self) -> MutexGuard<'_, Option<DialFailure>> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn spare_failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.spare_failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn urls(&self) -> Vec<String> {

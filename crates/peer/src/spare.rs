@@ -61,10 +61,7 @@ impl Spare {
             Err(error) => error,
         };
         let Some(opened) = self.connect(own) else { return Err(error) };
-        if !std::mem::replace(&mut self.state().is_preferred, true) {
-            let member = format!("{:016x}", own.to);
-            tracing::warn!(member, %error, "cannot dial a member; using connections that it opens");
-        }
+        self.state().is_preferred = true;
         Ok(opened)
     }
 

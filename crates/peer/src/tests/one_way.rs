@@ -41,12 +41,20 @@ fn a_checkpoint_is_copied_from_a_member_that_cannot_be_dialed() {
 }
 
 #[test]
-fn the_exit_of_a_member_that_cannot_be_dialed_is_detected() {
+fn an_address_that_has_always_refused_is_no_sign_of_an_exit() {
     run(async {
         let (mut one, two) = hidden_pair(CLOSED_PORT).await;
+        let addresses =
+            Arc::clone(&one.links[0].setup.as_ref().expect("it has peers").peers[0].addresses);
+        wait_until("the spare's dial has failed", || addresses.spare_failure().is_some());
+        until([&mut one], |_| true).await;
         one.heard.iter_mut().for_each(Vec::clear);
         drop(two);
-        until([&mut one], |[one]| one.has_seen_exit(2)).await;
+        let is_closed = |links: &Links| !links.to[0].data.is_connected();
+        until([&mut one], |[one]| one.links.iter().all(is_closed)).await;
+        wait_until("a core's dial has failed", || addresses.failure().is_some());
+        until([&mut one], |[one]| one.has_lost(2)).await;
+        assert!(!one.has_seen_exit(2));
     });
 }
 
