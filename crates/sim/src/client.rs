@@ -380,6 +380,5 @@ pub(super) fn watch(random: &mut Random, latest: i64) -> pb::WatchCreateRequest 
         fragment: random.one_in(4),
         progress_notify: random.one_in(3),
         watch_id: if random.one_in(4) { random.below(4) as i64 } else { 0 },
-        ..Default::default()
     }
 }
