@@ -207,7 +207,7 @@ impl Connector {
         if is_first_close || Instant::now() < self.next_dial {
             return ControlFlow::Continue(());
         }
-        // A refusal does not show an exit if the peer's address has refused while it was running.
+        // A closed port does not show an exit if it was also closed while the peer was running.
         let was_dialable = self.dialer.addresses.spare_failure().is_none();
         let cause = if was_dialable { error.cause() } else { Cause::Unknown };
         self.dialer.events.disconnected(self.dialer.to, cause);

@@ -41,7 +41,7 @@ fn a_checkpoint_is_copied_from_a_member_that_cannot_be_dialed() {
 }
 
 #[test]
-fn an_address_that_has_always_refused_is_no_sign_of_an_exit() {
+fn a_port_that_was_always_closed_is_no_sign_of_an_exit() {
     run(async {
         let (mut one, two) = hidden_pair(CLOSED_PORT).await;
         let addresses =
