@@ -219,10 +219,6 @@ impl Reseeder {
     }
 
     fn successor(&self, situation: &Situation) -> Result<Successor, String> {
-        // The new data has the formats of this release.
-        if situation.release != Release::OWN {
-            return Err(format!("the cluster version must be {}", Release::OWN));
-        }
         if situation.members.iter().any(|it| it.is_learner || it.name.is_empty()) {
             return Err("a member is a learner or has not started. Remove it first".into());
         }
@@ -246,6 +242,11 @@ impl Reseeder {
         };
         let members = initial_cluster::members(&config).map_err(|error| error.to_string())?;
         let is_first = first.name == config.name;
+        // The new data has the formats of this release. Only the member that creates it decides,
+        // because one that was down may never learn that the cluster version has risen.
+        if is_first && situation.release != Release::OWN {
+            return Err(format!("the cluster version must be {}", Release::OWN));
+        }
         Ok(Successor { config, members, is_first })
     }
 
