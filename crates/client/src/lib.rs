@@ -377,7 +377,8 @@ impl Client {
             let head = format!("GET {path} HTTP/1.0\r\n{token}\r\n");
             socket.write_all(head.as_bytes()).await?;
             let mut page = Vec::new();
-            socket.read_to_end(&mut page).await?;
+            // In older versions of gVisor, a close that arrives with the last bytes goes unnoticed.
+            while !is_whole_response(&page) && socket.read_buf(&mut page).await? > 0 {}
             Ok(String::from_utf8_lossy(&page).into_owned())
         };
         timeout(self.settings.command_timeout, get).await.map_err(connection::timed_out)?
@@ -405,6 +406,15 @@ impl Client {
             _ => Err(Error::Page { path: path.to_owned(), status: status.to_owned() }),
         }
     }
+}
+
+/// Whether an HTTP/1 response has its head, and as much of a body as that announces.
+fn is_whole_response(response: &[u8]) -> bool {
+    let Some(end) = response.windows(4).position(|it| it == b"\r\n\r\n") else { return false };
+    let head = String::from_utf8_lossy(&response[..end]).to_ascii_lowercase();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
+    let length = length.and_then(|it| it.trim().parse::<usize>().ok());
+    length.is_some_and(|length| response.len() - (end + 4) >= length)
 }
 
 /// Whether the scheme of an endpoint demands TLS.
