@@ -231,7 +231,10 @@ impl World {
     pub(super) fn update_faults_after_exit(&mut self, member: usize) {
         let is_removed = self.members[member].is_removed;
         let ends = |it: &ActiveFault| {
-            let is_pause = matches!(it.fault, Fault::PauseCore | Fault::PauseMember);
+            // A scenario relies on the silence of a member that it has paused, also if that loses power.
+            let is_permanent = [it.until_ms, it.until_step, it.until_epochs] == [u64::MAX; 3];
+            let is_pause =
+                it.fault == Fault::PauseCore || it.fault == Fault::PauseMember && !is_permanent;
             it.place.0 == member && (is_removed || is_pause || it.fault == Fault::FillDisks)
         };
         // A scenario pauses cores and cuts connections directly, which must stay as it is.
