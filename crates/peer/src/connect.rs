@@ -208,8 +208,7 @@ impl Connector {
             return ControlFlow::Continue(());
         }
         // A closed port does not show an exit if it was also closed while the peer was running.
-        let was_dialable = self.dialer.addresses.spare_failure().is_none();
-        let cause = if was_dialable { error.cause() } else { Cause::Unknown };
+        let cause = if self.dialer.spare().is_relied_on() { Cause::Unknown } else { error.cause() };
         self.dialer.events.disconnected(self.dialer.to, cause);
         self.stop_if_removed()?;
         self.dialer.report(error);

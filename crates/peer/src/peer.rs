@@ -51,8 +51,7 @@ pub(super) struct Addresses {
     is_removed: AtomicBool,
     /// Why the latest dial has failed, unless it has succeeded.
     failure: Mutex<Option<DialFailure>>,
-    /// Likewise for the spare. That is dialed only while the peer is connected, so its failure shows
-    /// that the peer cannot be dialed although it is running.
+    /// Likewise for the spare, which is dialed only while the cores have their connections.
     spare_failure: Mutex<Option<String>>,
 }
 

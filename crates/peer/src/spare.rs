@@ -29,9 +29,9 @@ struct State {
     connection: Option<Connection>,
     /// Set while the peer is replacing a spare that was taken.
     expected_until: Option<Instant>,
-    /// Whether a spare has worked where a dial had failed. Each dial might take a timeout to fail, so
-    /// spares come first from then on.
-    is_preferred: bool,
+    /// Whether the latest connection to the peer was made on a spare. Each dial might take a timeout
+    /// to fail, so spares then come first.
+    is_relied_on: bool,
 }
 
 impl Spare {
@@ -43,7 +43,12 @@ impl Spare {
 
     /// Notes that a dial of the peer has succeeded.
     pub(super) fn note_dialed(&self) {
-        self.state().is_preferred = false;
+        self.state().is_relied_on = false;
+    }
+
+    /// Whether the peer could not be dialed when it was last known to run.
+    pub(super) fn is_relied_on(&self) -> bool {
+        self.state().is_relied_on
     }
 
     /// Exchanges hellos with the peer, by `dial` or on a spare. If both fail, the error is that of `dial`.
@@ -52,28 +57,22 @@ impl Spare {
         own: &Hello,
         dial: impl FnOnce() -> Result<(Connection, Hello), Error>,
     ) -> Result<(Connection, Hello), Error> {
-        let is_preferred = self.state().is_preferred;
-        if is_preferred && let Some(opened) = self.connect(own) {
+        if self.is_relied_on()
+            && let Some(opened) = self.connect(own)
+        {
             return Ok(opened);
         }
-        let error = match dial() {
-            Ok(opened) => return Ok(opened),
-            Err(error) => error,
-        };
-        let Some(opened) = self.connect(own) else { return Err(error) };
-        self.state().is_preferred = true;
-        Ok(opened)
+        dial().inspect(|_| self.note_dialed()).or_else(|error| self.connect(own).ok_or(error))
     }
 
     fn connect(&self, own: &Hello) -> Option<(Connection, Hello)> {
         let mut connection = self.take()?;
         if let Ok(theirs) = connection.exchange_hellos(own) {
+            self.state().is_relied_on = true;
             return Some((connection, theirs));
         }
         // The peer has probably exited, and nobody must wait before reporting that.
-        let mut state = self.state();
-        state.expected_until = None;
-        state.is_preferred = false;
+        self.state().expected_until = None;
         self.changed.notify_all();
         None
     }

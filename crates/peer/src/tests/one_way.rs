@@ -13,6 +13,10 @@ async fn hidden_pair(stale_url: &str) -> (TestMember, TestMember) {
     (one, two)
 }
 
+fn peer_addresses(member: &TestMember) -> Arc<peer::Addresses> {
+    Arc::clone(&member.links[0].setup.as_ref().expect("it has peers").peers[0].addresses)
+}
+
 #[test]
 fn all_cores_reach_a_member_whose_address_is_closed_silent_or_another_members() {
     let (_silent, silent_url) = listener();
@@ -44,9 +48,7 @@ fn a_checkpoint_is_copied_from_a_member_that_cannot_be_dialed() {
 fn a_port_that_was_always_closed_is_no_sign_of_an_exit() {
     run(async {
         let (mut one, two) = hidden_pair(CLOSED_PORT).await;
-        let addresses =
-            Arc::clone(&one.links[0].setup.as_ref().expect("it has peers").peers[0].addresses);
-        wait_until("the spare's dial has failed", || addresses.spare_failure().is_some());
+        let addresses = peer_addresses(&one);
         until([&mut one], |_| true).await;
         one.heard.iter_mut().for_each(Vec::clear);
         drop(two);
@@ -55,6 +57,21 @@ fn a_port_that_was_always_closed_is_no_sign_of_an_exit() {
         wait_until("a core's dial has failed", || addresses.failure().is_some());
         until([&mut one], |[one]| one.has_lost(2)).await;
         assert!(!one.has_seen_exit(2));
+    });
+}
+
+#[test]
+fn an_exit_is_detected_if_the_spare_notices_it_first() {
+    run(async {
+        let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
+        let urls = [&url_1, &url_2];
+        let mut one = TestMember::start(&members(1, &urls), 2, 11, listener_1);
+        let mut two = TestMember::start(&members(2, &urls), 2, 12, listener_2);
+        connected(&mut one, &mut two).await;
+        let addresses = peer_addresses(&one);
+        drop(two);
+        wait_until("the spare's dial has failed", || addresses.spare_failure().is_some());
+        until([&mut one], |[one]| one.has_seen_exit(2)).await;
     });
 }
 
