@@ -163,7 +163,7 @@ pub(super) struct Member {
     pub(super) id: u64,
     configuration: Configuration,
     /// The directory ID.
-    directory_id: u64,
+    pub(super) directory_id: u64,
     pub(super) transport: Transport,
     /// The peer URLs that the member has had, oldest first. It has left the first `former_addresses`.
     pub(super) addresses: Vec<Vec<String>>,

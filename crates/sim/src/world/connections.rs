@@ -134,13 +134,16 @@ impl World {
         self.members.get(to).zip(link).is_some_and(|(member, link)| member.listens_at(&link.urls))
     }
 
-    /// The firewall spares those dials without which the cluster could not be expected to work.
+    /// The firewall spares those dials without which the cluster could not be expected to work. A
+    /// member that has lost its data gets no spare connection, and must dial to learn why.
     fn is_firewalled(&self, from: usize, to: usize) -> bool {
-        let dialer_id = self.members[from].id;
+        let dialer = &self.members[from];
+        let list = self.members[to].list();
         self.members[to].id == self.settings.undialable
             && self.take_spares(from, to)
             && self.has_address(to, from)
-            && self.members[to].list().members.iter().any(|member| member.id == dialer_id)
+            && list.members.iter().any(|member| member.id == dialer.id)
+            && list.directory_ids.get(&dialer.id).is_none_or(|id| *id == dialer.directory_id)
     }
 
     fn take_spares(&self, one: usize, other: usize) -> bool {
