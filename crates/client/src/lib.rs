@@ -10,6 +10,7 @@
 //! - `pin`: the cluster to which a client belongs
 //! - `connection`: gRPC over a single connection
 //! - `endpoint`: addresses and sockets
+//! - `page`: reads the response to an HTTP/1 request
 //! - `probe`: finds out whether a member serves, and why not
 //! - `revisions`: streams a cluster's changes, one revision at a time
 //! - `snapshot`: downloads a backup
@@ -21,6 +22,7 @@ mod connect;
 mod connection;
 pub mod discovery;
 mod endpoint;
+mod page;
 mod pin;
 mod probe;
 pub mod revisions;
@@ -33,7 +35,7 @@ use std::time::Duration;
 use cored_net::tls;
 use cored_proto::etcdserverpb::watch_request::RequestUnion;
 use cored_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -376,10 +378,7 @@ impl Client {
             let mut socket = endpoint.dial().await?;
             let head = format!("GET {path} HTTP/1.0\r\n{token}\r\n");
             socket.write_all(head.as_bytes()).await?;
-            let mut page = Vec::new();
-            // In older versions of gVisor, a close that arrives with the last bytes goes unnoticed.
-            while !is_whole_response(&page) && socket.read_buf(&mut page).await? > 0 {}
-            Ok(String::from_utf8_lossy(&page).into_owned())
+            Ok(page::read(&mut socket).await?)
         };
         timeout(self.settings.command_timeout, get).await.map_err(connection::timed_out)?
     }
@@ -406,15 +405,6 @@ impl Client {
             _ => Err(Error::Page { path: path.to_owned(), status: status.to_owned() }),
         }
     }
-}
-
-/// Whether an HTTP/1 response has its head, and as much of a body as that announces.
-fn is_whole_response(response: &[u8]) -> bool {
-    let Some(end) = response.windows(4).position(|it| it == b"\r\n\r\n") else { return false };
-    let head = String::from_utf8_lossy(&response[..end]).to_ascii_lowercase();
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
-    let length = length.and_then(|it| it.trim().parse::<usize>().ok());
-    length.is_some_and(|length| response.len() - (end + 4) >= length)
 }
 
 /// Whether the scheme of an endpoint demands TLS.
