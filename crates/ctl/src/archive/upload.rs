@@ -118,6 +118,8 @@ impl<'a> Uploader<'a> {
                 let snapshot = self.snapshot.get();
                 let found = self.bucket.has(&names.snapshot(snapshot)).await;
                 if snapshot > 0 && snapshot == self.snapshot.get() && matches!(found, Ok(false)) {
+                    // After a long pause, it may be the successor that has let the snapshot expire.
+                    retry(async || self.check_is_last().await).await?;
                     return Err(Stop::Incomplete);
                 }
             }
