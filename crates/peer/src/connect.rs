@@ -99,12 +99,20 @@ impl Connector {
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
     }
 
-    pub(super) fn start(mut self) -> io::Result<()> {
-        let run = move || {
-            while self.step().is_continue() {}
-            self.dialer.list.forget_peer(self.dialer.to);
-        };
-        thread::Builder::new().name("connect".into()).spawn(run).map(drop)
+    /// Starts a thread for each connector. Those for which that fails stay in `unstarted`.
+    pub(super) fn start(unstarted: &mut Vec<Connector>) -> io::Result<()> {
+        while !unstarted.is_empty() {
+            let (sender, received) = mpsc::channel::<Connector>();
+            let run = move || received.into_iter().for_each(Connector::run);
+            thread::Builder::new().name("connect".into()).spawn(run)?;
+            sender.send(unstarted.remove(0)).expect("the thread waits for it");
+        }
+        Ok(())
+    }
+
+    fn run(mut self) {
+        while self.step().is_continue() {}
+        self.dialer.list.forget_peer(self.dialer.to);
     }
 
     /// Starts a dial or handles an event. Breaks once all cores have stopped, or the peer is both

@@ -123,7 +123,7 @@ pub fn start(
     let listening = Acceptor::start(&list, listeners, service)?;
     let connect = |member: &pb::Member| {
         let (peer, connector) = Connector::with_peer(member, tls, &list, &events, &listening);
-        connector.start().map(|()| peer)
+        Connector::start(&mut vec![connector]).map(|()| peer)
     };
     let peers = members.others().map(connect).collect::<io::Result<Vec<_>>>()?;
     let setup = |core| LinksSetup {

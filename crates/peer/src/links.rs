@@ -64,6 +64,8 @@ pub struct Links {
     term: Option<u64>,
     invitations: Invitations,
     rejected_by: Option<u64>,
+    /// The connectors for which no thread could be started yet.
+    unstarted: Vec<Connector>,
 }
 
 impl Links {
@@ -117,6 +119,8 @@ impl Links {
         if setup.core != 0 {
             return;
         }
+        // The first failure was logged.
+        let _ = Connector::start(&mut self.unstarted);
         let offered = setup.list.greeter().offer_received();
         if let Some((from, list)) = offered {
             setup.events.push(0, Event::Members(from, list));
@@ -242,10 +246,9 @@ impl Links {
         }
         // Only now may a handshake succeed, so that each core has the link before any connection.
         list.greeter().set_list(configuration);
-        for connector in connectors {
-            if let Err(error) = connector.start() {
-                tracing::warn!(%error, "cannot start the thread that connects to a new member");
-            }
+        self.unstarted.append(&mut connectors);
+        if let Err(error) = Connector::start(&mut self.unstarted) {
+            tracing::warn!(%error, "cannot start the thread that connects to a new member; retrying");
         }
     }
 
