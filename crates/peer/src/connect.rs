@@ -20,7 +20,7 @@ use super::error::{Cause, Error};
 use super::events::{Event, EventQueues};
 use super::listen::Acceptor;
 use super::member_list::MemberList;
-use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer};
+use super::peer::{Addresses, ConnectorEvent, DialFailure, Peer, WaitingSpare};
 use super::socket::Connection;
 use super::spare::Spare;
 
@@ -48,6 +48,7 @@ pub(super) struct Connector {
     wait: Duration,
     /// When to open a [spare](super::spare), unless there is one or a dial for it.
     next_spare: Option<Instant>,
+    waiting_spare: Option<WaitingSpare>,
     /// The peer's release, as of the latest handshake.
     release: Release,
 }
@@ -94,6 +95,7 @@ impl Connector {
             next_dial: Instant::now(),
             wait: WAIT_MIN,
             next_spare: Some(Instant::now()),
+            waiting_spare: None,
             release: Release::OLDEST,
         };
         (Peer { id, noticed: sender, addresses, stalled_until_ms: Arc::default() }, connector)
@@ -197,8 +199,14 @@ impl Connector {
                 }
             }
             ConnectorEvent::Dialed(core, Err(error)) => return self.handle_failure(core, &error),
-            ConnectorEvent::SpareTaken => self.next_spare = Some(Instant::now()),
+            ConnectorEvent::SpareOpened(spare) => self.waiting_spare = Some(spare),
+            ConnectorEvent::SpareTaken => {
+                self.waiting_spare.take().into_iter().for_each(WaitingSpare::leave_open);
+                self.next_spare = Some(Instant::now());
+            }
+            ConnectorEvent::Abandoned => return self.stop_if_removed(),
             ConnectorEvent::SpareLost => {
+                self.waiting_spare = None;
                 self.next_spare = Some(Instant::now() + WAIT_MAX);
                 return self.stop_if_removed();
             }
@@ -257,6 +265,7 @@ impl Dialer {
             let (mut connection, theirs) = dialed?;
             self.conclude(&mut connection, own, theirs)?;
             self.spare().note_dialed();
+            send(ConnectorEvent::SpareOpened(WaitingSpare::of(&connection.tcp)?));
             let theirs = connection.await_hello()?;
             Ok((connection, theirs))
         };

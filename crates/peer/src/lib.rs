@@ -91,9 +91,9 @@ pub struct Layout {
 
 /// Upper bound on the file descriptors this module needs with `others` peers of `cores` cores each:
 /// per core and peer, two incoming connections, and two outgoing ones with two descriptors each.
-/// Each peer also has a spare connection in each direction.
+/// Each peer also has a spare connection in each direction, with three descriptors together.
 pub fn files_max(listeners: &[Listener], cores: u16, others: usize) -> usize {
-    listen::files_max(listeners) + (6 * usize::from(cores) + 2) * others
+    listen::files_max(listeners) + (6 * usize::from(cores) + 3) * others
 }
 
 /// Starts the threads that dial the other members and accept connections on `listeners`. Returns

@@ -24,7 +24,7 @@ use super::link::Link;
 use super::listen::Acceptor;
 use super::member_list::MemberList;
 use super::outgoing::{Outgoing, UnsentRequest};
-use super::peer::Peer;
+use super::peer::{ConnectorEvent, Peer};
 
 /// Members ping each other twice a second, but an idle one only at its ticks, once a second.
 const SILENT_MS: u64 = 2500;
@@ -47,9 +47,9 @@ pub struct LinksSetup {
 #[derive(Default)]
 pub struct Links {
     pub(super) setup: Option<LinksSetup>,
-    /// A removed member keeps its link until it cannot be dialed. Nothing remains of it then, and a
-    /// connection without a link is closed. If it still runs, it redials, and learns of its removal
-    /// from the handshake.
+    /// A removed member keeps its link until it is silent or cannot be dialed. Nothing remains of it
+    /// then, and a connection without a link is closed. If it still runs, it redials, and learns of its
+    /// removal from the handshake.
     pub(super) to: Vec<Link>,
     from: Vec<Incoming>,
     has_had_peers: bool,
@@ -129,6 +129,14 @@ impl Links {
             to.ping();
             let is_copying = setup.listening.is_sending_checkpoint(to.member);
             to.counts.is_copying_checkpoint.set(is_copying.into());
+            // The kernel of a member that hangs keeps its connections open forever.
+            if to.addresses.is_removed()
+                && to.silent_ms() >= SILENT_MS
+                && let Some(peer) = setup.peers.iter().find(|peer| peer.id == to.member)
+            {
+                // Its thread may have stopped already.
+                let _ = peer.noticed.send(ConnectorEvent::Abandoned);
+            }
         }
     }
 

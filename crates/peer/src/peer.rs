@@ -1,6 +1,7 @@
 //! The state that the cores share with the thread that dials one peer.
 
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,10 +32,37 @@ pub(super) enum ConnectorEvent {
     Reachable,
     /// The dial for this value of `Hello::core` is over.
     Dialed(u16, Result<Release, Error>),
+    /// Our spare connection is open, and a thread waits on this socket.
+    SpareOpened(WaitingSpare),
     /// The peer has taken our spare connection.
     SpareTaken,
     /// Our spare connection has closed, or could not be opened.
     SpareLost,
+    /// The peer was removed, and has not been heard for a while.
+    Abandoned,
+}
+
+/// A second handle of a spare connection's socket. Dropping it ends the wait on that socket.
+#[derive(Debug)]
+pub(super) struct WaitingSpare(Option<TcpStream>);
+
+impl WaitingSpare {
+    pub(super) fn of(socket: &TcpStream) -> io::Result<WaitingSpare> {
+        Ok(WaitingSpare(Some(socket.try_clone()?)))
+    }
+
+    pub(super) fn leave_open(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for WaitingSpare {
+    fn drop(&mut self) {
+        if let Some(socket) = &self.0 {
+            // This fails only if it is closed already.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
 }
 
 /// A peer's name and the ways to reach it, shared with its connector thread and the acceptor.
@@ -46,8 +74,8 @@ pub(super) struct Addresses {
     /// The session ID from its latest hello. A change means that it has restarted.
     session: Mutex<Option<u64>>,
     pub(super) spare: Arc<Spare>,
-    /// The peer was removed from the cluster. Existing connections stay open until it exits, and
-    /// the thread stops at the next failed attempt.
+    /// The peer was removed from the cluster. Existing connections stay open until it exits or
+    /// falls silent, and the thread then stops.
     is_removed: AtomicBool,
     /// Why the latest dial has failed, unless it has succeeded.
     failure: Mutex<Option<DialFailure>>,

@@ -351,6 +351,26 @@ fn an_added_member_is_accepted_and_a_removed_one_leaves_nothing() {
 }
 
 #[test]
+fn a_removed_member_that_hangs_leaves_nothing() {
+    run(async {
+        let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
+        let urls = [&url_1, &url_2];
+        let mut one = TestMember::start(&members(1, &urls), 2, 11, listener_1);
+        let mut two = TestMember::start(&members(2, &urls), 2, 12, listener_2);
+        connected(&mut one, &mut two).await;
+        let shared = Arc::downgrade(&one.links[0].to[0].addresses);
+        one.links[0].configure(&members(1, &[&url_1]).configuration);
+        wait_until("nothing refers to the removed member", || {
+            for links in &mut one.links {
+                links.tick();
+                links.take(drop);
+            }
+            shared.strong_count() == 0
+        });
+    });
+}
+
+#[test]
 fn a_removed_member_that_cannot_be_dialed_learns_of_its_removal() {
     run(async {
         let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
