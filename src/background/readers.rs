@@ -65,20 +65,18 @@ impl Readers {
                 Err(error) => tracing::warn!(%error, "cannot start a thread that reads values"),
             }
         }
-        let requested = Instant::now();
-        // `self` has both receivers, so sending succeeds.
-        if self.threads > 0 {
-            let _ = self.job_sender.send(Job { id, requested, read });
-        } else {
-            let _ = self.completion_sender.send(Completion { id, requested, values: None });
-            (self.wake)();
-        }
+        // `self` has the receiver, so sending succeeds.
+        let _ = self.job_sender.send(Job { id, requested: Instant::now(), read });
     }
 
     /// Returns the next completed read.
     pub(crate) fn take(&mut self, metrics: &CoreMetrics) -> Option<Input> {
         if self.in_flight == 0 {
             return None;
+        }
+        // The reads wait until the process may start a thread again.
+        if self.threads == 0 && self.start_thread().is_ok() {
+            self.threads = 1;
         }
         let Completion { id, requested, values } = self.completion_receiver.try_recv().ok()?;
         self.in_flight -= 1;
