@@ -244,8 +244,14 @@ impl<L: LogDirectory> Startup<'_, L> {
         }
         let job = &job;
         std::thread::scope(|scope| {
-            let threads: Vec<_> = logs.map(|log| scope.spawn(move || job(log))).collect();
-            threads.into_iter().map(|it| it.join().expect("a thread has panicked")).collect()
+            let spawn = |log| std::thread::Builder::new().spawn_scoped(scope, move || job(log));
+            let threads: Vec<_> = logs.map(|log| (log, spawn(log))).collect();
+            let results = threads.into_iter().map(|(log, thread)| match thread {
+                Ok(thread) => thread.join().expect("a thread has panicked"),
+                // The process is at its limit of threads.
+                Err(_) => job(log),
+            });
+            results.collect()
         })
     }
 

@@ -55,13 +55,14 @@ fn current() -> Driver {
 }
 
 /// Runs `main` to completion on a new executor on this thread, then drops all other tasks. Pins the
-/// thread to `cpu`, if given. Fails if the executor cannot be created or the thread cannot be
-/// pinned.
+/// thread to `cpu`, if given and permitted. Fails if the executor cannot be created.
 pub fn run<F: Future>(driver: Driver, cpu: Option<usize>, main: F) -> io::Result<F::Output> {
     if let Some(cpu) = cpu {
         let mut cpus = CpuSet::new();
         cpus.set(cpu);
-        sched_setaffinity(None, &cpus)?;
+        if let Err(error) = sched_setaffinity(None, &cpus) {
+            tracing::warn!(cpu, %error, "cannot pin a core to its CPU");
+        }
     }
     DRIVER.set(Some(driver));
     match driver {
