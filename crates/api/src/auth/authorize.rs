@@ -127,7 +127,7 @@ impl Api {
         } else {
             issuer.verify(token, now_ms)
         };
-        self.tokens.set_verified(token, signed.clone());
+        self.tokens.set_verified(token, signed.clone(), now_ms);
         signed
     }
 

@@ -211,7 +211,7 @@ pub(crate) fn insert<K: Hash + Eq, V>(
     map: &mut HashMap<K, V>,
     key: K,
     value: V,
-    is_live: fn(&V) -> bool,
+    is_live: impl Fn(&V) -> bool,
 ) {
     if map.len() == map.capacity() {
         map.retain(|_, value| is_live(value));

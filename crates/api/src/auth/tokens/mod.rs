@@ -11,6 +11,7 @@ use cored_store::auth::{IssuedToken, Principal, Store};
 use crate::auth::jwt::{Binding, Claims, Jwt};
 use crate::auth::sessions::{self, Sessions, TokenArrival};
 use crate::request_queue::EngineView;
+use crate::shares::insert;
 use crate::status::Status;
 
 /// How long a standby remembers that its source has accepted a token. That only allows large
@@ -168,7 +169,8 @@ impl TokenCache {
         known.tokens.remove(token);
         let user = sessions.find(token, auth, now_ms)?.user;
         let principal = Principal { user, revision: auth.revision() };
-        known.tokens.insert(token.to_owned(), (principal.clone(), now_ms + sessions.grace_ms()));
+        let cached = (principal.clone(), now_ms + sessions.grace_ms());
+        insert(&mut known.tokens, token.to_owned(), cached, |(_, until_ms)| now_ms < *until_ms);
         Some(principal)
     }
 
@@ -190,13 +192,15 @@ impl TokenCache {
         None
     }
 
-    pub(crate) fn set_verified(&self, token: &str, signed: Option<SignedToken>) {
+    pub(crate) fn set_verified(&self, token: &str, signed: Option<SignedToken>, now_ms: u64) {
         let mut known = self.known.borrow_mut();
         if known.signed.len() > self.cached_max {
             known.signed.clear();
         }
         match signed {
-            Some(signed) => drop(known.signed.insert(token.to_owned(), signed)),
+            Some(signed) => {
+                insert(&mut known.signed, token.to_owned(), signed, |it| now_ms < it.until_ms)
+            }
             None => drop(known.rejected.insert(self.salts.hash_one(token))),
         }
     }
