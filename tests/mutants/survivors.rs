@@ -11,6 +11,12 @@ pub const SURVIVORS: &[(&str, &str)] = &[
      `a_new_member_is_not_removed_by_a_membership_from_before_it_was_added` tests the engine's.",
     ),
     (
+        "an admitted member gets a vote before it has started",
+        "The round before each membership change is a second guard: a member that has not started \
+         cannot respond in it. Both stay, because only this one gives `member promote` etcd's \
+         error. `a_learner_without_entries_is_not_ready_however_short_the_log` tests it.",
+    ),
+    (
         "startup trusts an identity file that is not durable yet",
         "Opening the checkpoints syncs the same directory just before. Both syncs stay: each \
          module makes durable what it relies on, for one system call per startup.",
