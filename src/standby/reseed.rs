@@ -117,6 +117,41 @@ struct Successor {
     is_first: bool,
 }
 
+impl Successor {
+    /// `current` is the configuration of this member of `cluster`.
+    fn of(current: &Config, cluster: u64, situation: &Situation) -> Result<Successor, String> {
+        if situation.members.iter().any(|it| it.is_learner || it.name.is_empty()) {
+            return Err("a member is a learner or has not started. Remove it first".into());
+        }
+        let mut entries = Vec::new();
+        for member in &situation.members {
+            entries.extend(member.peer_ur_ls.iter().map(|url| format!("{}={url}", member.name)));
+        }
+        let invalid = "the names of the members are invalid, or not unique";
+        let initial_cluster = Config::parse_cluster(&entries.join(",")).map_err(|_| invalid)?;
+        if initial_cluster.len() != situation.members.len() {
+            return Err(invalid.into());
+        }
+        let own = initial_cluster.iter().find(|(name, _)| *name == current.name);
+        let first = situation.members.iter().min_by_key(|it| &it.name).expect("it has this member");
+        let config = Config {
+            advertise_peer_urls: own.ok_or("this member's name is not known yet")?.1.clone(),
+            initial_cluster,
+            // A member that has replaced the first one would copy other data.
+            cluster_token: format!("reseeded-{cluster:x}-{:x}", first.id),
+            ..current.clone()
+        };
+        let members = initial_cluster::members(&config).map_err(|error| error.to_string())?;
+        let is_first = first.name == config.name;
+        // The new data has the formats of this release. Only the member that creates it decides,
+        // because one that was down may never learn that the cluster version has risen.
+        if is_first && situation.release != Release::OWN {
+            return Err(format!("the cluster version must be {}", Release::OWN));
+        }
+        Ok(Successor { config, members, is_first })
+    }
+}
+
 /// Where a member gets its new data.
 enum Origin {
     /// The cluster with this identity. Only an operator accepts one that is behind the standby.
@@ -219,35 +254,7 @@ impl Reseeder {
     }
 
     fn successor(&self, situation: &Situation) -> Result<Successor, String> {
-        if situation.members.iter().any(|it| it.is_learner || it.name.is_empty()) {
-            return Err("a member is a learner or has not started. Remove it first".into());
-        }
-        let mut entries = Vec::new();
-        for member in &situation.members {
-            entries.extend(member.peer_ur_ls.iter().map(|url| format!("{}={url}", member.name)));
-        }
-        let invalid = "the names of the members are invalid, or not unique";
-        let initial_cluster = Config::parse_cluster(&entries.join(",")).map_err(|_| invalid)?;
-        if initial_cluster.len() != situation.members.len() {
-            return Err(invalid.into());
-        }
-        let own = initial_cluster.iter().find(|(name, _)| *name == self.config.name);
-        let first = situation.members.iter().min_by_key(|it| &it.name).expect("it has this member");
-        let config = Config {
-            advertise_peer_urls: own.ok_or("this member's name is not known yet")?.1.clone(),
-            initial_cluster,
-            // A member that has replaced the first one would copy other data.
-            cluster_token: format!("reseeded-{:x}-{:x}", self.cluster, first.id),
-            ..self.config.clone()
-        };
-        let members = initial_cluster::members(&config).map_err(|error| error.to_string())?;
-        let is_first = first.name == config.name;
-        // The new data has the formats of this release. Only the member that creates it decides,
-        // because one that was down may never learn that the cluster version has risen.
-        if is_first && situation.release != Release::OWN {
-            return Err(format!("the cluster version must be {}", Release::OWN));
-        }
-        Ok(Successor { config, members, is_first })
+        Successor::of(&self.config, self.cluster, situation)
     }
 
     /// Builds the new data, and has the next startup use it.
@@ -396,5 +403,34 @@ struct Source(Client);
 impl Remote for Source {
     async fn call<C: Call>(&self, request: &C) -> Result<C::Response, cored_follow::Error> {
         Ok(self.0.call(request).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_member_needs_the_latest_cluster_version() {
+        let member = |id: u64| pb::Member {
+            id,
+            name: format!("m{id}"),
+            peer_ur_ls: vec![format!("http://10.0.0.{id}:2380")],
+            ..pb::Member::default()
+        };
+        let situation = Situation {
+            follows: true,
+            record: Arc::default(),
+            source: ClusterIdentity::default(),
+            release: Release::OLDEST,
+            revision: Revision::FIRST,
+            members: vec![member(1), member(2)],
+        };
+        let successor = |name: &str| {
+            let config = cored_config::read([format!("--name={name}")], [], 1).expect("valid").0;
+            Successor::of(&config, 7, &situation).map(|it| it.is_first)
+        };
+        assert_eq!(successor("m1"), Err(format!("the cluster version must be {}", Release::OWN)));
+        assert_eq!(successor("m2"), Ok(false), "it may have been down when the version rose");
     }
 }

@@ -126,13 +126,10 @@ fn a_reseeding_needs_the_first_member_but_no_other() {
     standby.restart(0);
     standby.wait_ready(0);
 
-    // A member that was down follows by itself, even if it has missed a new cluster version.
+    // A member that was down follows by itself.
     wait_until("it has the latest version", || standby.status(0)["coredClusterVersion"] == "0.6");
-    ctl::run(&ports[..1], &["downgrade", "enable", "0.5"]).expect("it is enabled");
-    wait_until("it has the old version", || standby.status(2)["coredClusterVersion"] == "0.5");
     let old = standby.status(2)["header"]["cluster_id"].clone();
     standby.members[2].process.kill();
-    wait_until("it is canceled", || ctl::run(&ports[..1], &["downgrade", "cancel"]).is_ok());
     let from = standby.members[1].process.output.text().len();
     wait_until("it is accepted", || ctl::run(&ports[..2], &["follow", "reseed", "--yes"]).is_ok());
     assert!(standby.members[1].process.output.wait_for(REPLACED, from));
