@@ -45,6 +45,9 @@ impl World {
     pub(super) fn connect(&mut self, from: usize, peer: u64) {
         let to = peer as usize - 1;
         let dialed = self.dial(from, peer, Kind::Core(0));
+        // As in the server, a failed dial says nothing about a peer that could not be dialed before.
+        let may_have_exited =
+            to >= self.members.len() || self.is_down(to) || !self.is_firewalled(from, to);
         let transport = &mut self.members[from].transport;
         let link = transport.links.get_mut(&peer).expect("only known peers are dialed");
         let waiting = std::mem::take(&mut link.waiting);
@@ -78,8 +81,9 @@ impl World {
             let reply = PeerMessage::Reply { requester, reply: Err(Error::NoLeader), others: 0 };
             self.input((from, core), Input::Peer(peer, reply));
         }
+        let notice = if may_have_exited { Input::PeerGone } else { Input::Disconnected };
         for core in 0..self.members[from].cores.len() {
-            self.input((from, core), Input::PeerGone(peer));
+            self.input((from, core), notice(peer));
         }
     }
 
