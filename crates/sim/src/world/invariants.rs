@@ -358,7 +358,9 @@ impl World {
             return Ok(());
         }
         let at = self.random.index(cores.len());
-        if self.paused.contains(&(member, at)) {
+        // The memory of a response is free at once here, but only its receipt wakes the core.
+        let awaits_receipt = self.unreceived.iter().any(|(place, ..)| *place == (member, at));
+        if self.paused.contains(&(member, at)) || awaits_receipt {
             return Ok(());
         }
         let Core { who, engine, fx, phase, .. } = &mut cores[at];

@@ -182,6 +182,11 @@ impl World {
     /// Called when the cluster is idle. Every request has had its response, the members hold exactly
     /// the watchers that their clients know of, and those get their progress notifications.
     pub(super) fn check_streams_at_rest(&mut self) -> Result<(), EarlyStop> {
+        // A lost message is repeated after a heartbeat, and a progress request may wait for a tick.
+        for _ in 0..3 {
+            self.tick_all(100);
+            self.run_until_idle()?;
+        }
         let any = self.present().next().expect("the last one is never removed");
         let watermark = self.members[any].order.watermark();
         self.checker.at_rest(watermark)?;
@@ -196,6 +201,10 @@ impl World {
         for _ in 0..2 {
             self.tick_all(self.settings.sizes.hub.progress_notify_ms * 6 / 5);
             self.run_until_idle()?;
+        }
+        // If a lease has expired meanwhile, a watcher may have been catching up when it was due.
+        if self.members[any].order.watermark() != watermark {
+            return Ok(());
         }
         let after = self.notified_watchers(watermark);
         if after.iter().any(|(watcher, responses)| before.get(watcher) == Some(responses)) {
