@@ -358,7 +358,7 @@ impl World {
             return Ok(());
         }
         let at = self.random.index(cores.len());
-        // The memory of a response is free at once here, but only its receipt wakes the core.
+        // The memory of a response is free immediately here, but only its receipt wakes the core.
         let awaits_receipt = self.unreceived.iter().any(|(place, ..)| *place == (member, at));
         if self.paused.contains(&(member, at)) || awaits_receipt {
             return Ok(());
