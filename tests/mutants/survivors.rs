@@ -14,7 +14,7 @@ pub const SURVIVORS: &[(&str, &str)] = &[
         "an admitted member gets a vote before it has started",
         "The round before each membership change is a second guard: a member that has not started \
          cannot respond in it. Both stay, because only this one gives `member promote` etcd's \
-         error. `a_learner_without_entries_is_not_ready_however_short_the_log` tests it.",
+         error. `a_learner_without_entries_is_not_promoted_however_short_the_log_is` tests it.",
     ),
     (
         "startup trusts an identity file that is not durable yet",

@@ -46,13 +46,6 @@ fn a_single_voter_does_not_promote_a_learner_that_has_stopped() {
     assert_eq!(reply.err(), Some(MemberError::NotEnoughStarted.into()));
 }
 
-#[test]
-fn a_learner_without_entries_is_not_ready_however_short_the_log() {
-    let mut node = with_second_member(true);
-    let reply = node.call(0, Request::Members(MemberChange::Promote(2)));
-    assert_eq!(reply.err(), Some(MemberError::LearnerNotReady.into()));
-}
-
 /// A single member that has added member 2.
 fn with_second_member(is_learner: bool) -> Node {
     let mut node = Node::new(1, 1);
