@@ -157,13 +157,11 @@ fn fault(name: &str, leader: usize, others: &[usize]) -> (Faults, Vec<String>) {
         "leader's packets dropped" => {
             (Faults { dropped: from_leader(), ..<_>::default() }, cut(&[leader], others))
         }
-        "leader's connections blocked" => {
-            let line = format!(
-                "m{leader} cannot reach {}, although the other direction works",
-                names(others)
-            );
-            (Faults { blocked: from_leader(), ..<_>::default() }, parts(&[&line, "firewalls"]))
-        }
+        // The leader soon sends over connections that the others open, so no link stays cut.
+        "leader's connections blocked" => (
+            Faults { blocked: from_leader(), ..<_>::default() },
+            parts(&[&format!("m{leader} cannot dial"), "depends on the connections that"]),
+        ),
         "leader in an MTU hole" => (
             Faults { mtu_hole: Some(leader), ..<_>::default() },
             parts(&["Large packets", &format!("m{leader}"), "Check the MTU"]),
