@@ -63,11 +63,7 @@ fn a_port_that_was_always_closed_is_no_sign_of_an_exit() {
 #[test]
 fn an_exit_is_detected_if_the_spare_notices_it_first() {
     run(async {
-        let ((listener_1, url_1), (listener_2, url_2)) = (listener(), listener());
-        let urls = [&url_1, &url_2];
-        let mut one = TestMember::start(&members(1, &urls), 2, 11, listener_1);
-        let mut two = TestMember::start(&members(2, &urls), 2, 12, listener_2);
-        connected(&mut one, &mut two).await;
+        let (mut one, two) = pair(2).await;
         let addresses = peer_addresses(&one);
         drop(two);
         wait_until("the spare's dial has failed", || addresses.spare_failure().is_some());
