@@ -15,6 +15,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 
 import harness
 from disk import Disk
@@ -24,6 +25,7 @@ from ledger import TIMEOUT_S
 MODULES = "virtio_pci virtio_blk virtio_net xfs"
 # `no_timer_check` prevents a panic on a busy host. The options after it save time.
 KERNEL_OPTIONS = "console=ttyS0 loglevel=2 panic=-1 no_timer_check tsc=reliable random.trust_cpu=on mitigations=off cryptomgr.notests init_on_alloc=0 norandmaps"
+BOOTS_MAX = 3
 MEMBERS_MAX = 2
 EXIT_PANIC = 70
 UNIT = (ROOT / "deploy/systemd/cored.service").read_text()
@@ -110,6 +112,16 @@ class Guest:
             shutil.rmtree(self.directory)
 
     def boot(self):
+        # A kernel calibrates its clock as it boots. If the host starves it then, the clock runs several times too fast.
+        for _ in range(BOOTS_MAX):
+            began = time.monotonic()
+            self.start_qemu()
+            if float(self.run("cat /proc/uptime").split()[0]) <= time.monotonic() - began:
+                return self.mount()
+            self.power_off()
+        raise AssertionError("the guest's clock runs too fast")
+
+    def start_qemu(self):
         forwards = [f"hostfwd=tcp:127.0.0.1:{port}-:{23 if port == self.shell_port else port}" for port in (self.shell_port, *self.ports)]
         console = self.directory / "console.log"
         console.write_bytes(b"")
@@ -127,7 +139,6 @@ class Guest:
         self.disk_server = threading.Thread(target=self.disk.serve, args=[ours], daemon=True)
         self.disk_server.start()
         self.wait("the boot", lambda: b"the guest has booted" in console.read_bytes())
-        self.mount()
 
     def power_off(self):
         self.qemu.kill_and_wait()
