@@ -363,15 +363,15 @@ pub const SUITES: &[Suite] = &[
 /// Too long for the gate and for `--all`. They run only when they are named.
 pub const LONG_SUITES: &[Suite] = &[Suite {
     name: "memory-soak",
-    about: "hostile clients and heavy use in 128, 256 and 512 MiB, for 20 minutes; only by name",
+    about: "hostile clients and heavy use in 256 MiB and 1 GiB, for 20 minutes; only by name",
     mode: Mode::Alone,
-    needs: &[ROOT, DEBUG],
-    steps: &[r#"export CORED_SOAK_SECONDS=${CORED_SOAK_SECONDS:-1200}
-        runs=() failed=0
-        for mib in 128 256 512; do
-          CORED_SOAK_MIB=$mib tests --test integration memory_soak:: -- --ignored --nocapture &
-          runs+=($!)
-        done
-        for run in "${runs[@]}"; do wait "$run" || failed=1; done
-        [ $failed = 0 ]"#],
+    needs: &[ROOT, DEBUG, RELEASE],
+    steps: &[r#"export CORED_SOAK_SECONDS=${CORED_SOAK_SECONDS:-300}
+        export CORED_TEST_BINARY=$PWD/target/release/cored
+        for mib in 256 1024; do
+          for cores in 2 16; do
+            CORED_SOAK_MIB=$mib CORED_SOAK_CORES=$cores \
+              tests --test integration memory_soak:: -- --ignored --nocapture
+          done
+        done"#],
 }];

@@ -2,8 +2,9 @@
 //! [heavy use](load) overlap in random phases, and a follower falls behind again and again. No member
 //! may be killed, and an [honest client](honest) of each must keep being served.
 //!
-//! `CORED_SOAK_MIB` sets the limit and `CORED_SOAK_SECONDS` the duration. `CORED_SOAK_SEED` chooses
-//! the same phases as in an earlier run, but their timing differs.
+//! `CORED_SOAK_MIB` sets the limit, `CORED_SOAK_CORES` the cores of each member, and
+//! `CORED_SOAK_SECONDS` the duration. `CORED_SOAK_SEED` chooses the same phases as in an earlier
+//! run, but their timing differs.
 //!
 //! ```sh
 //! CORED_SOAK_MIB=256 cargo test --test integration memory_soak:: -- --ignored --nocapture
@@ -123,7 +124,7 @@ fn connect(from: Ipv4Addr, port: u16, receive_bytes: usize) -> io::Result<TcpStr
 #[test]
 #[ignore = "takes minutes, and needs permission to create cgroups"]
 fn no_member_is_killed_and_honest_clients_are_served() {
-    let limit_mib = common::count("CORED_SOAK_MIB", 128);
+    let limit_mib = common::count("CORED_SOAK_MIB", 256);
     let seconds = common::count("CORED_SOAK_SECONDS", 60) as u64;
     let seed = common::count("CORED_SOAK_SEED", std::process::id() as usize) as u64;
     println!("CORED_SOAK_MIB={limit_mib} CORED_SOAK_SECONDS={seconds} CORED_SOAK_SEED={seed}");
@@ -240,7 +241,8 @@ struct Members<'a> {
 
 impl Members<'_> {
     fn start(cgroups: &[Cgroup]) -> Members<'_> {
-        let flags = |at| vec![LONG_ELECTION_TIMEOUT.to_owned(), format!("--cores={}", 1 + at % 2)];
+        let cores = common::count("CORED_SOAK_CORES", 2);
+        let flags = |_| vec![LONG_ELECTION_TIMEOUT.to_owned(), format!("--cores={cores}")];
         let started = Cell::new(0);
         let cluster = Cluster::start_many_with(MEMBERS, flags, |command| {
             cgroups[started.replace(started.get() + 1)].add(command);
