@@ -156,7 +156,12 @@ impl Request {
     pub fn attached_leases(&self) -> Vec<LeaseId> {
         match self {
             Request::Put(put) if put.lease != 0 => vec![LeaseId(put.lease)],
-            Request::Txn(txn) => cored_store::txn::leases_of(txn),
+            Request::Txn(txn) => {
+                let mut leases = cored_store::txn::leases_of(txn);
+                leases.sort_unstable();
+                leases.dedup();
+                leases
+            }
             _ => Vec::new(),
         }
     }

@@ -42,7 +42,7 @@ pub enum InvalidRequest {
     NeverForwarded,
     #[error("invalid lease ID or TTL")]
     Lease,
-    #[error("a forbidden range is empty")]
+    #[error("a forbidden range is empty or out of order")]
     ForbiddenRange,
     #[error("unknown alarm action")]
     AlarmAction,
@@ -220,7 +220,10 @@ fn import(import: &Import) -> Result<(), InvalidRequest> {
 }
 
 fn forbidden_keys(forbidden: &ForbiddenKeys) -> Result<(), InvalidRequest> {
-    reject_if(forbidden.ranges.iter().any(KeyRange::is_empty), InvalidRequest::ForbiddenRange)
+    let ranges = &forbidden.ranges;
+    let is_ascending = ranges.is_sorted_by(|range, next| range.ends_before(&next.start));
+    let is_invalid = !is_ascending || ranges.iter().any(KeyRange::is_empty);
+    reject_if(is_invalid, InvalidRequest::ForbiddenRange)
 }
 
 fn alarm(request: &pb::AlarmRequest) -> Result<(), InvalidRequest> {

@@ -120,14 +120,6 @@ impl Shard {
         self.attached.keys(lease).map(lease::AttachedKey::to_bytes).collect()
     }
 
-    /// Whether a key in `range` is attached to one of `leases`, or to any lease if `None`.
-    pub fn holds(&self, leases: Option<&[LeaseId]>, range: &KeyRange) -> bool {
-        match leases {
-            None => self.attached.holds(None, range),
-            Some(leases) => leases.iter().any(|lease| self.attached.holds(Some(*lease), range)),
-        }
-    }
-
     /// The keys attached to `lease` as of revision `at`. Keys changed since then are looked up in
     /// the history, so `at` should be recent.
     pub fn keys_of_at(&self, lease: LeaseId, at: Revision) -> Vec<bytes::Bytes> {

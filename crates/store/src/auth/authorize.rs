@@ -59,7 +59,10 @@ impl Default for ForbiddenKeys {
 impl ForbiddenKeys {
     /// Fails with [`ForbiddenKeys::why`] if any of `keys` is forbidden.
     pub fn check(&self, keys: &[Bytes]) -> CheckResult {
-        let is_forbidden = |key: &Bytes| self.ranges.iter().any(|range| range.contains(key));
+        let is_forbidden = |key: &Bytes| {
+            let passed = self.ranges.partition_point(|range| range.ends_before(key));
+            self.ranges.get(passed).is_some_and(|range| range.contains(key))
+        };
         if keys.iter().any(is_forbidden) { Err(self.why) } else { Ok(()) }
     }
 }

@@ -6,6 +6,7 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -190,22 +191,15 @@ impl AttachedKeys {
         later.take_while(move |(id, _)| *id == lease).map(|(_, key)| key)
     }
 
-    /// Whether any key in `range` is attached to `lease` (to any lease if `None`). O(log keys).
-    pub fn holds(&self, lease: Option<LeaseId>, range: &KeyRange) -> bool {
-        if range.is_empty() {
-            return false;
-        }
+    /// The first key from `start` on that is attached to `lease` (to any lease if `None`).
+    /// O(log keys).
+    pub(super) fn first_from(&self, lease: Option<LeaseId>, start: &[u8]) -> Option<&AttachedKey> {
         match lease {
-            None => self.leases.range::<[u8], _>(range.bounds()).next().is_some(),
-            Some(lease) => {
-                // Seeking to `range.start` requires a copy of that key, which may be long. So seek
-                // only if the lease's first key is before the range.
-                let mut first = self.keys(lease).next();
-                if first.is_some_and(|key| key[..] < range.start[..]) {
-                    first = self.keys_from(lease, range.start[..].into()).next();
-                }
-                first.is_some_and(|key| range.contains(key))
+            None => {
+                let mut later = self.leases.range::<[u8], _>((Included(start), Unbounded));
+                later.next().map(|(key, _)| key)
             }
+            Some(lease) => self.keys_from(lease, start.into()).next(),
         }
     }
 
@@ -250,20 +244,6 @@ mod tests {
         index.restart_sharing(b"");
         index.restart_sharing(b"c");
         assert_eq!(visited(&mut index), b"abc", "no pending key is skipped");
-    }
-
-    #[test]
-    fn attached_keys_are_found_by_range() {
-        let mut index = AttachedKeys::default();
-        index.bind(b"b", LeaseId(1));
-        index.bind(b"d", LeaseId(2));
-        let holds = |lease, key: &str, end: &str| {
-            index.holds(lease, &KeyRange::from_request(key.as_bytes(), end.as_bytes()))
-        };
-        assert!(holds(None, "a", "c") && holds(None, "c", "\0") && !holds(None, "c", "d"));
-        assert!(holds(Some(LeaseId(1)), "a", "c") && !holds(Some(LeaseId(2)), "a", "c"));
-        assert!(!holds(Some(LeaseId(1)), "c", "\0") && holds(Some(LeaseId(2)), "d", "e"));
-        assert!(!holds(Some(LeaseId(3)), "\0", "\0") && !holds(None, "d", "b"));
     }
 
     #[test]

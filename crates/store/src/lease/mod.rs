@@ -9,8 +9,10 @@
 
 mod clock;
 mod index;
+mod search;
 mod table;
 
 pub use clock::{Clock, Renewal, TimeToLive};
 pub use index::{AttachedKey, AttachedKeys, Binding};
+pub use search::Search;
 pub use table::{LoggedLease, Table};

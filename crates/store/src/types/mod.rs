@@ -179,6 +179,11 @@ impl KeyRange {
         key >= self.start.as_slice() && self.end.as_ref().is_none_or(|end| key < end.as_slice())
     }
 
+    /// Whether all keys of the range are below `key`.
+    pub fn ends_before(&self, key: &[u8]) -> bool {
+        self.end.as_ref().is_some_and(|end| end.as_slice() <= key)
+    }
+
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         !self.is_empty()
             && !other.is_empty()

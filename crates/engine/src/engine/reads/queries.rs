@@ -1,25 +1,34 @@
 //! Serves the coordinator's queries (see `all_shards`) on this core's shards. A query lists or
 //! searches the keys of leases, or asks for the next *records* of a *digest* (`HashKV`). A record
 //! is a version encoded for hashing. A digest reads them in batches over many turns. It keeps a
-//! *walk* for each shard, which is a cursor over that shard's versions.
+//! *walk* for each shard, which is a cursor over that shard's versions. A search can take many turns
+//! too.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use cored_store::lease::Search;
 use cored_store::mvcc::{HashWalk, VersionId};
 use cored_store::types::{CoreId, LeaseId, Revision};
+use cored_store::work::Meter;
 
 use super::all_shards::{can_list, digest_basis};
 use crate::engine::core::value_reads::{Attempt, ValueWaiter};
 use crate::engine::message::reads::{DigestBasis, LeasedSearch, Message, ShardsQuery, ShardsReply};
 use crate::engine::{core::Core, turn::Effects};
 
-/// This core's share of the digests in progress.
+/// A search does this much work, in keys, as soon as it arrives. Nearly all need less. The others
+/// continue in the queue.
+const IMMEDIATE_SEARCH_KEYS: usize = 64;
+
+/// This core's share of the digests and searches in progress.
 #[derive(Default)]
 pub struct ShardsQueries {
     /// The progress of each digest, by the coordinator's operation ID.
     digests: BTreeMap<u64, DigestProgress>,
-    /// Queued digest queries in arrival order.
+    /// The progress of each paused search, by the coordinator's operation ID.
+    searches: BTreeMap<u64, SearchProgress>,
+    /// Queued queries in arrival order.
     waiting: VecDeque<QueuedQuery>,
 }
 
@@ -35,6 +44,13 @@ struct DigestProgress {
     /// The records gathered for the next reply. They are kept here while a walk waits for values
     /// from the disk.
     records: Vec<(VersionId, Bytes)>,
+}
+
+#[derive(Default)]
+struct SearchProgress {
+    /// An index into `Core::lanes`. No range moves during a search.
+    lane_index: usize,
+    in_shard: Search,
 }
 
 impl DigestProgress {
@@ -62,8 +78,8 @@ impl ShardsQueries {
         }
     }
 
-    /// Serves one queued digest query. Only one per turn, because clients may request many digests
-    /// of large stores.
+    /// Serves one queued query. Only one per turn, because clients may request many digests of large
+    /// stores.
     pub fn process_next(&mut self, core: &mut Core, fx: &mut Effects) {
         if let Some(QueuedQuery { from, op, query }) = self.waiting.pop_front() {
             self.reply(core, from, op, query, fx);
@@ -95,7 +111,14 @@ impl ShardsQueries {
             }
             ShardsQuery::Stats => unreachable!("the engine handles this"),
             ShardsQuery::KeysOf(lease, at) => keys_of(core, lease, at),
-            ShardsQuery::Search(search) => ShardsReply::Found(has_forbidden_key(core, &search)),
+            ShardsQuery::Search(search) => {
+                let Some(found) = self.search(core, op, &search) else {
+                    let query = ShardsQuery::Search(search);
+                    self.waiting.push_back(QueuedQuery { from, op, query });
+                    return core.want_turn();
+                };
+                ShardsReply::Found(found)
+            }
             ShardsQuery::Records { at, kept_at, began } => {
                 let Some(found) = self.next_records(core, from, op, at, kept_at, began) else {
                     return;
@@ -104,6 +127,32 @@ impl ShardsQueries {
             }
         };
         core.send(from, Message::All { op, found }, fx);
+    }
+
+    /// Whether one of the searched leases has a forbidden key in this core's shards. `None` if the
+    /// search must continue in a later turn.
+    fn search(&mut self, core: &Core, op: u64, search: &LeasedSearch) -> Option<bool> {
+        let (mut progress, turn_keys) = match self.searches.remove(&op) {
+            Some(progress) => (progress, core.limits.turn_work_keys),
+            None => (SearchProgress::default(), IMMEDIATE_SEARCH_KEYS),
+        };
+        let meter = Meter::for_turn(turn_keys, usize::MAX);
+        let leases = search.leases.as_deref();
+        while progress.lane_index < core.lanes.len() {
+            let attached = core.lanes[progress.lane_index].shard.attached();
+            match progress.in_shard.proceed(attached, leases, &search.forbidden.ranges, &meter) {
+                Some(true) => return Some(true),
+                Some(false) => {
+                    progress.lane_index += 1;
+                    progress.in_shard = Search::default();
+                }
+                None => {
+                    self.searches.insert(op, progress);
+                    return None;
+                }
+            }
+        }
+        Some(false)
     }
 
     /// Returns the next records for the digest, or `None` if the query must wait for values. The
@@ -166,16 +215,6 @@ impl ShardsQueries {
             && core.lanes.iter().any(|state| state.shard.store().has_value_at(at));
         Some(ShardsReply::Records { records, next, live })
     }
-}
-
-/// Whether any of the searched leases has a forbidden key in this core's shards.
-fn has_forbidden_key(core: &Core, search: &LeasedSearch) -> bool {
-    for range in search.forbidden.ranges.iter() {
-        if core.lanes.iter().any(|state| state.shard.holds(search.leases.as_deref(), range)) {
-            return true;
-        }
-    }
-    false
 }
 
 /// Lists the keys that `lease` had at revision `at` in this core's shards.
