@@ -278,7 +278,6 @@ impl<D: Disk> DriveLoop<D> {
         self.load.adapt(metrics, now_ms);
         let stats = engine.stats();
         self.sampler.tick(engine, &stats, metrics, now_ms);
-        reserve.set_store_bytes(stats.allocated_bytes as u64);
         reserve.set_new_recovery_bytes(stats.recovery_bytes);
         self.disk_timeout.tick(engine, queue, now_ms);
         links.tick();

@@ -1,11 +1,11 @@
-//! A core's side of the reserves: it reports what its log and its store need, and learns whether the
-//! disk is full.
+//! A core's side of the reserves: it reports what its log and its new keys need, and learns whether
+//! the disk is full.
 
 use std::sync::atomic::Ordering::SeqCst;
 
 use cored_wal::{Disk, Log};
 
-use super::{DiskReserve, STEP_BYTES};
+use super::{DiskReserve, RESERVE_BYTES_MIN};
 
 /// A log fails if it cannot write for this long. Until then, a new checkpoint or an operator may
 /// free space.
@@ -23,14 +23,8 @@ pub struct LogReserve {
     is_full: bool,
     space_generation: u64,
     rejected: u64,
-    /// Number of segments that the log has started.
-    segments: u64,
-    /// This core's share of the store's size.
-    store_bytes: u64,
     /// The last value passed to [`LogReserve::set_new_recovery_bytes`].
     new_recovery_bytes: u64,
-    /// Whether a checkpoint has completed since `store_bytes` was set.
-    has_checkpointed: bool,
     keeps_spares: bool,
     stuck_since_ms: Option<u64>,
     open_retry_at_ms: u64,
@@ -44,30 +38,22 @@ impl LogReserve {
             is_full: false,
             space_generation: 0,
             rejected: 0,
-            segments: 0,
-            store_bytes: 0,
             new_recovery_bytes: 0,
-            has_checkpointed: false,
             keeps_spares: true,
             stuck_since_ms: None,
             open_retry_at_ms: 0,
         }
     }
 
-    /// Call once per turn. Notifies the thread if the log has grown or has no space for its next
-    /// segment, and makes the log retry when space may be available. Fails if the log has failed or
-    /// has waited too long for space.
+    /// Call once per turn. Notifies the thread if the log has no space for its next segment, and
+    /// makes the log retry when space may be available. Fails if the log has failed or has waited
+    /// too long for space.
     pub fn turn<D: Disk>(&mut self, log: &mut Log<D>, now_ms: u64) -> Result<(), cored_wal::Error> {
         let state = &self.reserve.state;
         let stats = log.stats();
         if stats.segments_failed > self.rejected {
             self.rejected = stats.segments_failed;
             self.reserve.found_full();
-        }
-        if stats.segments > self.segments {
-            self.segments = stats.segments;
-            state.grown.store(true, SeqCst);
-            self.reserve.wake();
         }
         // Load this before `short`. If the reserves are released between the two loads, the next
         // turn still sees the generation change and retries.
@@ -94,36 +80,22 @@ impl LogReserve {
         if log.is_stuck() && now_ms >= since_ms + STUCK_MS { log.give_up() } else { Ok(()) }
     }
 
-    /// Call after each checkpoint, to let the log and the reserves shrink.
+    /// Call after each checkpoint, to let the log shrink.
     pub fn end_cycle<D: Disk>(&mut self, log: &mut Log<D>) -> Result<(), cored_wal::Error> {
-        self.has_checkpointed = true;
         // The checkpoint's keys must not count twice until the next report.
         self.set_new_recovery_bytes(0);
         log.end_cycle()
-    }
-
-    /// Reports the memory and checkpoint bytes of this core's share of the store. Called several
-    /// times a second.
-    pub fn set_store_bytes(&mut self, bytes: u64) {
-        let has_checkpointed = std::mem::take(&mut self.has_checkpointed);
-        if has_checkpointed || bytes >= self.store_bytes + self.store_bytes / 8 + STEP_BYTES {
-            let state = &self.reserve.state;
-            let before = std::mem::replace(&mut self.store_bytes, bytes);
-            state.store_bytes.fetch_add(bytes.wrapping_sub(before), SeqCst);
-            state.may_shrink.fetch_or(has_checkpointed, SeqCst);
-            state.grown.store(true, SeqCst);
-            self.reserve.wake();
-        }
     }
 
     /// Reports the disk space that it would take to delete this core's keys that no checkpoint has
     /// yet. Called several times a second.
     pub fn set_new_recovery_bytes(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.new_recovery_bytes, bytes);
-        let index = &self.reserve.state.index;
-        index.change_new_keys(before, bytes);
-        if bytes > before && index.is_exhausted() {
-            self.reserve.found_full();
+        let added_bytes = bytes.wrapping_sub(before);
+        let all_bytes = self.reserve.state.new_recovery_bytes.fetch_add(added_bytes, SeqCst);
+        // The reserve covers the first keys, so a light load does not wake the thread.
+        if bytes > before && all_bytes + added_bytes > RESERVE_BYTES_MIN / 2 {
+            self.reserve.wake();
         }
     }
 

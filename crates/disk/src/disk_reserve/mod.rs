@@ -5,25 +5,12 @@
 //! core 0 reports the full disk to the engine. Once there is enough free space the file is
 //! recreated, and the disk no longer counts as full.
 //!
-//! The reserve scales with the store, so a small store needs little:
-//!
-//! ```text
-//! size =  segments + 2 × store  for the logs, at most 64 MiB for each core
-//!       + store                 for the next checkpoint, at most --checkpoint-wal-bytes and 256 MiB
-//!       rounded up to a power of two, at least 16 MiB, at most an eighth of the file system
-//! ```
-//!
-//! Deleting and compacting need space before they free any, for a large index more than any reserve
-//! has. The disk therefore also counts as full while it has no room for that.
-//!
-//! `segments` is the total size of each log's latest segment, which is also the size of its next
-//! one on a full disk. Logs still in their first segment are not counted. `store` is the checkpoint
-//! plus the newer in-memory versions. Log size is a poor predictor of the next checkpoint, because
-//! logs may be mostly padding and compacted history.
+//! Its size is fixed: one segment for each log, plus `--checkpoint-wal-bytes` (at most 256 MiB) for
+//! the next checkpoint. The module `space` limits that on a small file system, and decides
+//! whether it is full.
 //!
 //! If the logs and the data directory are on different file systems, each gets its own reserve.
 
-use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
@@ -37,39 +24,21 @@ use std::time::{Duration, Instant};
 
 use cored_store::mvcc::checkpoint::Checkpoint;
 use cored_wal::disk::is_full;
-use cored_wal::{Options, segment};
 
-use super::file_system::{FileSystem as _, OsFileSystem};
-use super::files::{self, FILE_MODE};
+use super::files::FILE_MODE;
 
-mod index_room;
 mod log_reserve;
 mod sizing;
+mod space;
 
-use index_room::IndexRoom;
 pub use log_reserve::LogReserve;
 pub use sizing::{fit_to_disk, value_segment_bytes_max};
+use space::{RESERVE_BYTES_MIN, Space};
 
 pub const RESERVE: &str = "reserve";
 
 /// Cap on the checkpoint's share of the reserve.
 const CHECKPOINT_BYTES_MAX: u64 = 256 << 20;
-
-/// A reserve takes at most this fraction (1/n) of the file system, or twice that for one segment.
-const SIZE_DIVISOR: u64 = 8;
-
-/// A file system too small for a reserve stops counting as full once this fraction (1/n) of it is
-/// free. That must be more than a reserve needs on any other, or writes would resume without one, and
-/// could fill the disk so far that no checkpoint fits.
-const FREE_DIVISOR: u64 = 2;
-
-/// Enough to start and checkpoint a small store.
-const RESERVE_BYTES_MIN: u64 = 16 << 20;
-
-/// The step in which a reserve shrinks, because on ext4 with `discard`, durable writes stall while
-/// space is freed. Also, a core wakes the reserve thread when its share of the store has grown by
-/// an eighth plus this much.
-const STEP_BYTES: u64 = 1 << 20;
 
 /// Interval for polling free space after the reserve was released.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -92,26 +61,13 @@ struct State {
     is_full: AtomicBool,
     /// Incremented whenever space may have become available.
     space_generation: AtomicU64,
-    /// A reserve is missing or too small.
+    /// A reserve is missing.
     short: AtomicBool,
-    /// The logs or the store have grown, so the reserves may have to grow.
-    grown: AtomicBool,
-    /// A checkpoint has completed, so the reserves may shrink. They must not shrink before the
-    /// first checkpoint, because `store_bytes` may still lack the share of some cores.
-    may_shrink: AtomicBool,
-    /// The sum of the cores' latest [`LogReserve::set_store_bytes`] values.
-    store_bytes: AtomicU64,
-    /// The size of the latest checkpoint's live data. At startup, no core has reported its share yet.
-    checkpoint_bytes: AtomicU64,
-    index: IndexRoom,
-    wal_dir: PathBuf,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct DiskUsage {
-    /// Total size of each log's latest segment, excluding first segments.
-    segments: u64,
-    store: u64,
+    /// What the latest checkpoint needs to [recover](Checkpoint::recovery_bytes).
+    checkpoint_recovery_bytes: AtomicU64,
+    /// The same for the newer keys of all cores. During a slow build, clients can add several times
+    /// the keys that made it due.
+    new_recovery_bytes: AtomicU64,
 }
 
 /// The thread that manages the reserves, before it is started.
@@ -124,16 +80,19 @@ pub struct ReserveThread {
 #[derive(Debug)]
 struct Reserve {
     directory: PathBuf,
-    /// Cap on the share for the next segments of the logs on this file system.
-    logs_bytes: u64,
-    /// Cap on the share for the next checkpoint.
-    checkpoint_bytes: u64,
+    /// The size that the file should have.
+    bytes: u64,
+    /// Whether the checkpoints are on this file system.
+    has_checkpoints: bool,
+    /// The latest measurement. It is not repeated during a build, whose files are temporary. `None`
+    /// if the directory cannot be examined.
+    space: Option<Space>,
 }
 
 impl DiskReserve {
     /// Reserves nothing, for logs that are not on a file system.
     pub fn without_reserve() -> DiskReserve {
-        DiskReserve::of(Vec::new(), Path::new("")).0
+        DiskReserve::of(Vec::new()).0
     }
 
     /// Must be called before anything is written to the directories. If there is no room for a
@@ -144,32 +103,24 @@ impl DiskReserve {
         cores: u16,
         checkpoint_wal_bytes: u64,
     ) -> (DiskReserve, ReserveThread) {
-        let logs_bytes = u64::from(cores) * segment_bytes();
+        let logs_bytes = u64::from(cores) * crate::logs::segment_bytes(cores, checkpoint_wal_bytes);
         let checkpoint_bytes = checkpoint_wal_bytes.min(CHECKPOINT_BYTES_MAX);
-        let data = Reserve { directory: data_dir.to_owned(), logs_bytes, checkpoint_bytes };
         let reserves = if device(data_dir) == device(wal_dir) {
-            vec![data]
+            vec![Reserve::new(data_dir, logs_bytes + checkpoint_bytes, true)]
         } else {
-            let logs = Reserve { directory: wal_dir.to_owned(), logs_bytes, checkpoint_bytes: 0 };
-            vec![Reserve { logs_bytes: 0, ..data }, logs]
+            let logs = Reserve::new(wal_dir, logs_bytes, false);
+            vec![Reserve::new(data_dir, checkpoint_bytes, true), logs]
         };
-        let (reserve, reserve_thread) = DiskReserve::of(reserves, wal_dir);
-        let is_full = |reserve: &Reserve| {
-            space(existing(&reserve.directory)).is_ok_and(|space| space.free < space.headroom())
-        };
-        if reserve.state.reserves().iter().any(is_full) {
+        let (reserve, reserve_thread) = DiskReserve::of(reserves);
+        if reserve.state.finds_full() {
             reserve.state.release();
         }
         (reserve, reserve_thread)
     }
 
-    fn of(reserves: Vec<Reserve>, wal_dir: &Path) -> (DiskReserve, ReserveThread) {
+    fn of(reserves: Vec<Reserve>) -> (DiskReserve, ReserveThread) {
         let (full, received) = mpsc::sync_channel(1);
-        let state = Arc::new(State {
-            reserves: Mutex::new(reserves),
-            wal_dir: wal_dir.to_owned(),
-            ..State::default()
-        });
+        let state = Arc::new(State { reserves: Mutex::new(reserves), ..State::default() });
         (DiskReserve { state: Arc::clone(&state), full }, ReserveThread { state, full: received })
     }
 
@@ -189,11 +140,12 @@ impl DiskReserve {
     /// Keeps room for the [recovery](Checkpoint::recovery_bytes) of the latest checkpoint. Call it at
     /// startup, and once the files that a new one has replaced are gone.
     pub fn set_checkpoint(&self, checkpoint: &Checkpoint) {
-        let value_bytes = checkpoint.live_segment_bytes();
-        self.state.checkpoint_bytes.store(checkpoint.block_bytes() + value_bytes, SeqCst);
-        self.state.measure_index_room();
-        self.state.index.set_checkpoint(checkpoint);
-        if self.state.index.is_exhausted() {
+        // No compaction can remove the latest tombstones before the next write, so they must not be
+        // the reason why writes are rejected. Their space therefore counts as free.
+        let bytes = checkpoint.recovery_bytes().saturating_sub(checkpoint.last_deleted_bytes());
+        self.state.checkpoint_recovery_bytes.store(bytes, SeqCst);
+        self.state.measure();
+        if self.state.finds_full() {
             self.release();
         }
     }
@@ -215,10 +167,9 @@ impl ReserveThread {
         if !state.is_full.load(SeqCst) {
             state.make();
         }
-        state.measure_index_room();
         let manage = move || {
             // Wait until a fixed deadline. A timeout that restarted at each wake-up might never
-            // expire while the store grows.
+            // expire while keys are added.
             let mut poll_at = None;
             loop {
                 let next = if state.short.load(SeqCst) {
@@ -229,7 +180,9 @@ impl ReserveThread {
                 };
                 match next {
                     Ok(()) if state.wanted.swap(false, SeqCst) => drop(state.release()),
-                    Ok(()) if state.grown.swap(false, SeqCst) => state.resize(),
+                    Ok(()) if !state.is_full.load(SeqCst) && state.finds_full() => {
+                        state.release();
+                    }
                     Ok(()) => {}
                     Err(RecvTimeoutError::Timeout) => {
                         state.poll();
@@ -249,15 +202,27 @@ impl State {
         self.reserves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Measures the free space beside a complete reserve.
-    fn measure_index_room(&self) {
-        let reserves = self.reserves();
-        // The first one is in the data directory.
-        let Some(reserve) = reserves.first() else { return };
-        let Ok(space) = space(&reserve.directory) else { return };
-        let Ok(free_bytes) = OsFileSystem.free_bytes(&reserve.directory) else { return };
-        let missing_bytes = reserve.wanted(self.used(), space.size).saturating_sub(reserve.bytes());
-        self.index.set_free_bytes(free_bytes.saturating_sub(missing_bytes));
+    fn measure(&self) {
+        for reserve in self.reserves().iter_mut() {
+            reserve.measure();
+        }
+    }
+
+    /// Whether a file system is full, as far as the latest measurement shows. One whose space is
+    /// unknown stays as full as it was.
+    fn finds_full(&self) -> bool {
+        let was_full = self.is_full.load(SeqCst);
+        // A deletion takes two copies of a new key, and the key itself was not yet on the measured
+        // disk. That is an upper bound, so the reserve covers a part. Otherwise the next checkpoint
+        // would often find that writes were rejected for nothing.
+        let new_bytes = self.new_recovery_bytes.load(SeqCst) / 2 * 3;
+        let recovery_bytes = self.checkpoint_recovery_bytes.load(SeqCst)
+            + new_bytes.saturating_sub(RESERVE_BYTES_MIN);
+        self.reserves().iter().any(|reserve| {
+            let Some(space) = reserve.space else { return was_full };
+            let recovery_bytes = if reserve.has_checkpoints { recovery_bytes } else { 0 };
+            space.is_full(was_full, reserve.bytes, recovery_bytes)
+        })
     }
 
     /// Releases all reserves because the disk is full. Returns whether there were any.
@@ -285,72 +250,26 @@ impl State {
     /// Runs every [`POLL_INTERVAL`] while a reserve is missing: tries to recreate it, and checks
     /// whether the disk is still full.
     fn poll(&self) {
-        if self.is_full.load(SeqCst) {
-            self.measure_index_room();
-            if self.index.is_exhausted() {
-                self.space_generation.fetch_add(1, SeqCst);
-                return;
-            }
-        }
+        self.measure();
         // Allocation can fail although space is reported as free, for example because of user
         // quotas.
-        let is_rejected = self.make();
-        let used = self.used();
-        let spaces: Vec<_> = {
-            let reserves = self.reserves();
-            let mut missing = Vec::new();
-            for reserve in reserves.iter() {
-                // If the space is unknown, the disk stays as full as it was.
-                let Ok(space) = space(&reserve.directory) else { return };
-                if reserve.bytes() < reserve.wanted(used, space.size) {
-                    missing.push(space);
-                }
-            }
-            missing
-        };
-        // Hysteresis: the disk counts as full below one free segment, and stays so until
-        // `1 / FREE_DIVISOR` of it is free. Otherwise writes would flap between rejected and
-        // accepted.
-        if is_rejected || spaces.iter().any(|space| space.free < space.headroom()) {
-            self.is_full.store(true, SeqCst);
-        } else if spaces.iter().all(|space| space.free >= space.size / FREE_DIVISOR) {
-            self.is_full.store(false, SeqCst);
-        }
+        let is_full = self.finds_full() || self.make();
+        self.is_full.store(is_full, SeqCst);
         self.space_generation.fetch_add(1, SeqCst);
     }
 
     /// Creates any missing reserves for which there is room. Returns whether an allocation failed
     /// because the disk is full.
     fn make(&self) -> bool {
-        self.allocate_all(&self.reserves())
-    }
-
-    /// Resizes the reserves to match the logs and store, unless they have been released.
-    fn resize(&self) {
-        let reserves = self.reserves();
-        if self.short.load(SeqCst) {
-            return;
-        }
-        self.allocate_all(&reserves);
-        if self.may_shrink.swap(false, SeqCst) {
-            for reserve in reserves.iter() {
-                if let Err(error) = reserve.shrink(self.used()) {
-                    let path = reserve.path();
-                    tracing::warn!(path = %path.display(), %error, "cannot shrink the reserve");
-                }
-            }
-        }
-    }
-
-    fn allocate_all(&self, reserves: &[Reserve]) -> bool {
         let mut missing = false;
         let mut is_rejected = false;
-        let used = self.used();
-        for reserve in reserves {
+        let reserves = self.reserves();
+        for reserve in reserves.iter() {
             let path = reserve.path();
-            match reserve.make(used) {
+            match reserve.make() {
                 Ok(Allocation::Unchanged) => {}
-                Ok(Allocation::Grown(bytes)) => {
+                Ok(Allocation::Created) => {
+                    let bytes = reserve.bytes;
                     tracing::info!(path = %path.display(), bytes, "allocated the disk reserve");
                 }
                 Ok(Allocation::NoRoom) => missing = true,
@@ -369,91 +288,69 @@ impl State {
         self.short.store(missing, SeqCst);
         is_rejected
     }
-
-    fn used(&self) -> DiskUsage {
-        let entries = fs::read_dir(&self.wal_dir).into_iter().flatten().flatten();
-        let segments = entries.filter_map(|entry| {
-            let name = entry.file_name();
-            let (log, segment, suffix) = segment::parse_name(name.to_str()?)?;
-            (segment > 1 && suffix == "wal").then(|| ((log, segment), entry.path()))
-        });
-        let sorted: BTreeMap<_, _> = segments.collect();
-        let latest: BTreeMap<_, _> =
-            sorted.into_iter().map(|((log, _), path)| (log, path)).collect();
-        let segments = latest.values().map(|path| files::disk_bytes(path)).sum();
-        let store = self.store_bytes.load(SeqCst).max(self.checkpoint_bytes.load(SeqCst));
-        DiskUsage { segments, store }
-    }
 }
 
 enum Allocation {
     Unchanged,
-    /// The reserve was grown to this many bytes.
-    Grown(u64),
+    Created,
     /// There is not enough free space. Nothing has changed.
     NoRoom,
 }
 
 impl Reserve {
+    fn new(directory: &Path, wanted_bytes: u64, has_checkpoints: bool) -> Reserve {
+        let mut reserve =
+            Reserve { directory: directory.to_owned(), bytes: 0, has_checkpoints, space: None };
+        reserve.measure();
+        // A file on a tmpfs takes the member's memory.
+        let found = rustix::fs::statfs(existing(directory));
+        let is_in_memory = found.is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC);
+        reserve.bytes = match reserve.space {
+            Some(space) if !is_in_memory => space.reserve_bytes(wanted_bytes),
+            _ => RESERVE_BYTES_MIN,
+        };
+        reserve
+    }
+
+    fn measure(&mut self) {
+        self.space = self.read_space().ok();
+    }
+
+    fn read_space(&self) -> io::Result<Space> {
+        let found = space(existing(&self.directory))?;
+        Ok(Space { free: found.free.saturating_add(self.file_bytes()), ..found })
+    }
+
     fn path(&self) -> PathBuf {
         self.directory.join(RESERVE)
     }
 
-    /// The target size on a file system of `size` bytes.
-    fn wanted(&self, used: DiskUsage, size: u64) -> u64 {
-        let segments = (used.segments + 2 * used.store).min(self.logs_bytes);
-        let wanted = segments + used.store.min(self.checkpoint_bytes);
-        let most = (self.logs_bytes + self.checkpoint_bytes)
-            .min((size / SIZE_DIVISOR).max(segment_bytes().min(2 * size / SIZE_DIVISOR)));
-        wanted.next_power_of_two().min(most).max(RESERVE_BYTES_MIN)
-    }
-
     /// The current size, or 0 if the file is sparse.
-    fn bytes(&self) -> u64 {
+    fn file_bytes(&self) -> u64 {
         match fs::metadata(self.path()) {
             Ok(found) if found.blocks() * 512 >= found.len() => found.len(),
             _ => 0,
         }
     }
 
-    /// Creates or grows the reserve, if that leaves room for the next segments.
-    fn make(&self, used: DiskUsage) -> io::Result<Allocation> {
-        let space = space(&self.directory)?;
-        let has = self.bytes();
-        let bytes = self.wanted(used, space.size);
-        if has >= bytes {
+    /// Creates the reserve, if that leaves room for the next segments.
+    fn make(&self) -> io::Result<Allocation> {
+        if self.file_bytes() == self.bytes {
             return Ok(Allocation::Unchanged);
         }
-        if has == 0 {
-            self.release()?;
-        }
-        let next_segments = self.logs_bytes.min(space.size / SIZE_DIVISOR).max(space.headroom());
-        if space.free.saturating_add(has) < bytes + next_segments {
+        if !self.read_space()?.has_room_for(self.bytes) {
             return Ok(Allocation::NoRoom);
         }
+        // It may be sparse, or sized for other flags.
+        self.release()?;
         let mut options = OpenOptions::new();
         let options = options.write(true).create(true).truncate(false).mode(FILE_MODE);
-        let made = allocate(&options.open(self.path())?, bytes);
+        let made = allocate(&options.open(self.path())?, self.bytes);
         if made.is_err() {
             // A partial reserve would only use space that others need.
             self.release()?;
         }
-        made.map(|()| Allocation::Grown(bytes))
-    }
-
-    /// Truncates the reserve if it is more than twice its target size.
-    fn shrink(&self, used: DiskUsage) -> io::Result<()> {
-        let mut bytes = self.bytes();
-        let wanted = self.wanted(used, space(&self.directory)?.size);
-        if bytes > 2 * wanted {
-            let file = OpenOptions::new().write(true).open(self.path())?;
-            while bytes > wanted {
-                bytes = (bytes - STEP_BYTES).max(wanted);
-                file.set_len(bytes)?;
-                file.sync_all()?;
-            }
-        }
-        Ok(())
+        made.map(|()| Allocation::Created)
     }
 
     /// Deletes the file and returns the number of bytes freed.
@@ -463,19 +360,6 @@ impl Reserve {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             removed => removed.map(|()| bytes),
         }
-    }
-}
-
-struct Space {
-    size: u64,
-    /// Bytes available to non-root users.
-    free: u64,
-}
-
-impl Space {
-    /// With less free space than this, the disk is full: the largest segment of a log.
-    fn headroom(&self) -> u64 {
-        segment_bytes().min(self.size / SIZE_DIVISOR)
     }
 }
 
@@ -496,10 +380,6 @@ fn existing(path: &Path) -> &Path {
 
 fn device(path: &Path) -> Option<u64> {
     fs::metadata(existing(path)).ok().map(|found| found.dev())
-}
-
-fn segment_bytes() -> u64 {
-    Options::default().segment_bytes
 }
 
 fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! Tests of allocating and releasing reserves, and of how logs react.
 
-use cored_wal::Log;
 use cored_wal::testing::MemoryDisk;
+use cored_wal::{Log, Options};
 
 use super::log_reserve::*;
 use super::*;
@@ -44,46 +44,35 @@ fn a_sparse_reserve_is_recreated() {
 }
 
 #[test]
-fn a_reserve_scales_with_segments_and_store_until_released() {
+fn a_reserve_is_sized_from_the_flags() {
     let directory = directory();
     let path = directory.path();
-    let (reserve, _thread) = DiskReserve::open(path, path, 2, 1 << 20);
-    reserve.state.make();
-    let mib = || {
-        reserve.state.resize();
-        fs::metadata(path.join(RESERVE)).map_or(0, |found| found.blocks() / 2048)
-    };
-    // Only the latest segment of each log counts.
-    for (log, number, segment_mib, reserve_mib) in [(0, 2, 9, 16), (0, 3, 9, 16), (1, 2, 9, 32)] {
-        let segment = fs::File::create(path.join(segment::file_name(log, number))).expect("a file");
-        allocate(&segment, segment_mib << 20).expect("there is space");
-        assert_eq!(mib(), reserve_mib, "segment {number} of log {log}");
+    for (cores, wal_mib, reserve_mib) in [(2, 48, 2 * 4 + 48), (8, 1, 8 * 4 + 1), (1, 1, 16)] {
+        let (reserve, _thread) = DiskReserve::open(path, path, cores, wal_mib << 20);
+        reserve.state.make();
+        assert_eq!(fs::metadata(path.join(RESERVE)).expect("a reserve").len() >> 20, reserve_mib);
     }
-    let mut core = LogReserve::new(reserve.clone(), Box::new(|| ()));
-    for (store_mib, reserve_mib) in [(10, 64), (100, 129), (0, 129)] {
-        core.set_store_bytes(store_mib << 20);
-        assert_eq!(mib(), reserve_mib, "a store of {store_mib} MiB");
-    }
-    let mut log = Log::open(MemoryDisk::new(1), Options::default(), |_| ()).expect("a log").0;
-    core.end_cycle(&mut log).expect("nothing fails");
-    core.set_store_bytes(0);
-    assert_eq!(mib(), 32, "it shrinks after a checkpoint");
-    assert!(reserve.release());
-    assert_eq!(mib(), 0);
 }
 
 #[test]
 fn keys_that_no_checkpoint_has_yet_can_fill_the_disk() {
-    let reserve = DiskReserve::without_reserve();
-    reserve.state.index.set_free_bytes(100 << 20);
+    let space = Some(Space { size: 1 << 30, free: 200 << 20 });
+    let directory = PathBuf::new();
+    let (reserve, reserve_thread) = DiskReserve::of(vec![Reserve {
+        directory,
+        bytes: 100 << 20,
+        has_checkpoints: true,
+        space,
+    }]);
     let mut cores = [(); 2].map(|()| LogReserve::new(reserve.clone(), Box::new(|| ())));
     cores[0].set_new_recovery_bytes(50 << 20);
     cores[1].set_new_recovery_bytes(20 << 20);
-    assert!(!reserve.state.wanted.load(SeqCst));
+    assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");
+    assert!(!reserve.state.finds_full());
     cores[1].set_new_recovery_bytes(30 << 20);
-    assert!(reserve.state.wanted.load(SeqCst), "the thread releases the reserve");
+    assert!(reserve.state.finds_full());
     cores[0].set_new_recovery_bytes(0);
-    assert!(!reserve.state.index.is_exhausted());
+    assert!(!reserve.state.finds_full());
 }
 
 /// Returns a log whose disk has room for only one segment and has failed to allocate the next.
@@ -112,7 +101,7 @@ fn fill(log: &mut Log<MemoryDisk>) {
 
 #[test]
 fn a_log_on_a_full_disk_releases_the_reserve_and_retries() {
-    let (reserve, reserve_thread) = DiskReserve::of(Vec::new(), Path::new(""));
+    let (reserve, reserve_thread) = DiskReserve::of(Vec::new());
     let mut reserve_of_log = LogReserve::new(reserve.clone(), Box::new(|| ()));
     let (disk, mut log) = log_on_full_disk(&mut reserve_of_log);
     assert_eq!(reserve_thread.full.try_recv(), Ok(()), "the thread is woken");

@@ -83,7 +83,8 @@ mod tests {
         attached.bind(b"b", LeaseId(1));
         attached.bind(b"d", LeaseId(2));
         let finds = |leases: Option<&[i64]>, ranges: &[KeyRange]| {
-            let leases: Option<Vec<_>> = leases.map(|ids| ids.iter().map(|id| LeaseId(*id)).collect());
+            let leases: Option<Vec<_>> =
+                leases.map(|ids| ids.iter().map(|id| LeaseId(*id)).collect());
             search(&attached, leases.as_deref(), ranges).0
         };
         assert!(finds(None, &[range("a", "c")]) && finds(None, &[range("c", "\0")]));
