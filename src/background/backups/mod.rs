@@ -25,7 +25,7 @@ use cored_api::BoxFuture;
 use cored_api::services::backup::{Backup, BackupProvider};
 use cored_api::status::Status;
 use cored_disk::backup::bbolt::{Layout, Writer};
-use cored_disk::backup::{self, etcd};
+use cored_disk::backup::etcd::{self, ControlRecords};
 use cored_disk::checkpoints::latest::LatestCheckpoint;
 use cored_disk::checkpoints::{PartStream, StoredCheckpoint};
 use cored_engine::checkpoint_format::Snapshot;
@@ -59,7 +59,8 @@ pub(crate) struct Backups {
     room_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
-/// The checkpoint that a thread reads. Empty while it waits for a complete one.
+/// The checkpoint whose index a thread reads. Empty while it waits for a complete one, and for the
+/// native format.
 type CheckpointCell = Arc<OnceLock<Weak<Checkpoint>>>;
 
 struct BackupThread {
@@ -129,11 +130,13 @@ impl Backups {
         let (measured, len_bytes) = oneshot::channel();
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
             yield_to_cores();
-            let write = if format == Format::Etcd { write_etcd } else { write_native };
             let found = latest.wait().ok_or(io::Error::from(io::ErrorKind::NotFound));
-            let written = found.and_then(|found| {
-                read.get_or_init(|| Arc::downgrade(&found.checkpoint));
-                write(&found, measured, &mut output)
+            let written = found.and_then(|found| match format {
+                Format::Native => write_native(found, measured, &mut output),
+                Format::Etcd => {
+                    read.get_or_init(|| Arc::downgrade(&found.checkpoint));
+                    write_etcd(&found, measured, &mut output)
+                }
             });
             // Without the checksum that follows, the client rejects the file.
             if let Err(error) = written {
@@ -174,14 +177,17 @@ impl Backup for RunningBackup {
 
 /// Sends the size of the file to `measured`, and then the file to `chunks`.
 fn write_native(
-    found: &StoredCheckpoint,
+    found: StoredCheckpoint,
     measured: oneshot::Sender<u64>,
     chunks: &mut Output,
 ) -> io::Result<()> {
     let snapshot = Snapshot::of(&found.manifest);
+    let head = snapshot.head();
     measured.send(snapshot.bytes).map_err(|_| cancelled())?;
-    chunks.send(snapshot.head().into())?;
     let mut parts = PartStream::new(Arc::clone(&found.checkpoint), |_| true);
+    // This lets a later checkpoint free the index.
+    drop((snapshot, found));
+    chunks.send(head.into())?;
     while let Some(chunk) = parts.next_chunk()? {
         chunks.send(chunk)?;
     }
@@ -195,17 +201,19 @@ fn write_etcd(
     chunks: &mut Output,
 ) -> io::Result<()> {
     let StoredCheckpoint { manifest, checkpoint } = found;
-    let backup = backup::Backup::of_control(&manifest.control, manifest.at, manifest.compacted)
-        .map_err(io::Error::other)?;
+    let records = || {
+        ControlRecords::of_checkpoint(&manifest.control, manifest.at, manifest.compacted)
+            .map_err(io::Error::other)
+    };
     let versions = || checkpoint.history(&[KeyRange::all()], Revision::ZERO, checkpoint.at());
     let is_wanted = || if measured.is_canceled() { Err(cancelled()) } else { Ok(()) };
     let layout = Layout::of(|file: &mut Writer<'_>| {
-        etcd::write(file, &backup, versions().map(|version| is_wanted().map(|()| version)), None)
+        etcd::write(file, records()?, versions().map(|version| is_wanted().map(|()| version)), None)
     })?;
     measured.send(layout.len_bytes()).map_err(|_| cancelled())?;
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, chunks);
     layout.write(&mut out, |file| {
-        etcd::write(file, &backup, versions().map(Ok), Some(checkpoint.reader()))
+        etcd::write(file, records()?, versions().map(Ok), Some(checkpoint.reader()))
     })
 }
 

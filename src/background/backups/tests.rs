@@ -84,7 +84,7 @@ fn a_cancelled_conversion_releases_its_slot() {
 }
 
 #[test]
-fn a_stalled_backup_of_an_outdated_checkpoint_is_canceled_and_frees_it() {
+fn a_stalled_backup_frees_an_outdated_index_and_only_etcds_format_is_canceled() {
     for format in [Format::Etcd, Format::Native] {
         let latest = checkpoint(|_| ());
         let backups = backups(&latest);
@@ -99,7 +99,8 @@ fn a_stalled_backup_of_an_outdated_checkpoint_is_canceled_and_frees_it() {
             while !block_on(backup.read())?.is_empty() {}
             io::Result::Ok(())
         };
-        assert_eq!(read_all(&mut stalled).expect_err("canceled").to_string(), SHORT_OF_MEMORY);
+        let error = read_all(&mut stalled).err().map(|error| error.to_string());
+        assert_eq!(error.as_deref(), (format == Format::Etcd).then_some(SHORT_OF_MEMORY));
         read_all(&mut current).expect("not canceled");
     }
 }

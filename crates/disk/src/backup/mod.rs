@@ -38,12 +38,23 @@ impl Backup {
         revision: Revision,
         compacted: Revision,
     ) -> Result<Backup, DecodeError> {
+        Backup::of_some_control(control, revision, compacted, |_| true)
+    }
+
+    /// Like [`Backup::of_control`], with only the records for which `is_wanted` is true.
+    fn of_some_control(
+        control: &[u8],
+        revision: Revision,
+        compacted: Revision,
+        is_wanted: impl Fn(&Control) -> bool,
+    ) -> Result<Backup, DecodeError> {
         let mut backup = Backup { revision, control: ControlState::default() };
         backup.control.compacted = compacted;
         let mut records = Reader::new(control);
         while let Some(record) = records.record()? {
             let RecordRef::Other(Record::Control { control, .. }) = record else { continue };
             match control {
+                _ if !is_wanted(&control) => {}
                 // The range map, the epoch, the membership and the cluster version describe the
                 // cluster that was backed up, not its data.
                 Control::Map { .. }

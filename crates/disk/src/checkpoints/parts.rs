@@ -1,16 +1,17 @@
 //! Reads a checkpoint's blocks and segments from the disk as they are, and verifies their checksums.
 //! Backups, transfers, the scrub and the read-back after a build all use this.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use cored_engine::checkpoint_format::ALIGN_BYTES;
 use cored_store::mvcc::checkpoint::{
     BlockRef, Checkpoint, CheckpointFile, Contents, Corruption, CorruptionKind, FileId, ReadError,
-    SegmentRef,
+    SegmentRef, read_file,
 };
 
 use crate::file_system::{Access, Advice, File, FileSystem};
@@ -60,6 +61,14 @@ impl Part {
     /// Reads the next chunk, or returns `None` at the end. A block is a single chunk. Only the last
     /// chunk can fail the checksum. A corrupt file is reported to `checkpoint`.
     pub fn next(&mut self, checkpoint: &Checkpoint) -> Result<Option<Bytes>, ReadError> {
+        let chunk = self.read(&*checkpoint.files()[&self.file]);
+        if let Err(ReadError::Corrupt(_)) = chunk {
+            checkpoint.report_faulty(self.file);
+        }
+        chunk
+    }
+
+    fn read(&mut self, handle: &dyn CheckpointFile) -> Result<Option<Bytes>, ReadError> {
         let start = self.bytes.start + self.read_bytes;
         let end = match self.file.segment {
             Some(_) => self.bytes.end.min(start + CHUNK_BYTES),
@@ -68,26 +77,16 @@ impl Part {
         if start == end {
             return Ok(None);
         }
-        let chunk = checkpoint.read_file(self.file, start..end).and_then(|chunk| {
-            self.read_bytes = end - self.bytes.start;
-            self.crc = crc32c::crc32c_append(self.crc, &chunk);
-            let has_hash = self.expected_hash.is_none_or(|it| it == BlockRef::hash_of(&chunk));
-            let is_last = end >= self.bytes.end;
-            if !is_last || (self.crc == self.expected_crc && has_hash) {
-                Ok(Some(chunk))
-            } else {
-                Err(Corruption {
-                    file: self.file,
-                    offset: self.bytes.start,
-                    why: CorruptionKind::Checksum,
-                }
-                .into())
-            }
-        });
-        if let Err(ReadError::Corrupt(_)) = chunk {
-            checkpoint.report_faulty(self.file);
+        let chunk = read_file(handle, self.file, start..end)?;
+        self.read_bytes = end - self.bytes.start;
+        self.crc = crc32c::crc32c_append(self.crc, &chunk);
+        let has_hash = self.expected_hash.is_none_or(|it| it == BlockRef::hash_of(&chunk));
+        let is_last = end >= self.bytes.end;
+        if is_last && !(self.crc == self.expected_crc && has_hash) {
+            let why = CorruptionKind::Checksum;
+            return Err(Corruption { file: self.file, offset: self.bytes.start, why }.into());
         }
-        chunk
+        Ok(Some(chunk))
     }
 
     /// Reads and verifies the rest, and calls `pause` after each chunk.
@@ -103,9 +102,12 @@ impl Part {
     }
 }
 
-/// Parts one after the other, each padded as in a backup.
+/// Parts one after the other, each padded as in a backup. It keeps the checkpoint's files on the
+/// disk, but not its index in memory, so a slow receiver costs no memory.
 pub struct PartStream {
-    checkpoint: Arc<Checkpoint>,
+    files: BTreeMap<FileId, Arc<dyn CheckpointFile>>,
+    /// Learns of corrupt files, for as long as the member uses it.
+    checkpoint: Weak<Checkpoint>,
     /// In reverse order.
     left: Vec<Part>,
 }
@@ -115,12 +117,22 @@ impl PartStream {
     pub fn new(checkpoint: Arc<Checkpoint>, is_wanted: impl Fn(&SegmentRef) -> bool) -> PartStream {
         let segments = checkpoint.contents().segments.iter().filter(|row| is_wanted(row));
         let parts = checkpoint.blocks().iter().map(Part::block).chain(segments.map(Part::segment));
-        PartStream { left: parts.rev().collect(), checkpoint }
+        PartStream {
+            files: checkpoint.files().clone(),
+            checkpoint: Arc::downgrade(&checkpoint),
+            left: parts.rev().collect(),
+        }
     }
 
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, ReadError> {
         while let Some(part) = self.left.last_mut() {
-            let Some(chunk) = part.next(&self.checkpoint)? else {
+            let chunk = part.read(&*self.files[&part.file]);
+            if let Err(ReadError::Corrupt(_)) = chunk
+                && let Some(checkpoint) = self.checkpoint.upgrade()
+            {
+                checkpoint.report_faulty(part.file);
+            }
+            let Some(chunk) = chunk? else {
                 self.left.pop();
                 continue;
             };

@@ -216,11 +216,7 @@ impl World {
                 }
                 Ok(UploadStep::Done) => download.upload = None,
                 Err(error) => {
-                    let is_short = sender.order.usage().is_short_of_memory();
-                    assert!(
-                        self.is_corrupt || is_short,
-                        "cannot send an intact checkpoint: {error}"
-                    );
+                    assert!(self.is_corrupt, "cannot send an intact checkpoint: {error}");
                     download.upload = None;
                 }
             }

@@ -1,12 +1,12 @@
 //! Writes a backup in etcd's format: the buckets of a bbolt file.
 
+use std::borrow::Cow;
 use std::io;
 
 use cored_store::format_version::Release;
-use cored_store::lease::LoggedLease;
 use cored_store::mvcc::checkpoint::ValueReader;
 use cored_store::mvcc::{VersionRef, revision_key};
-use cored_store::redo::{self, Control};
+use cored_store::redo::{self, Control, DecodeError, Record, RecordRef};
 use cored_store::types::{LeaseId, Revision};
 use prost::Message as _;
 
@@ -14,26 +14,57 @@ use super::{EXTRA_BUCKET, LeaseRecord, STORAGE_VERSION};
 use crate::backup::Backup;
 use crate::backup::bbolt::Writer;
 
+/// The contents of a backup, except for the keys. There can be millions of leases, so they are
+/// decoded one at a time while they are written.
+pub struct ControlRecords<'a> {
+    /// Its leases are ignored.
+    backup: Cow<'a, Backup>,
+    /// Valid records, with the leases in ascending order.
+    encoded: Cow<'a, [u8]>,
+}
+
+impl ControlRecords<'_> {
+    /// The arguments are those of [`Backup::of_control`].
+    pub fn of_checkpoint(
+        control: &[u8],
+        revision: Revision,
+        compacted: Revision,
+    ) -> Result<ControlRecords<'_>, DecodeError> {
+        let is_wanted = |control: &Control| !matches!(control, Control::Grant { .. });
+        let backup = Backup::of_some_control(control, revision, compacted, is_wanted)?;
+        Ok(ControlRecords { backup: Cow::Owned(backup), encoded: Cow::Borrowed(control) })
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Control> {
+        let mut records = redo::Reader::new(&self.encoded);
+        let all = std::iter::from_fn(move || records.record().expect("they were decoded before"));
+        all.filter_map(|record| match record {
+            RecordRef::Other(Record::Control { control, .. }) => Some(control),
+            _ => None,
+        })
+    }
+}
+
+impl<'a> From<&'a Backup> for ControlRecords<'a> {
+    fn from(backup: &'a Backup) -> ControlRecords<'a> {
+        ControlRecords { backup: Cow::Borrowed(backup), encoded: backup.records().into() }
+    }
+}
+
 /// Writes all of etcd's buckets to `file`. Fails with [`io::ErrorKind::InvalidInput`] unless
 /// `versions` is in revision order. `reader` reads their values, unless all are loaded.
-pub fn write<'v>(
+pub fn write<'a, 'v>(
     file: &mut Writer<'_>,
-    backup: &Backup,
+    records: impl Into<ControlRecords<'a>>,
     versions: impl Iterator<Item = io::Result<VersionRef<'v>>>,
     reader: Option<ValueReader<'_>>,
 ) -> io::Result<()> {
+    let records = records.into();
+    let backup = &records.backup;
     keys(file, backup.revision, versions, reader)?;
     let control = &backup.control;
     meta(file, control.compacted)?;
-    let mut sorted: Vec<_> = control.leases.iter().collect();
-    sorted.sort_by_key(|(lease, _)| lease.0 as u64);
-    let mut leases = file.bucket("lease");
-    for (LeaseId(id), LoggedLease { ttl_s, .. }) in sorted {
-        // Without lease checkpoints, etcd would renew the lease only to this time, forever.
-        let record = LeaseRecord { id, ttl: ttl_s, remaining: 0 };
-        leases.put(&id.to_be_bytes(), &record.encode_to_vec())?;
-    }
-    leases.finish()?;
+    leases(file, &records)?;
     let mut alarms: Vec<_> = control.alarms.of(0).map(|alarm| alarm.encode_to_vec()).collect();
     alarms.sort();
     bucket(file, "alarm", alarms.iter().map(|record| (record.as_slice(), &[][..])))?;
@@ -46,7 +77,7 @@ pub fn write<'v>(
     for (name, records) in [("authUsers", users), ("authRoles", roles)] {
         bucket(file, name, records.iter().map(|(name, record)| (&name[..], &record[..])))?;
     }
-    let extra = extra_records(backup);
+    let extra = extra_records(&records);
     if !extra.is_empty() {
         bucket(file, EXTRA_BUCKET, [(&b"records"[..], &extra[..])])?;
     }
@@ -55,16 +86,35 @@ pub fn write<'v>(
     ["members", "members_removed", "cluster"].iter().try_for_each(|name| bucket(file, name, []))
 }
 
+fn leases(file: &mut Writer<'_>, records: &ControlRecords<'_>) -> io::Result<()> {
+    let mut leases = file.bucket("lease");
+    // The bucket is ordered by unsigned IDs, so the negative ones come last.
+    for is_negative in [false, true] {
+        for control in records.iter() {
+            if let Control::Grant { lease: LeaseId(id), ttl_s } = control
+                && id.is_negative() == is_negative
+            {
+                // Without lease checkpoints, etcd would renew the lease only to the remaining
+                // time, forever.
+                let record = LeaseRecord { id, ttl: ttl_s, remaining: 0 };
+                leases.put(&id.to_be_bytes(), &record.encode_to_vec())?;
+            }
+        }
+    }
+    leases.finish()
+}
+
 /// Encodes the state for which etcd's buckets have no place.
-fn extra_records(backup: &Backup) -> Vec<u8> {
+fn extra_records(records: &ControlRecords<'_>) -> Vec<u8> {
     let mut out = Vec::new();
-    for control in backup.control.controls() {
+    let at = records.backup.revision.into();
+    for control in records.iter() {
         let is_extra = match &control {
             Control::Remaining(leases) => !leases.is_empty(),
             control => matches!(control, Control::Limits(_) | Control::LeaseOwner { .. }),
         };
         if is_extra {
-            redo::encode_control(&mut out, backup.revision.into(), &control, Release::OLDEST);
+            redo::encode_control(&mut out, at, &control, Release::OLDEST);
         }
     }
     out

@@ -98,18 +98,18 @@ fn a_member_resumes_from_a_peers_checkpoint() {
 }
 
 #[test]
-fn an_outdated_checkpoint_is_not_sent_while_memory_is_short() {
+fn an_upload_does_not_keep_an_outdated_index_in_memory() {
     let (_from, own) = TestDirectory::with(10);
     let (_other, newer) = TestDirectory::with(20);
     let order = Arc::new(Order::new(2, 1, Position::START));
     let request = Request::new(JOIN, Position::START);
-    let mut upload = own.sender(Arc::clone(&order)).upload(request, Release::OWN, 0);
-    order.usage().set_spare_memory_bytes(0);
-    for _ in 0..2 {
-        assert!(matches!(upload.step(0), Ok(UploadStep::Send(_))), "it is the latest");
-    }
+    let mut upload = own.sender(order).upload(request, Release::OWN, 0);
+    assert!(matches!(upload.step(0), Ok(UploadStep::Send(_))));
+    let outdated = Arc::downgrade(own.checkpoint().expect("a checkpoint"));
     own.shared().set(newer.shared().get(), false);
-    assert!(upload.step(0).expect_err("it is outdated").to_string().contains("memory"));
+    drop(own);
+    assert_eq!(outdated.strong_count(), 0);
+    while upload.step(0).expect("its files are open") != UploadStep::Done {}
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The sending side of a transfer, as a state machine that neither waits nor reads the clock.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -90,8 +90,7 @@ enum Stage {
         _unthrottled: WaiterGuard,
     },
     Declining,
-    /// Holding the checkpoint keeps its files on the disk.
-    Sending(PartStream, Weak<Checkpoint>),
+    Sending(PartStream),
     /// The number of requested values that were sent.
     SendingValues(Arc<Checkpoint>, usize),
     Done,
@@ -110,8 +109,7 @@ pub enum UploadStep {
 }
 
 impl Upload {
-    /// Fails if a file cannot be read or is corrupt, or if memory is short and a newer checkpoint
-    /// exists. The caller then closes the connection.
+    /// Fails if a file cannot be read or is corrupt. The caller then closes the connection.
     pub fn step(&mut self, now_ms: u64) -> io::Result<UploadStep> {
         let order = &self.sender.order;
         match &mut self.stage {
@@ -124,14 +122,7 @@ impl Upload {
                 self.stage = Stage::Done;
                 Ok(UploadStep::Send(vec![NO_CHECKPOINT].into()))
             }
-            Stage::Sending(parts, sent) => {
-                let is_latest = |latest: Arc<Checkpoint>| Arc::as_ptr(&latest) == sent.as_ptr();
-                if order.usage().is_short_of_memory()
-                    && !self.sender.latest.in_memory().is_some_and(is_latest)
-                {
-                    // The peer asks again, and keeps the segments that it has received.
-                    return Err(io::Error::other("memory is too short to keep an outdated index"));
-                }
+            Stage::Sending(parts) => {
                 order.checkpoints().keep_for_copy(now_ms + ENTRY_RETENTION_MS);
                 Ok(parts.next_chunk()?.map_or(UploadStep::Done, UploadStep::Send))
             }
@@ -169,8 +160,7 @@ impl Upload {
                 tracing::info!(revision, "sending a checkpoint to another member");
                 let bytes = [vec![CHECKPOINT_FOLLOWS], Snapshot::of(&found.manifest).head()];
                 let is_wanted = |row: &_| !self.request.omits(row);
-                let sent = Arc::downgrade(&found.checkpoint);
-                (Stage::Sending(PartStream::new(found.checkpoint, is_wanted), sent), bytes.concat())
+                (Stage::Sending(PartStream::new(found.checkpoint, is_wanted)), bytes.concat())
             }
             None if now_ms < until_ms => {
                 order.checkpoints().request();

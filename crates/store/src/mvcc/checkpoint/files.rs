@@ -191,7 +191,7 @@ impl From<ReadError> for io::Error {
 }
 
 /// Reads the byte range `part` from `handle`. `file` names the file in errors.
-pub(super) fn read(
+pub fn read(
     handle: &dyn CheckpointFile,
     file: FileId,
     part: Range<u64>,

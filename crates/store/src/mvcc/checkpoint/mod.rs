@@ -31,6 +31,7 @@ mod values;
 pub use cursor::{Cursor, KeyRef};
 pub use files::{
     CheckpointFile, Corruption, CorruptionKind, FileId, ReadError, SegmentId, SegmentRef,
+    read as read_file,
 };
 pub use history::{History, HistoryMerge};
 pub use open::{CheckpointLoader, Contents, Format, ValueSettings};
